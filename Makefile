@@ -34,12 +34,12 @@ ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 .PHONY: run build test lint compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
-# A first start should come soon, so this program is built with few optimizations. `build` makes the fast one.
+# A first start should come soon, so this program is built without optimizations. `build` makes the fast one.
 run:
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
-	@$(CARGO) build --bin kuorum
+	@$(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
 	@echo "Starting Kuorum. It serves 127.0.0.1:2379 and keeps its data in default.etcd. To stop it: Ctrl-C" >&2
-	@exec $(TARGET)/debug/kuorum
+	@exec $(TARGET)/trial/kuorum
 
 build:
 	$(CARGO) build --release --workspace --exclude kuorum-tests

@@ -9,6 +9,7 @@ use kuorum::{plugin, trace};
 
 /// Memory is mostly freed by another thread than took it, which cost glibc's allocator a third of the time of large reads.
 /// jemalloc needed 5.4 ms of CPU for a range of 10,000 keys where mimalloc needed 7.4 and glibc 8.9, and held the least.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -8,6 +8,7 @@
 //! fails and the process has to stop; the engine compacts only after flushes, so a compaction is nudged by rotating;
 //! FIFO compaction, key-value separation and `clear()` are not used.
 
+mod closing;
 mod damage;
 mod flusher;
 mod journal;
@@ -568,7 +569,9 @@ impl Storage {
     pub(crate) fn free_memtables(&self) -> usize {
         match &self.0 {
             Engine::Fjall(inner) => {
-                inner.tables.look(inner.trees());
+                // Writes are refused before the disk is full, and tables that nobody needs must not bring that about.
+                let is_short = files::room::left_bytes(&inner.path) < files::room::kept_bytes();
+                inner.tables.look(inner.trees(), if is_short { 0 } else { tables::LOOKS });
                 inner.memtables.free()
             }
             #[cfg(any(test, feature = "sim"))]
@@ -581,7 +584,7 @@ impl Inner {
     fn nudge(&self) -> Result<(), StorageError> {
         // Of one more closed memtable the engine makes writers wait, and these are flushed anyway.
         for space in self.spaces().into_iter().filter(|space| flusher::may_close(space)) {
-            space.rotate_memtable().map_err(engine("rows in memory can't be flushed"))?;
+            self.close(space).map_err(engine("rows in memory can't be flushed"))?;
         }
         Ok(())
     }

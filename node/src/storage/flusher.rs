@@ -15,6 +15,8 @@ use fjall::{Database, Keyspace, PersistMode};
 use lsm_tree::AbstractTree as _;
 use rustix::process::{Pid, setpriority_process};
 
+use super::closing;
+
 /// How often the thread looks, and the pause after a flush that failed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 const FAILED_PAUSE: Duration = Duration::from_secs(1);
@@ -65,7 +67,8 @@ impl Drop for Flusher {
 fn run(database: &Database, [state, rows @ ..]: &[Keyspace; 3], stopped: &Receiver<()>) {
     let mut pause = LOOK_INTERVAL;
     while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        let outcome = rows.iter().try_for_each(|space| look(database, space)).and_then(|()| close_state(state));
+        let outcome =
+            rows.iter().try_for_each(|space| look(database, space)).and_then(|()| look_at_state(database, state));
         if let Err(error) = &outcome
             && pause == LOOK_INTERVAL
         {
@@ -110,12 +113,11 @@ fn look(database: &Database, space: &Keyspace) -> fjall::Result<()> {
     Ok(())
 }
 
-/// Closes the memtable with the state. Only the worker flushes it. A table that says of an entry that it is in the store, while a crash
-/// takes back what the entry wrote, would lose it.
-fn close_state(space: &Keyspace) -> fjall::Result<()> {
+/// Closes the memtable with the state if it is large. Only the worker flushes it.
+fn look_at_state(database: &Database, space: &Keyspace) -> fjall::Result<()> {
     let tree = &space.tree;
     if tree.sealed_memtable_count() == 0 && tree.active_memtable().size() >= CLOSED_BYTES {
-        space.rotate_memtable()?;
+        closing::close_state(database, space)?;
     }
     Ok(())
 }

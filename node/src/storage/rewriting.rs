@@ -12,7 +12,7 @@ use bytes::Bytes;
 use fjall::Keyspace;
 use lsm_tree::AbstractTree as _;
 
-use super::{Inner, StorageError, engine};
+use super::{Inner, StorageError, engine, tables};
 use crate::files::room;
 
 /// How long a flush may take, and how often it is looked at.
@@ -41,9 +41,9 @@ impl Inner {
         // Writes need some too, unless they have to be refused already.
         let kept_bytes = if self.check_room(room::kept_bytes()).is_ok() { room::kept_bytes() } else { 0 };
         self.check_room(needed_bytes + needed_bytes / NEW_ROWS_DIVISOR + kept_bytes)?;
-        self.tables.look(self.trees());
+        self.tables.look(self.trees(), tables::LOOKS);
         for space in self.spaces() {
-            flush(space)?;
+            self.flush(space)?;
             space.major_compact().map_err(engine("tables can't be rewritten"))?;
         }
         // Another turn, so that the journal with the rewritten rows can go, and the tables they were in: the engine keeps
@@ -54,23 +54,23 @@ impl Inner {
         }
         self.commit(turn)?;
         for space in self.spaces() {
-            flush(space)?;
+            self.flush(space)?;
         }
         self.tables.free(self.trees());
         Ok(())
     }
-}
 
-/// Writes the rows in memory to tables and waits for it.
-///
-/// The engine itself waits only for what it rotates now; rows rotated just before may be on their way still.
-fn flush(space: &Keyspace) -> Result<(), StorageError> {
-    space.rotate_memtable_and_wait().map_err(engine("rows in memory can't be flushed"))?;
-    for _ in 0..FLUSH_WAIT_MAX.as_millis() / FLUSH_POLL.as_millis() {
-        if space.tree.sealed_memtable_count() == 0 {
-            return Ok(());
+    /// Writes the rows in memory to tables and waits for it.
+    fn flush(&self, space: &Keyspace) -> Result<(), StorageError> {
+        let is_closed = self.close(space).map_err(engine("rows in memory can't be flushed"))?;
+        let mut looks = FLUSH_WAIT_MAX.as_millis() / FLUSH_POLL.as_millis();
+        while space.tree.sealed_memtable_count() > 0 {
+            // The worker may have much to do before it comes to what was closed now. What was closed earlier is due.
+            if !is_closed {
+                looks = looks.checked_sub(1).ok_or(StorageError::FlushHangs)?;
+            }
+            std::thread::sleep(FLUSH_POLL);
         }
-        std::thread::sleep(FLUSH_POLL);
+        Ok(())
     }
-    Err(StorageError::FlushHangs)
 }

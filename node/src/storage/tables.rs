@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 
 use crate::files::removal;
 
-/// How many looks long tables are kept that are not in use any more. The engine lets go of them at its next flush, which
-/// many writes bring about within a second or two.
-const LOOKS: u64 = 100;
+/// How many looks long tables are kept that are not in use any more, if the disk has room for them. The engine lets go of them at
+/// its next flush, which many writes bring about within a second or two.
+pub(super) const LOOKS: u64 = 100;
 
 /// The tables of one or more trees, as they were at the last looks.
 // A lock, since the clock thread looks and the disk thread frees all; held for pointers only.
@@ -43,14 +43,14 @@ type Version = Box<dyn FnOnce(&InUse, LetGo) + Send>;
 type LetGo = fn(Arc<File>);
 
 impl Tables {
-    /// Notes which tables are in use, and frees those that have not been for long. Always called with the same trees.
-    pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone) {
+    /// Notes which tables are in use, and frees those that have not been for so many looks. Always called with the same trees.
+    pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, looks: u64) {
         let mut old = Vec::new();
         let mut seen = self.0.lock();
         seen.looks += 1;
         let now = seen.looks;
         seen.note(trees.clone());
-        while !seen.are_held && seen.versions.front().is_some_and(|(look, _)| look + LOOKS < now) {
+        while !seen.are_held && seen.versions.front().is_some_and(|(look, _)| look + looks < now) {
             old.extend(seen.versions.pop_front());
         }
         drop(seen);
@@ -125,5 +125,33 @@ fn free<'a>(
         .collect();
     for (_, free) in versions {
         free(&in_use, let_go);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::filter::Floor;
+    use crate::storage::{Engine, Space, Storage};
+
+    #[test]
+    fn replaced_tables_are_kept_for_as_many_looks_as_there_is_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
+        let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
+        let kept_after_a_flush = |looks| {
+            inner.tables.look(inner.trees(), looks);
+            let mut batch = storage.batch();
+            batch.put(Space::Kv, "a", "1");
+            batch.commit().unwrap();
+            let tree = &inner.kv.tree;
+            tree.rotate_memtable().unwrap();
+            tree.flush(&tree.get_flush_lock(), 0).unwrap();
+            inner.tables.look(inner.trees(), looks);
+            inner.tables.look(inner.trees(), looks);
+            inner.tables.0.lock().versions.len()
+        };
+        assert!(kept_after_a_flush(LOOKS) > 0);
+        assert_eq!(kept_after_a_flush(0), 0);
     }
 }

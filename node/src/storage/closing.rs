@@ -1,0 +1,86 @@
+//! Closes the memtable of the space `sys`, whose rows say which entries are in the store.
+//!
+//! The engine's worker syncs the journal, and then flushes every memtable that is closed by then. If a commit and the closing
+//! of `sys` came in between, a table would say that an entry is in the store while the journal is not synced. After a power
+//! cut the rows of that entry would be gone, and nobody would write them again. So the worker has to wait with `sys` from its
+//! closing until the journal is synced.
+
+use fjall::{Database, Keyspace, PersistMode};
+use lsm_tree::AbstractTree as _;
+
+use super::Inner;
+
+/// Closes the memtable, unless it is empty. Returns whether it did.
+pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<bool> {
+    let _lock = sys.tree.get_flush_lock();
+    let is_closed = sys.rotate_memtable()?;
+    database.persist(PersistMode::SyncAll)?;
+    Ok(is_closed)
+}
+
+impl Inner {
+    /// Closes the memtable of a space. Returns whether it did.
+    pub(super) fn close(&self, space: &Keyspace) -> fjall::Result<bool> {
+        if *space == self.sys { close_state(&self.database, space) } else { space.rotate_memtable() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+    use std::time::Duration;
+
+    use lsm_tree::AbstractTree as _;
+
+    use crate::mvcc::filter::Floor;
+    use crate::storage::{Engine, Space, Storage};
+
+    fn copy(from: &Path, to: &Path) {
+        fs::create_dir(to).unwrap();
+        for entry in fs::read_dir(from).unwrap() {
+            let (from, to) = (entry.as_ref().unwrap().path(), to.join(entry.unwrap().file_name()));
+            if from.is_dir() {
+                copy(&from, &to);
+            } else {
+                fs::copy(from, to).unwrap();
+            }
+        }
+    }
+
+    #[test]
+    fn no_table_names_an_entry_whose_rows_a_power_cut_takes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, after_power_cut) = (dir.path().join("store"), dir.path().join("copy"));
+        let storage = Storage::open(&path, Floor::new().filters()).unwrap();
+        let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
+        let commit = |entry: &'static str| {
+            let mut batch = storage.batch();
+            batch.put(Space::Kv, entry, "row");
+            batch.put(Space::Sys, "applied", entry);
+            batch.commit().unwrap();
+        };
+        // The worker syncs the journal for the first entry, and then waits for this lock.
+        let tree = &inner.sys.tree;
+        let lock = tree.get_flush_lock();
+        commit("1");
+        for space in [&inner.kv, &inner.sys] {
+            space.rotate_memtable().unwrap();
+        }
+        while inner.kv.tree.sealed_memtable_count() > 0 {
+            std::thread::yield_now();
+        }
+        commit("2");
+        std::thread::scope(|threads| {
+            threads.spawn(|| storage.nudge().unwrap());
+            // Time enough to close the memtable, if nothing held that up.
+            std::thread::sleep(Duration::from_millis(200));
+            tree.flush(&lock, 0).unwrap();
+            copy(&path, &after_power_cut);
+            drop(lock);
+        });
+        let restarted = Storage::open(&after_power_cut, Floor::new().filters()).unwrap();
+        let applied = restarted.get(Space::Sys, b"applied").unwrap().expect("the first entry is in a table");
+        assert_eq!(restarted.get(Space::Kv, &applied).unwrap().expect("the entry's rows are there"), "row");
+    }
+}

@@ -3,6 +3,7 @@
 //! A shard is one thread with its own runtime. It keeps a table of waiting requests; a [`Ticket`] names a place in it
 //! and travels with the proposal. Whoever finishes requests collects their answers in a [`Delivery`] and hands each
 //! shard all of its answers at once, so that a batch of a hundred answers wakes a shard once, not a hundred times.
+//! Where a hundred requests have the same question, the shard asks it once, see [`ask_together`].
 //!
 //! A request waits for a bounded time. Whoever should answer it may be a thread that waits for a disk, so the shard
 //! itself, which never does, gives it up.
@@ -151,6 +152,8 @@ struct Table {
     shard: u16,
     places: Vec<Place>,
     free: Vec<u32>,
+    /// Requests that wait for the next question of [`ask_together`].
+    together: Vec<Ticket>,
     /// How often the shard has looked for late requests.
     looks: u32,
 }
@@ -270,8 +273,43 @@ impl Drop for Pending {
     }
 }
 
+/// Asks a question once for all requests that come here together, and returns this request's wait for the answer. It has to be the same
+/// question for all. It goes out once every request that the shard has read by now had its turn. To be called on a shard.
+///
+/// # Errors
+/// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
+pub(super) fn ask_together<Q>(question: impl FnOnce() -> Q) -> Result<Pending, Refusal>
+where
+    Q: Future<Output = Result<(), Refusal>> + Send + 'static,
+{
+    let pending = Pending::open()?;
+    let is_first = TABLE.with_borrow_mut(|table| {
+        table.together.push(pending.0);
+        table.together.len() == 1
+    });
+    if is_first {
+        let question = question();
+        // Tasks run in the order in which they were woken. So the other requests come before this one.
+        tokio::spawn(async move {
+            // A request that comes from here on needs a later answer.
+            let together = TABLE.with_borrow_mut(|table| std::mem::take(&mut table.together));
+            let answer = question.await.map(|()| Reply::Empty);
+            TABLE.with_borrow_mut(|table| {
+                for ticket in together {
+                    table.answer(ticket, answer.clone());
+                }
+            });
+        });
+    }
+    Ok(pending)
+}
+
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::future::join;
+
     use super::*;
 
     fn shard<T>(body: impl AsyncFnOnce(PostOffice) -> T) -> T {
@@ -327,6 +365,25 @@ mod tests {
                 delivery.send();
             });
             assert_eq!(pending.await.unwrap_err(), Refusal::LeaseNotFound);
+        });
+    }
+
+    #[test]
+    fn requests_that_come_together_share_a_question_and_later_ones_have_their_own() {
+        shard(async |_office| {
+            let asked = Arc::new(AtomicUsize::new(0));
+            let ask = || {
+                let asked = Arc::clone(&asked);
+                let question = async move {
+                    asked.fetch_add(1, Ordering::Relaxed);
+                    Err(Refusal::NoLeader)
+                };
+                ask_together(|| question).unwrap()
+            };
+            assert_eq!(join(ask(), ask()).await, (Err(Refusal::NoLeader), Err(Refusal::NoLeader)));
+            assert_eq!(asked.load(Ordering::Relaxed), 1);
+            assert_eq!(ask().await, Err(Refusal::NoLeader));
+            assert_eq!(asked.load(Ordering::Relaxed), 2);
         });
     }
 }

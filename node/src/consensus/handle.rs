@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::admission::Admitted;
 use crate::clock::Stopwatch;
 use crate::cluster::MemberId;
-use crate::consensus::answers::{Answer, Pending, Waiter};
+use crate::consensus::answers::{self, Answer, Pending, Waiter};
 use crate::consensus::driver::Standing;
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Payload, Proposal};
@@ -196,7 +196,14 @@ impl Handle {
 
     /// Resolves when this member has applied everything that anybody was told of before the call. To be polled on a shard.
     pub(crate) async fn read_barrier(&self) -> Result<(), Refusal> {
-        if self.needs_no_barrier() { Ok(()) } else { self.confirm().await }
+        if self.needs_no_barrier() {
+            return Ok(());
+        }
+        let pending = answers::ask_together(|| {
+            let consensus = self.clone();
+            async move { consensus.confirm().await }
+        })?;
+        pending.await.map(drop)
     }
 
     /// Whether this member alone tells clients what is done, and all of that can be read. A lease is known to be gone while

@@ -15,6 +15,7 @@ pub(crate) mod event;
 pub(crate) mod handle;
 pub(crate) mod inlet;
 pub(crate) mod log_writer;
+pub(crate) mod older;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod promise;
 pub(crate) mod proposals;

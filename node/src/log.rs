@@ -33,7 +33,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
-use parking_lot::RwLock;
 use prost::Message as _;
 
 pub use disk::{Disk, DiskFile, FileDisk};
@@ -54,6 +53,10 @@ const TMP_NAME: &str = "0.tmp";
 /// write that their sync gains little.
 const FILLED_AHEAD_BYTES: u64 = 512 << 10;
 const FILLED_FOR_BYTES_MAX: usize = 64 << 10;
+/// Bytes of a log that is kept for members that lack entries. Each start of this member reads all of it.
+const KEPT_BYTES_MAX: u64 = 8 << 30;
+/// Segments that one release removes at most. Each takes a sync of the directory, and appends wait for that.
+const RELEASED_MAX: usize = 32;
 /// Capacity that the buffer keeps between appends. A larger append frees its memory afterwards.
 const BUFFER_BYTES_KEPT: usize = 4 << 20;
 
@@ -180,6 +183,8 @@ pub struct Log {
     mark_index: Index,
     /// The segment that holds the newest mark. Recovery needs it.
     mark_sequence: u64,
+    /// Entries up to here were released. Their segments may still be there.
+    released: Index,
     encoder: Encoder,
 }
 
@@ -207,13 +212,14 @@ impl Log {
             end: encoder.buffer.len() as u64,
             filled: 0,
             chain: encoder.chain,
-            reader: Reader { segments: Arc::new(RwLock::new(BTreeMap::from([(0, Arc::clone(&file))]))) },
+            reader: Reader::new(BTreeMap::from([(0, (name.first_index, Arc::clone(&file)))])),
             names: BTreeMap::from([(0, name)]),
             tail: TailState::Synced,
             hard_state: HardState::default(),
             last_index: Index::new(0),
             mark_index: Index::new(0),
             mark_sequence: 0,
+            released: Index::new(0),
             disk,
             options,
             metadata,
@@ -245,15 +251,15 @@ impl Log {
         let mut names = BTreeMap::new();
         let mut files = BTreeMap::new();
         for (sequence, (name, file)) in resume.segments {
+            files.insert(sequence, (name.first_index, file));
             names.insert(sequence, name);
-            files.insert(sequence, file);
         }
         let log = Self {
             disk,
             options,
             metadata: resume.recovered.metadata,
             names,
-            reader: Reader { segments: Arc::new(RwLock::new(files)) },
+            reader: Reader::new(files),
             file,
             end: resume.end,
             // On a full disk what room there is is for records.
@@ -264,6 +270,7 @@ impl Log {
             last_index: resume.last_index,
             mark_index: resume.recovered.snapshot.index,
             mark_sequence: resume.mark_sequence,
+            released: Index::new(0),
             encoder: Encoder::default(),
         };
         Ok((log, resume.recovered))
@@ -362,14 +369,17 @@ impl Log {
     }
 
     /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the
-    /// last segment and the segment of the newest mark.
+    /// last segment and the segment of the newest mark. Removes a few dozen at most, and the next call goes on.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
+        self.released = self.released.max(index);
+        let needed = self.released.next();
         let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
-            (*sequence <= self.mark_sequence && name.first_index <= index.next()).then_some(*sequence)
+            (*sequence <= self.mark_sequence && name.first_index <= needed).then_some(*sequence)
         };
         let first_kept = self.names.iter().filter_map(keeps_needed).next_back().unwrap_or(0);
-        let released: Vec<SegmentName> = self.names.range(..first_kept).map(|(_, name)| name.clone()).collect();
+        let released = self.names.range(..first_kept).take(RELEASED_MAX);
+        let released: Vec<SegmentName> = released.map(|(_, name)| name.clone()).collect();
         for segment in &released {
             // The oldest segment goes first, and each removal is synced, so that a crash in between leaves no hole in
             // the sequence.
@@ -378,11 +388,17 @@ impl Log {
             self.names.remove(&segment.sequence);
             let file = self.reader.segments.write().remove(&segment.sequence);
             self.sync_directory(&name)?;
-            if let Some(file) = file {
+            if let Some((_, file)) = file {
                 file.let_go();
             }
         }
         Ok(released.len())
+    }
+
+    /// Whether the log is longer than [`KEPT_BYTES_MAX`], or takes more than is left on its disk.
+    pub(crate) fn is_too_long(&self) -> bool {
+        let bytes = self.names.len() as u64 * self.options.segment_bytes;
+        bytes > KEPT_BYTES_MAX.min(self.disk.left_bytes())
     }
 
     pub fn reader(&self) -> Reader {
@@ -472,7 +488,7 @@ impl Log {
         }
         let next = SegmentName { sequence: self.sequence() + 1, first_index: self.last_index.next() };
         let file = make_segment(&*self.disk, &self.options, &next, &self.encoder.buffer)?;
-        self.reader.segments.write().insert(next.sequence, Arc::clone(&file));
+        self.reader.segments.write().insert(next.sequence, (next.first_index, Arc::clone(&file)));
         self.names.insert(next.sequence, next);
         self.file = file;
         self.end = self.encoder.buffer.len() as u64;

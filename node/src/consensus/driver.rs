@@ -32,7 +32,7 @@ use self::messages::Doubts;
 use self::snapshots::{Installing, Sending};
 use crate::apply::Reply;
 use crate::cluster::MemberId;
-use crate::consensus::effects::{Append, Committed, Effects, Release};
+use crate::consensus::effects::{Append, Committed, Effects};
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Declined, Payload, Place, Proposal, Proposals};
 use crate::consensus::read_index::Reads;
@@ -58,10 +58,8 @@ const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 const COMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// Log kept in memory; past it the store is made durable and the log's head released early.
 const TAIL_BYTES_MAX: u64 = 128 << 20;
-/// Log kept in memory for members that lack it and are there; past it they need rows.
+/// Log kept in memory for members that lack it; past it they get it from the disk.
 const LACKED_TAIL_BYTES_MAX: u64 = 2 * TAIL_BYTES_MAX;
-/// Log kept in memory for members that are given rows meanwhile; past it they need rows again.
-const HELD_TAIL_BYTES_MAX: u64 = 4 * TAIL_BYTES_MAX;
 /// Entries applied between two releases while the log is larger than [`TAIL_BYTES_MAX`], or bytes by which it grows.
 const LARGE_TAIL_ENTRIES: u64 = 1_000;
 const LARGE_TAIL_STEP_BYTES: u64 = TAIL_BYTES_MAX / 4;
@@ -134,6 +132,8 @@ pub(crate) struct Driver {
     heard: BTreeMap<u64, u64>,
     /// Rows on their way to members. The log is kept from there on.
     sending: BTreeMap<MemberId, Sending>,
+    /// [`LACKED_TAIL_BYTES_MAX`], and less in tests.
+    lacked_bytes_max: u64,
     effects: Effects,
 }
 
@@ -220,6 +220,28 @@ pub(crate) struct Standing {
     pub(crate) is_sole: bool,
 }
 
+fn in_memory(ticks: u64) -> usize {
+    usize::try_from(ticks).expect("a tick count fits in memory")
+}
+
+fn raft_config(options: &Options) -> Config {
+    Config {
+        id: options.member_id.0,
+        election_tick: in_memory(options.election_ticks),
+        heartbeat_tick: 1,
+        applied: options.applied.get(),
+        max_size_per_msg: MESSAGE_BYTES_MAX,
+        max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
+        max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
+        max_committed_size_per_ready: COMMITTED_BYTES_MAX,
+        check_quorum: true,
+        pre_vote: options.pre_vote,
+        batch_append: true,
+        read_only_option: ReadOnlyOption::Safe,
+        ..Config::default()
+    }
+}
+
 impl Driver {
     /// A driver over the log as recovered.
     ///
@@ -242,22 +264,7 @@ impl Driver {
                 tail.last()
             ));
         }
-        let ticks = |count: u64| usize::try_from(count).expect("a tick count fits in memory");
-        let config = Config {
-            id: options.member_id.0,
-            election_tick: ticks(options.election_ticks),
-            heartbeat_tick: 1,
-            applied: options.applied.get(),
-            max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
-            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-            max_committed_size_per_ready: COMMITTED_BYTES_MAX,
-            check_quorum: true,
-            pre_vote: options.pre_vote,
-            batch_append: true,
-            read_only_option: ReadOnlyOption::Safe,
-            ..Config::default()
-        };
+        let config = raft_config(&options);
         let release_asked = options.applied;
         let alone = tail.conf_state().get_voters() == [options.member_id.0];
         let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| error.to_string())?;
@@ -266,7 +273,7 @@ impl Driver {
             node.campaign().map_err(|error| error.to_string())?;
         } else if options.early_first_election && options.pre_vote {
             // Harmless where there is a leader: who hears from one grants no vote that is asked for in advance.
-            node.raft.election_elapsed = ticks(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));
+            node.raft.election_elapsed = in_memory(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));
         }
         node.mut_store().set_applied(options.applied);
         let jitter = Jitter::new(options.seed);
@@ -294,6 +301,7 @@ impl Driver {
             shared_until: Index::new(0),
             heard: BTreeMap::new(),
             sending: BTreeMap::new(),
+            lacked_bytes_max: LACKED_TAIL_BYTES_MAX,
             effects: Effects::default(),
         };
         driver.draw_election_timeout();
@@ -344,6 +352,7 @@ impl Driver {
                 Event::Persisted { number } => self.persisted(number),
                 Event::StoreDurable { index } => self.release(index),
                 Event::Message(message) => self.step(*message),
+                Event::Reread(entries) => self.take_read(entries),
                 Event::SnapshotReady(mark) => self.node.mut_store().prepare(Some(mark)),
                 Event::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived),
                 Event::SnapshotArrived { from, term, mark } => self.snapshot_arrived(from, term, &mark),
@@ -382,6 +391,7 @@ impl Driver {
             }
         }
         self.effects.snapshot_wanted |= self.node.store().take_wanted();
+        self.effects.lacked = self.node.mut_store().lacked();
         std::mem::take(&mut self.effects)
     }
 
@@ -759,25 +769,6 @@ impl Driver {
             Some(withheld) if committed.entry.index >= withheld.index => withheld.committed.push(committed),
             Some(_) | None => self.effects.committed.push(committed),
         }
-    }
-
-    fn release(&mut self, index: Index) {
-        let tail = self.node.mut_store();
-        // Asked for again after a later release: there is nothing left to let go of.
-        let Some(term) = tail.term_of(index) else { return };
-        let conf_state = tail.conf_state();
-        let mark = SnapshotMark {
-            index,
-            term,
-            voters: conf_state.get_voters().to_vec(),
-            learners: conf_state.get_learners().to_vec(),
-        };
-        let held_bytes = tail.held_bytes();
-        // Raft may hear only later in this round that all is applied, and stand for election before: it then looks for changes of
-        // the members behind what it knows.
-        let through = self.releasable(index, held_bytes).min(self.applied());
-        self.node.mut_store().release(through);
-        self.effects.release = Some(Release { mark, through });
     }
 
     fn refuse_all(&mut self, refusal: &Refusal) {

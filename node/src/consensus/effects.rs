@@ -5,6 +5,7 @@ pub(crate) use raft::eraftpb::Message;
 
 use crate::cluster::MemberId;
 use crate::consensus::answers::{Answer, Waiter};
+use crate::consensus::older::Lacked;
 use crate::consensus::proposals::{Declined, Payload, Place, Verdict};
 use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};
 use crate::refusal::Refusal;
@@ -27,6 +28,8 @@ pub(crate) struct Effects {
     pub(crate) snapshot_wanted: bool,
     /// Rows that were made ready are to be sent.
     pub(crate) snapshot: Option<SendSnapshot>,
+    /// A member lacks entries that are no longer in memory: they are to be read from the log.
+    pub(crate) lacked: Option<Lacked>,
     /// Rows that arrived, as of this entry, are to take the place of the store, after all that is committed above.
     pub(crate) install: Option<Index>,
     /// Reads to answer once the index beside them is applied.
@@ -124,8 +127,10 @@ pub(crate) struct Committed {
 #[derive(Debug)]
 pub(crate) struct Release {
     pub(crate) mark: SnapshotMark,
-    /// Entries up to here are no longer needed, not even for a member that lags a little.
+    /// Entries up to here are no longer needed, not even for a member that lags.
     pub(crate) through: Index,
+    /// Entries up to here have left memory. Those after `through` are kept for members that lag, while the log is not too long.
+    pub(crate) unloaded: Index,
 }
 
 #[cfg(test)]

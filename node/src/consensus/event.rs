@@ -6,7 +6,7 @@ use raft::eraftpb::Message;
 use crate::cluster::{MemberId, Reconfiguration};
 use crate::consensus::answers::{Answer, Waiter};
 use crate::consensus::proposals::{Payload, Proposal, Verdict};
-use crate::log::{Index, SnapshotMark, Term};
+use crate::log::{Index, LogEntry, SnapshotMark, Term};
 
 #[derive(Debug)]
 pub(crate) enum Event {
@@ -31,6 +31,8 @@ pub(crate) enum Event {
     Forwarded { from: MemberId, entries: Vec<Payload> },
     /// The verdict of a leader on commands sent to it.
     Judged(Verdict),
+    /// Entries that a member lacks were read from the log. There are none if the log no longer has them.
+    Reread(Vec<LogEntry>),
     /// The store's rows as of this entry can be sent to a member that needs them.
     SnapshotReady(SnapshotMark),
     /// They were sent to this member and are safe there, or were not; none are held ready any more. `None`: no member

@@ -108,13 +108,16 @@ impl LogWriter {
         log.append(&append.entries, append.hard_state.as_ref(), append.sync)
     }
 
-    /// Lets go of the log's head. On a full disk it stays until the next release, and nothing is lost.
+    /// Lets go of the log's head. On a full disk it stays until the next release, and nothing is lost. A member whose entries go
+    /// because the log is too long gets the whole store.
     ///
     /// # Errors
     /// The same as for [`LogWriter::write`].
     pub(crate) fn release(&self, release: &Release) -> Result<(), LogError> {
         let mut log = self.log();
-        match log.mark_snapshot(&release.mark).and_then(|()| log.release_to(release.through)) {
+        let through =
+            if release.unloaded > release.through && log.is_too_long() { release.unloaded } else { release.through };
+        match log.mark_snapshot(&release.mark).and_then(|()| log.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
                 crate::warn!("no room to note that the log's head is no longer needed", error = error.to_string());

@@ -28,6 +28,7 @@ use crate::consensus::effects::{Append, Committed, Effects, Forward, SendSnapsho
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 use crate::consensus::log_writer::Job;
+use crate::consensus::older::Lacked;
 use crate::consensus::proposals::{Declined, Verdict};
 use crate::consensus::wire;
 use crate::inbox::Inbox;
@@ -53,6 +54,9 @@ pub(crate) trait Outside {
 
     /// Gives the log thread a job. Never waits: the driver bounds what lies there.
     fn give(&mut self, job: Job);
+
+    /// Reads entries from the log, and reports them with [`Event::Reread`]. Never waits for the disk.
+    fn reread(&mut self, lacked: Lacked);
 
     /// Makes rows ready for a member that needs more than the log holds.
     fn prepare_rows(&mut self);
@@ -209,6 +213,9 @@ impl<O: Outside> Round<O> {
         }
         if let Some(order) = effects.snapshot {
             self.parts.outside.send_rows(order);
+        }
+        if let Some(lacked) = effects.lacked {
+            self.parts.outside.reread(lacked);
         }
         if let Some(index) = effects.install {
             self.parts.apply.push(thread::Task::Install(index));

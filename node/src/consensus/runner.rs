@@ -27,9 +27,10 @@ use crate::consensus::effects::{Append, SendSnapshot};
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 use crate::consensus::log_writer::{self, DISK_FULL_RETRY, Job, LogWriter};
+use crate::consensus::older::Lacked;
 use crate::consensus::round::{self, Frame, Outside, Round};
 use crate::inbox::Inbox;
-use crate::log::{Log, LogError};
+use crate::log::{Log, LogError, Reader};
 use crate::metrics;
 use crate::transport::Peers;
 
@@ -76,6 +77,7 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<Running> {
     // The driver bounds what waits here, in bytes. A bound of the queue's own would make the raft thread wait.
     let (jobs, for_log) = crossbeam_channel::unbounded();
     let Parts { driver, inbox, log, apply, delivery, shared, facts, peers, snapshots, tick, room, durability } = parts;
+    let rereads = start_rereading(log.reader(), Arc::clone(&inbox))?;
     let (writer, stopping) = (LogWriter::new(log, room), Arc::new(AtomicBool::new(false)));
     let wal = std::thread::Builder::new().name("wal".into()).spawn({
         let thread = LogThread { writer: writer.clone(), inbox: Arc::clone(&inbox), stopping: Arc::clone(&stopping) };
@@ -85,11 +87,13 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<Running> {
     let outside = Surroundings {
         writer,
         jobs,
+        rereads,
         peers,
         snapshots,
         facts,
         local,
         heartbeats: BTreeMap::new(),
+        counts: BTreeMap::new(),
         pulse: Pulse::new(tick),
     };
     let round = Round::new(round::Parts {
@@ -106,6 +110,16 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<Running> {
     let builder = std::thread::Builder::new().name("raft".into()).stack_size(TXN_STACK_BYTES);
     let raft = builder.spawn(move || thread.run(wal))?;
     Ok(Running { inbox, stopping, raft })
+}
+
+/// Starts the thread that reads entries which are no longer in memory. It ends when nobody can ask any more.
+fn start_rereading(mut log: Reader, inbox: Arc<Inbox<Event>>) -> std::io::Result<Sender<Lacked>> {
+    // Raft waits for one answer before it asks anew.
+    let (rereads, asked) = crossbeam_channel::unbounded::<Lacked>();
+    std::thread::Builder::new()
+        .name("reread".into())
+        .spawn(move || asked.iter().for_each(|lacked| inbox.push(Event::Reread(lacked.read(&mut log)))))?;
+    Ok(rereads)
 }
 
 /// Ends the process: what the disk holds is not what the member believes, and only a restart finds out the truth.
@@ -190,6 +204,7 @@ impl RaftThread {
 struct Surroundings {
     writer: LogWriter,
     jobs: Sender<Job>,
+    rereads: Sender<Lacked>,
     peers: Peers,
     snapshots: catch_up::Sender,
     facts: Arc<Facts>,
@@ -197,6 +212,9 @@ struct Surroundings {
     local: String,
     /// When the first heartbeat left that each member has not answered yet.
     heartbeats: BTreeMap<u64, Instant>,
+    /// The metrics of each member that has answered a heartbeat. Looking them up takes too long to do it at each answer. Reads alone
+    /// make thousands of heartbeats a second.
+    counts: BTreeMap<u64, metrics::Peer>,
     pulse: Pulse,
 }
 
@@ -228,7 +246,8 @@ impl Surroundings {
                 && message.get_msg_type() == MessageType::MsgHeartbeatResponse
                 && let Some(sent) = self.heartbeats.remove(&message.from)
             {
-                let counts = metrics::get().peer(&self.local, &MemberId(message.from).to_string());
+                let register = || metrics::get().peer(&self.local, &MemberId(message.from).to_string());
+                let counts = self.counts.entry(message.from).or_insert_with(register);
                 counts.round_trip_seconds.record((Instant::now() - sent).as_secs_f64());
             }
         }
@@ -264,6 +283,11 @@ impl Outside for Surroundings {
         // Not `expect`: a job holds entries, and they need not be shown. The log thread goes first only on a full disk, at a
         // stop, and what is left undone then was acknowledged to nobody.
         self.jobs.send(job).ok();
+    }
+
+    fn reread(&mut self, lacked: Lacked) {
+        // The thread stays for as long as this sender is there.
+        self.rereads.send(lacked).ok();
     }
 
     fn prepare_rows(&mut self) {

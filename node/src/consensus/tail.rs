@@ -1,7 +1,8 @@
 //! The recent part of the Raft log in memory, as the state machine of `raft` reads it.
 //!
-//! Holds every entry since the last release. Its size is bounded by the driver, which has the store made durable and
-//! the head released after so many entries or bytes; see [`Tail::held_bytes`].
+//! Its size is bounded by the driver, which has the store made durable and lets entries go after so many of them or of
+//! their bytes; see [`Tail::held_bytes`]. Those that a member lacks may leave memory earlier than the disk (see
+//! [`super::older`]).
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,6 +11,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::cluster::Members;
+use crate::consensus::older::{Lacked, Older};
 use crate::log::{self, EntryKind, Index, LogEntry, Recovered, SnapshotMark, Term};
 
 /// Memory for an entry beside its payload: here, on its way to the log and to apply, and for the one who waits.
@@ -19,6 +21,8 @@ pub(crate) struct Tail {
     entries: VecDeque<Entry>,
     /// Index and term of the entry before the first one held.
     before: (Index, Term),
+    /// Entries up to there that the log on disk still has.
+    older: Older,
     held_bytes: u64,
     /// Entries up to here are applied.
     applied: Index,
@@ -39,6 +43,7 @@ impl Tail {
         Tail {
             entries: VecDeque::new(),
             before,
+            older: Older::new(before),
             held_bytes: 0,
             applied: before.0,
             unapplied_bytes: 0,
@@ -116,6 +121,7 @@ impl Tail {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
         (self.before, self.applied) = ((mark.index, mark.term), mark.index);
+        self.older.restart(self.before);
         self.conf_state = mark.into();
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
     }
@@ -157,12 +163,19 @@ impl Tail {
 
     /// Forgets entries up to `through`. What is gone already stays gone.
     pub(crate) fn release(&mut self, through: Index) {
-        // What is released is applied, though nobody may have said so here yet.
+        self.unload(through);
+        self.older.release(through.min(self.before.0));
+    }
+
+    /// Lets entries up to `through` leave memory. The log has them until they are released.
+    pub(crate) fn unload(&mut self, through: Index) {
+        // What leaves memory is applied, though nobody may have said so here yet.
         self.set_applied(through);
         while self.first() <= through {
             let Some(entry) = self.entries.pop_front() else { return };
             self.held_bytes -= bytes_of(&entry);
             self.before = (Index::new(entry.index), Term::new(entry.term));
+            self.older.push(&entry);
         }
         assert!(
             self.applied >= self.before.0,
@@ -172,9 +185,23 @@ impl Tail {
         );
     }
 
-    /// The term of an entry. `None` for entries that are not here, save for the one before the first.
+    /// The entries that are to be read from the log for a member that lacks them.
+    pub(crate) fn lacked(&mut self) -> Option<Lacked> {
+        self.older.lacked(self.before.0)
+    }
+
+    /// Takes in entries that were read from the log. There are none if it no longer has the first. Returns the question that raft
+    /// can ask again now.
+    pub(crate) fn take_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
+        self.older.take(entries)
+    }
+
+    /// The term of an entry. `None` for entries that the log does not have, save for the one before the first.
     pub(crate) fn term_of(&self, index: Index) -> Option<Term> {
-        if index == self.before.0 { Some(self.before.1) } else { self.at(index).map(|entry| Term::new(entry.term)) }
+        if index <= self.before.0 {
+            return self.older.term_of(index);
+        }
+        self.at(index).map(|entry| Term::new(entry.term))
     }
 
     fn at(&self, index: Index) -> Option<&Entry> {
@@ -187,6 +214,21 @@ fn bytes_of(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_BYTES
 }
 
+/// The first of these entries that fit into a size. One is given whatever its size, or replication would stop at it.
+fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64>) -> Vec<Entry> {
+    let room = max_size.unwrap_or(u64::MAX);
+    let mut size = 0;
+    let mut found = Vec::new();
+    for entry in entries {
+        size += entry.data.len() as u64;
+        if size > room && !found.is_empty() {
+            break;
+        }
+        found.push(entry.clone());
+    }
+    found
+}
+
 impl Storage for Tail {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.hard_state.clone(), self.conf_state.clone()))
@@ -197,36 +239,26 @@ impl Storage for Tail {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _: GetEntriesContext,
+        question: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low < self.first().get() {
-            return Err(StorageError::Compacted.into());
+            let read = self.older.entries(Index::new(low), question)?;
+            return Ok(fitting(read.iter().take_while(|entry| entry.index < high), max_size.into()));
         }
         assert!(high <= self.last().next().get(), "entries up to {high} asked of a log that ends at {}", self.last());
-        let room = max_size.into().unwrap_or(u64::MAX);
-        let mut size = 0;
-        let mut found = Vec::new();
-        for entry in (low..high).filter_map(|index| self.at(Index::new(index))) {
-            size += entry.data.len() as u64;
-            // The first entry is given whatever its size, or replication would stop at it.
-            if size > room && !found.is_empty() {
-                break;
-            }
-            found.push(entry.clone());
-        }
-        Ok(found)
+        Ok(fitting((low..high).filter_map(|index| self.at(Index::new(index))), max_size.into()))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.term_of(Index::new(index)) {
             Some(term) => Ok(term.get()),
-            None if index < self.before.0.get() => Err(StorageError::Compacted.into()),
+            None if index < self.older.before().get() => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first().get())
+        Ok(self.older.before().next().get())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -234,7 +266,7 @@ impl Storage for Tail {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
-        let least = self.before.0.max(Index::new(request_index));
+        let least = self.older.before().max(Index::new(request_index));
         match self.prepared.take().filter(|mark| mark.index >= least) {
             Some(mark) => Ok((&mark).into()),
             None => {
@@ -376,8 +408,29 @@ mod tests {
         tail.release(Index::new(99));
         assert_eq!((tail.first().get(), tail.last().get(), tail.held_bytes()), (11, 10, 0));
         assert_eq!(tail.term(10), Ok(2));
+        assert_eq!((tail.term(9), tail.first_index()), (Err(StorageError::Compacted.into()), Ok(11)));
         tail.extend(entries(11..=11, 3, 1));
         assert_eq!((tail.last().get(), tail.held_bytes()), (11, 1 + ENTRY_BYTES));
+    }
+
+    #[test]
+    fn what_has_left_memory_is_read_from_the_log_when_a_member_lacks_it() {
+        let mut tail = tail();
+        let ask = |tail: &Tail, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
+        let later = Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
+        tail.unload(Index::new(9));
+        assert_eq!((tail.first().get(), tail.first_index(), tail.term(5), tail.term(7)), (10, Ok(6), Ok(1), Ok(2)));
+        assert!(tail.lacked().is_none(), "nobody has asked");
+        assert_eq!(ask(&tail, 7), later);
+        assert!(tail.lacked().is_some() && tail.lacked().is_none(), "one after the other");
+        // Asked once more, while they are read.
+        assert_eq!(ask(&tail, 7), later);
+        assert!(tail.take_read(entries(7..=8, 2, 10)).is_some());
+        assert!(tail.lacked().is_none() && ask(&tail, 8).is_ok_and(|found| found.len() == 1));
+        assert_eq!(ask(&tail, 9), later);
+        assert!(tail.lacked().is_some() && tail.take_read(Vec::new()).is_some());
+        assert_eq!(ask(&tail, 9), Err(StorageError::Compacted.into()), "the log no longer has it");
+        assert_eq!((tail.first_index(), tail.term(9)), (Ok(10), Ok(2)));
     }
 
     #[test]

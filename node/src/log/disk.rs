@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::files::removal;
+use crate::files::{removal, room};
 
 /// One directory. `sync_dir` makes a name durable. A file's own sync does not.
 pub trait Disk: Send + Sync {
@@ -23,6 +23,8 @@ pub trait Disk: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     fn sync_dir(&self) -> io::Result<()>;
+    /// The free bytes that writes do not need.
+    fn left_bytes(&self) -> u64;
 }
 
 /// One open file. A new name does not change which file this is.
@@ -129,6 +131,10 @@ impl Disk for FileDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         self.directory.sync_all()
+    }
+
+    fn left_bytes(&self) -> u64 {
+        room::left_bytes(&self.path)
     }
 }
 

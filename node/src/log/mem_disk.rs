@@ -261,6 +261,11 @@ impl Disk for MemDisk {
         self.state.lock().sync_where(|change| matches!(change, Change::Link { .. } | Change::Unlink { .. }));
         Ok(())
     }
+
+    fn left_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        state.capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(state.used() as u64))
+    }
 }
 
 impl DiskFile for MemFile {

@@ -1,4 +1,4 @@
-//! Reads single entries back while the log goes on. A slow follower may need entries that are no longer in memory.
+//! Reads entries back while the log goes on. A slow follower may need entries that are no longer in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,11 +6,17 @@ use std::sync::Arc;
 use crc32c::crc32c_append;
 use parking_lot::RwLock;
 
-use super::LogEntry;
 use super::disk::DiskFile;
 use super::error::LogError;
 use super::record::{self, RecordKind};
-use super::segment::read;
+use super::segment::{Found, Scanner, read};
+use super::{Index, LogEntry};
+
+/// Bytes that [`Reader::read_from`] reads at a time, or one larger entry.
+const CHUNK_BYTES: usize = 8 << 20;
+
+/// The segments by their sequence: the first entry that each may hold, and its file.
+pub(super) type Segments = BTreeMap<u64, (Index, Arc<dyn DiskFile>)>;
 
 /// The place of an entry's record, and the crc that it continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,14 +38,20 @@ impl Position {
 #[derive(Clone)]
 pub struct Reader {
     // A lock and not an owner, because readers live on other threads than the log. They hold it for one lookup only.
-    pub(super) segments: Arc<RwLock<BTreeMap<u64, Arc<dyn DiskFile>>>>,
+    pub(super) segments: Arc<RwLock<Segments>>,
+    /// The last entry that [`Reader::read_from`] found, and its place.
+    last: Option<(Index, Position)>,
 }
 
 impl Reader {
+    pub(super) fn new(segments: Segments) -> Self {
+        Self { segments: Arc::new(RwLock::new(segments)), last: None }
+    }
+
     /// Reads one entry and checks its crc.
     pub fn read(&self, position: Position) -> Result<LogEntry, LogError> {
         let Position { segment, offset, len, chain } = position;
-        let file = self.segments.read().get(&segment).cloned().ok_or(LogError::Released { segment })?;
+        let file = self.file(segment)?;
         let name = format!("segment {segment}");
         let mut frame = vec![0; len as usize];
         let count = read(&*file, &name, &mut frame, offset)?;
@@ -49,11 +61,66 @@ impl Reader {
         let entry = data
             .filter(|(data, crc)| crc32c_append(chain, data) == *crc)
             .and_then(|(data, _)| record::decode_entry(data));
-        entry.ok_or_else(|| LogError::Corrupt {
-            file: name,
-            offset,
-            damage: "checksum mismatch",
-            evidence: "it was whole when it was written".into(),
-        })
+        entry.ok_or_else(|| corrupt(name, offset, "checksum mismatch"))
     }
+
+    /// Reads the entries from `first` to `last` in their order, up to [`CHUNK_BYTES`]. The log may also hold entries that a
+    /// later leader replaced, and `is_valid` refuses those.
+    ///
+    /// # Errors
+    /// `Released` when the log no longer has the first entry.
+    pub(crate) fn read_from(
+        &mut self,
+        first: Index,
+        last: Index,
+        is_valid: impl Fn(&LogEntry) -> bool,
+    ) -> Result<Vec<LogEntry>, LogError> {
+        let (mut segment, mut scanner) = self.start_before(first)?;
+        let (mut found, mut bytes, mut next) = (Vec::new(), 0, first);
+        while next <= last && bytes < CHUNK_BYTES {
+            let shape = match scanner.look()? {
+                Found::Record(shape) => shape,
+                Found::End => {
+                    segment += 1;
+                    scanner = self.scan(segment, scanner.chain)?;
+                    continue;
+                }
+                Found::Damage(damage) => return Err(corrupt(scanner.name, scanner.offset, damage)),
+            };
+            let is_entry = shape.kind == RecordKind::Entry;
+            let entry = if is_entry { record::decode_entry(scanner.data(&shape)) } else { None };
+            if let Some(entry) = entry.filter(|entry| entry.index == next && is_valid(entry)) {
+                let place = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end);
+                self.last = Some((next, place));
+                (next, bytes) = (next.next(), bytes + shape.end);
+                found.push(entry);
+            }
+            scanner.step(&shape);
+        }
+        Ok(found)
+    }
+
+    /// Begins to read where the last entry was found, or at the newest segment that can begin before this entry.
+    fn start_before(&self, index: Index) -> Result<(u64, Scanner), LogError> {
+        let newest = self.segments.read().iter().rfind(|(_, (first, _))| *first <= index).map(|(segment, _)| *segment);
+        let segment = newest.ok_or(LogError::Released { segment: 0 })?;
+        let resumed = self.last.filter(|(last, place)| *last < index && place.segment >= segment);
+        let Some((_, place)) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
+        let mut scanner = self.scan(place.segment, Some(place.chain))?;
+        scanner.offset = place.offset;
+        Ok((place.segment, scanner))
+    }
+
+    fn scan(&self, segment: u64, chain: Option<u32>) -> Result<Scanner, LogError> {
+        Scanner::new(self.file(segment)?, format!("segment {segment}"), chain)
+    }
+
+    fn file(&self, segment: u64) -> Result<Arc<dyn DiskFile>, LogError> {
+        let file = self.segments.read().get(&segment).map(|(_, file)| Arc::clone(file));
+        file.ok_or(LogError::Released { segment })
+    }
+}
+
+fn corrupt(file: String, offset: u64, damage: &'static str) -> LogError {
+    LogError::Corrupt { file, offset, damage, evidence: "it was whole when it was written".into() }
 }

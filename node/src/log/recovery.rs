@@ -12,7 +12,7 @@ use super::reader::Position;
 use super::record::{self, RecordKind, Shape};
 use super::segment::{Found, Scanner, SegmentName, read};
 use super::tail::{self, Newest, TailDamage};
-use super::{HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
+use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
 
 /// Zeros read behind the last byte in use. A small record that ends in zeros is then judged as a whole.
 const ZEROS_READ_BYTES: u64 = 4096;
@@ -185,6 +185,13 @@ pub(super) fn clean_tail(
     Ok(())
 }
 
+/// Whether `entry` may come to stand where a committed one is. A member that goes on alone writes once more what it has not
+/// applied, and empties the changes of the members. The crc covers no record's kind, so a damaged hard state may look like an entry.
+fn may_replace(entry: &LogEntry, held: &LogEntry) -> bool {
+    let is_emptied = entry.kind == EntryKind::Normal && entry.data.is_empty() && held.kind != EntryKind::Normal;
+    entry == held || (is_emptied && entry.term == held.term)
+}
+
 fn bytes_of(entry: &LogEntry) -> u64 {
     entry.data.len() as u64 + ENTRY_BYTES
 }
@@ -340,10 +347,9 @@ impl Replay {
         }
         if entry.index <= self.newest.state.commit && self.last_index() >= entry.index {
             let held = self.entries.binary_search_by_key(&entry.index, |held| held.index).ok();
-            let Some(place) = held.filter(|place| self.entries[*place].term == entry.term) else {
+            let Some(place) = held.filter(|place| may_replace(&entry, &self.entries[*place])) else {
                 return Err(Misfit::Damage("a committed entry is rewritten"));
             };
-            // A member that goes on alone empties changes of the members that it has not applied.
             (self.entries[place], self.positions[place]) = (entry, position);
             return Ok(());
         }

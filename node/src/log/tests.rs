@@ -197,7 +197,7 @@ fn any_bit_flipped_before_the_last_record_is_refused_or_harmless() {
 }
 
 #[test]
-fn any_byte_flipped_in_an_earlier_segment_is_refused_or_harmless() {
+fn any_damage_in_an_earlier_segment_is_refused_or_harmless() {
     let disk = MemDisk::new();
     let mut log = create(&disk, LogOptions { segment_bytes: 512, ..SMALL });
     for index in 1..=20 {
@@ -206,15 +206,19 @@ fn any_byte_flipped_in_an_earlier_segment_is_refused_or_harmless() {
     let expected = open(&disk, SMALL).unwrap().1;
     let name = segments(&disk)[1].clone();
     let bytes = disk.contents(&name).unwrap();
-    for at in 0..bytes.len() {
+    // All bits of a byte, and each by itself.
+    let masks = [0xff, 1, 2, 4, 8, 16, 32, 64, 128];
+    for (at, mask) in (0..bytes.len()).flat_map(|at| masks.map(|mask| (at, mask))) {
         let copy = disk.copy();
         let mut flipped = bytes.clone();
-        flipped[at] ^= 0xff;
+        flipped[at] ^= mask;
         copy.replace(&name, flipped);
         match open(&copy, SMALL) {
             Err(LogError::Corrupt { .. }) => {}
-            Err(error) => panic!("byte {at}: {error}"),
-            Ok((_, recovered)) => assert_eq!(recovered.entries, expected.entries, "byte {at}"),
+            // A single bit can make a well-formed record of another kind, which does not fit.
+            Err(LogError::Inconsistent { .. }) if mask != 0xff => {}
+            Err(error) => panic!("byte {at}, {mask:#x}: {error}"),
+            Ok((_, recovered)) => assert_eq!(recovered.entries, expected.entries, "byte {at}, {mask:#x}"),
         }
     }
 }
@@ -403,9 +407,19 @@ proptest! {
         prop_assert_eq!(&recovered.entries[..], &expected[..recovered.entries.len()]);
         let last_synced = synced.entries.last().map_or(Index::new(0), |entry| entry.index);
         prop_assert!(recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index) >= last_synced);
-        let reader = log.reader();
+        let mut reader = log.reader();
         for (entry, position) in recovered.entries.iter().zip(&recovered.positions) {
             prop_assert_eq!(&reader.read(*position).unwrap(), entry);
+        }
+        // One after the other, the first once more, and all at once.
+        let is_valid = |entry: &LogEntry| recovered.entries.contains(entry);
+        for entry in recovered.entries.iter().chain(recovered.entries.first()) {
+            let read = reader.read_from(entry.index, entry.index, is_valid).unwrap();
+            prop_assert_eq!(&read[..], std::slice::from_ref(entry));
+        }
+        if let Some(first) = recovered.entries.first() {
+            let read = reader.read_from(first.index, log.last_index(), is_valid).unwrap();
+            prop_assert_eq!(&read, &recovered.entries);
         }
         let next = entry(recovered.hard_state.term.get().max(1) + 9, log.last_index().next().get(), "after the crash");
         log.append(std::slice::from_ref(&next), None, true).unwrap();

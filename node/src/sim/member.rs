@@ -109,7 +109,8 @@ impl Member {
             self.is_gone = true;
             return Ok(());
         }
-        let driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
+        let mut driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
+        driver.set_lacked_bytes_max(plan.lacked_bytes);
         let directory = self.directory.clone();
         let core = Core { id: self.id, log, store, directory, leases, alarms, registry, members, applied };
         self.process = Some(Process::new(core, writer, driver, plan, now_ms));

@@ -49,6 +49,8 @@ pub(super) struct Plan {
     pub(super) persist_ms: u64,
     /// How often what is left of leases is noted for the next leader; 0: never.
     pub(super) checkpoint_ms: u64,
+    /// Memory for entries that members lack, before those are read from the disk.
+    pub(super) lacked_bytes: u64,
 }
 
 impl Plan {
@@ -76,6 +78,7 @@ impl Plan {
             stream_bytes: random.pick(&[0, 600, 1 << 20]),
             persist_ms: random.pick(&[300, 1_500, 5_000]),
             checkpoint_ms: random.pick(&[0, 1_000]),
+            lacked_bytes: random.pick(&[0, 20_000, 1 << 20]),
         }
     }
 

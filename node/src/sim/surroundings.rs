@@ -7,10 +7,11 @@ use crate::cluster::{MemberId, Members};
 use crate::consensus::effects::{Append, Committed, Message, SendSnapshot};
 use crate::consensus::event::Event;
 use crate::consensus::log_writer::{self, Job, LogWriter};
+use crate::consensus::older::Lacked;
 use crate::consensus::promise::Promise;
 use crate::consensus::round::{Frame, Outside};
 use crate::inbox::Inbox;
-use crate::log::{LogEntry, MemDisk};
+use crate::log::{LogEntry, MemDisk, Reader};
 use crate::mvcc::CurrentStore;
 use crate::sim::random::Random;
 use crate::sim::rows::Shipment;
@@ -31,6 +32,7 @@ pub(super) struct Done {
 
 pub(super) struct Surroundings {
     pub(super) writer: LogWriter,
+    reader: Reader,
     jobs: VecDeque<Job>,
     /// The write that the log thread has begun.
     writing: Option<Append>,
@@ -59,8 +61,10 @@ impl Surroundings {
         store: CurrentStore,
         members: Members,
     ) -> Surroundings {
+        let reader = writer.log().reader();
         Surroundings {
             writer,
+            reader,
             jobs: VecDeque::new(),
             writing: None,
             inbox,
@@ -189,6 +193,10 @@ impl Outside for Surroundings {
 
     fn give(&mut self, job: Job) {
         self.jobs.push_back(job);
+    }
+
+    fn reread(&mut self, lacked: Lacked) {
+        self.inbox.push(Event::Reread(lacked.read(&mut self.reader)));
     }
 
     /// Rows are made ready, unless a transfer is under way.

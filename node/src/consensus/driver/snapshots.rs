@@ -2,11 +2,11 @@
 //! all that this one has. Raft deals in their index and members alone.
 
 use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{ProgressState, SnapshotStatus};
+use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::{Driver, HELD_TAIL_BYTES_MAX, LACKED_TAIL_BYTES_MAX, TAIL_BYTES_MAX};
+use super::{Driver, TAIL_BYTES_MAX};
 use crate::cluster::MemberId;
-use crate::consensus::effects::{Append, Committed, SendSnapshot};
+use crate::consensus::effects::{Append, Committed, Release, SendSnapshot};
 use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};
 
 /// Payload of one append message. Raft joins those for one member without a bound.
@@ -136,13 +136,50 @@ impl Driver {
         }
     }
 
-    /// Up to where the log's head can go, with a store durable up to `index`: not what members that are there lack, nor what
-    /// follows rows on their way, unless it has become too much.
-    pub(super) fn releasable(&mut self, index: Index, held_bytes: u64) -> Index {
-        if held_bytes > HELD_TAIL_BYTES_MAX {
-            self.sending.retain(|_, sending| !sending.has_arrived);
-            return index;
+    /// Entries that a member lacks were read from the log. Raft asks for them again.
+    pub(super) fn take_read(&mut self, entries: Vec<LogEntry>) {
+        if let Some(question) = self.node.mut_store().take_read(entries) {
+            self.node.on_entries_fetched(question);
         }
+    }
+
+    /// Sets how much memory entries take before they are read from the disk for members that lack them.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn set_lacked_bytes_max(&mut self, bytes: u64) {
+        self.lacked_bytes_max = bytes;
+    }
+
+    /// Lets go of what the store holds durably up to `index`.
+    pub(super) fn release(&mut self, index: Index) {
+        // The log has to hear of rows that take the place of the store before it can let go of what they hold.
+        if self.installing.is_some() {
+            return;
+        }
+        let tail = self.node.store();
+        // Asked for again after a later release: there is nothing left to let go of.
+        let Some(term) = tail.term_of(index).filter(|_| index.next() >= tail.first()) else { return };
+        let conf_state = tail.conf_state();
+        let mark = SnapshotMark {
+            index,
+            term,
+            voters: conf_state.get_voters().to_vec(),
+            learners: conf_state.get_learners().to_vec(),
+        };
+        let held_bytes = tail.held_bytes();
+        // Raft may hear only later in this round that all is applied, and stand for election before: it then looks for changes of
+        // the members behind what it knows.
+        let (unloaded, through) = self.releasable(index.min(self.applied()), held_bytes);
+        self.node.mut_store().unload(unloaded);
+        self.node.mut_store().release(through);
+        // More may have left memory at an earlier release.
+        let unloaded = self.node.store().first() - 1;
+        self.effects.release = Some(Release { mark, through, unloaded });
+    }
+
+    /// Up to where entries can leave memory, and up to where the log can let go of them, with a store durable up to `index`. The
+    /// log keeps what members that are there lack, and what follows rows on their way. So does memory, unless that is too much.
+    /// A member whose next entry is gone needs rows first. The entries after that one are of no use to it, and go.
+    fn releasable(&mut self, index: Index, held_bytes: u64) -> (Index, Index) {
         let (leads, now_ticks, raft) = (self.leads(), self.now_ticks, &self.node.raft);
         let (catch_up_entries, patience_ticks) = (self.options.catch_up_entries, self.request_ticks());
         let last = raft.raft_log.last_index();
@@ -157,14 +194,14 @@ impl Driver {
         });
         let matched = |to| progress(to).map_or(Index::new(0), |to| Index::new(to.matched));
         let sending = self.sending.iter().map(|(to, sending)| sending.mark.max(matched(to))).min().unwrap_or(index);
-        if held_bytes > LACKED_TAIL_BYTES_MAX {
-            return index.min(sending);
-        }
         let others = raft.prs().iter().filter(|(id, _)| **id != self.options.member_id.0);
-        let lacking = others.filter(|(id, progress)| leads && is_there(**id) && progress.matched > 0);
+        let first = raft.raft_log.first_index();
+        let has_next = |progress: &Progress| progress.matched > 0 && progress.matched + 1 >= first;
+        let lacking = others.filter(|(id, progress)| leads && is_there(**id) && has_next(progress));
         let matched = lacking.map(|(_, progress)| Index::new(progress.matched)).min().unwrap_or(index);
-        let index = if held_bytes > TAIL_BYTES_MAX { index } else { index - catch_up_entries };
-        index.min(sending).min(matched)
+        let through = if held_bytes > TAIL_BYTES_MAX { index } else { index - catch_up_entries };
+        let through = through.min(sending).min(matched);
+        (if held_bytes > self.lacked_bytes_max { index } else { through }, through)
     }
 }
 

@@ -9,7 +9,8 @@ use kuorum_proto::etcdserverpb::PutRequest;
 use crate::cluster::{Change, MemberId, Reconfiguration};
 use crate::command::Command;
 use crate::consensus::answers::{Answer, Waiter};
-use crate::consensus::effects::{Forward, SendSnapshot};
+use crate::consensus::effects::{Forward, Release, SendSnapshot};
+use crate::consensus::older::Lacked;
 use crate::consensus::proposals::Verdict;
 use crate::log::EntryKind;
 
@@ -70,6 +71,7 @@ struct Bench {
     marks: Vec<SnapshotMark>,
     snapshot_wanted: bool,
     snapshot: Option<SendSnapshot>,
+    lacked: Option<Lacked>,
     install: Option<Index>,
     dead: Option<String>,
     remarks: Vec<String>,
@@ -105,6 +107,7 @@ impl Bench {
             marks: Vec::new(),
             snapshot_wanted: false,
             snapshot: None,
+            lacked: None,
             install: None,
             dead: None,
             remarks: Vec::new(),
@@ -146,6 +149,7 @@ impl Bench {
         self.marks.extend(effects.appends.into_iter().filter_map(|append| append.mark));
         self.snapshot_wanted |= effects.snapshot_wanted;
         self.snapshot = effects.snapshot.or(self.snapshot.take());
+        self.lacked = effects.lacked.or(self.lacked.take());
         self.install = effects.install.or(self.install.take());
         self.committed.extend(effects.committed);
         self.reads.extend(effects.reads);
@@ -966,7 +970,7 @@ fn a_release_keeps_entries_for_members_that_lag() {
     assert!(bench.driver.wants_durable_store(Index::new(121)));
     assert!(!bench.driver.wants_durable_store(Index::new(121)), "asked twice");
     bench.handle(Event::StoreDurable { index: Index::new(121) });
-    let Release { mark, through } = bench.released.take().unwrap();
+    let Release { mark, through, .. } = bench.released.take().unwrap();
     assert_eq!((mark.index.get(), mark.term.get(), &mark.voters[..], through.get()), (121, 2, &[ME][..], 111));
     assert_eq!(bench.driver.node.store().first(), Index::new(112));
     // An answer that comes late lets go of nothing more, and the log goes on.
@@ -1356,6 +1360,92 @@ fn a_member_that_lacks_what_the_log_let_go_of_is_sent_rows() {
 }
 
 #[test]
+fn entries_that_follow_the_rows_come_from_the_log_when_memory_has_let_go_of_them() {
+    let mut bench = lagging();
+    bench.driver.set_lacked_bytes_max(0);
+    bench.handle(Event::SnapshotReady(mark(200, 1)));
+    bench.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
+    assert!(bench.snapshot.is_some());
+    for _ in 0..100 {
+        bench.propose();
+    }
+    bench.write();
+    bench.step(MessageType::MsgAppendResponse, 3, |message| message.index = 301);
+    bench.apply();
+    bench.handle(Event::StoreDurable { index: Index::new(301) });
+    let Release { through, unloaded, .. } = bench.released.take().unwrap();
+    assert_eq!((through.get(), unloaded.get()), (200, 301));
+    assert_eq!(bench.driver.node.store().first(), Index::new(302));
+
+    bench.handle(Event::SnapshotSent { to: Some(MemberId(2)), arrived: true });
+    bench.step(MessageType::MsgAppendResponse, 2, |message| message.index = 200);
+    assert!(bench.lacked.take().is_some());
+    bench.messages.clear();
+    let term = bench.term();
+    bench.handle(Event::Reread(vec![entry(201, term, ""), entry(202, term, "")]));
+    let next = bench.messages.iter().find(|message| message.to == 2 && !message.entries.is_empty()).unwrap();
+    assert_eq!((next.index, next.log_term, next.entries[0].index, next.entries.len()), (200, 1, 201, 2));
+    // The rest is no longer in the log: rows are needed again.
+    assert!(bench.lacked.take().is_some());
+    bench.snapshot_wanted = false;
+    bench.handle(Event::Reread(Vec::new()));
+    bench.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
+    assert!(bench.snapshot_wanted);
+}
+
+#[test]
+fn a_log_that_is_too_long_can_let_go_of_all_that_has_left_memory() {
+    let mut bench = lagging();
+    bench.handle(Event::SnapshotReady(mark(200, 1)));
+    bench.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
+    for (lacked_bytes_max, last) in [(0, 301), (u64::MAX, 401)] {
+        bench.driver.set_lacked_bytes_max(lacked_bytes_max);
+        for _ in 0..100 {
+            bench.propose();
+        }
+        bench.write();
+        bench.step(MessageType::MsgAppendResponse, 3, |message| message.index = last);
+        bench.apply();
+        bench.handle(Event::StoreDurable { index: Index::new(last) });
+        let Release { through, unloaded, .. } = bench.released.take().unwrap();
+        assert_eq!((through.get(), unloaded.get()), (200, 301));
+    }
+}
+
+#[test]
+fn a_member_that_needs_rows_keeps_nothing_in_the_log_before_they_are_sent() {
+    let mut bench = Bench::new(tail(0, 200, 200, &[1, 2, 3]), 200);
+    bench.driver.set_lacked_bytes_max(0);
+    bench.elect();
+    bench.acknowledge(200);
+    bench.tick(1);
+    // Member 3 takes a hundred entries more, and member 2 none.
+    let release = |bench: &mut Bench| {
+        for _ in 0..100 {
+            bench.propose();
+        }
+        bench.write();
+        let last = bench.driver.node.raft.raft_log.last_index();
+        bench.step(MessageType::MsgAppendResponse, 3, |message| message.index = last);
+        bench.apply();
+        bench.handle(Event::StoreDurable { index: Index::new(last) });
+        bench.released.take().unwrap().through.get()
+    };
+    assert_eq!(release(&mut bench), 200);
+    // The log became too long, and let go of all.
+    bench.step(MessageType::MsgAppendResponse, 2, |message| {
+        (message.index, message.reject, message.reject_hint) = (300, true, 200);
+    });
+    assert!(bench.lacked.take().is_some());
+    bench.handle(Event::Reread(Vec::new()));
+    assert!(bench.snapshot_wanted);
+    assert_eq!(release(&mut bench), 391);
+    let term = bench.term();
+    bench.handle(Event::SnapshotReady(mark(401, term)));
+    assert_eq!(release(&mut bench), 401, "what follows the rows");
+}
+
+#[test]
 fn rows_that_did_not_arrive_are_made_ready_again() {
     let mut bench = lagging();
     bench.handle(Event::SnapshotReady(mark(200, 1)));
@@ -1427,6 +1517,17 @@ fn rows_take_the_place_of_log_and_store_before_anything_vouches_for_them() {
     assert_eq!(bench.apply(), [52]);
     bench.tick(30);
     assert_eq!(bench.driver.node.raft.state, StateRole::Candidate);
+}
+
+#[test]
+fn the_log_hears_of_rows_before_it_is_released() {
+    let mut bench = following();
+    bench.handle(Event::SnapshotArrived { from: MemberId(2), term: Term::new(7), mark: mark(50, 7) });
+    bench.applied = Index::new(50);
+    bench.handle(Event::StoreDurable { index: Index::new(50) });
+    assert!(bench.released.is_none() && bench.marks.is_empty());
+    bench.handle(Event::Installed { index: Index::new(50) });
+    assert_eq!(bench.marks, [mark(50, 7)]);
 }
 
 #[test]

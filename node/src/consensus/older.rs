@@ -1,0 +1,249 @@
+//! Entries that have left memory. The log on disk still has them, for members that lack them.
+//!
+//! Raft asks for them as for any others. It is told to ask again, and a chunk of them is read from the log meanwhile. So the
+//! raft thread never waits for the disk.
+
+use std::cell::Cell;
+
+use raft::eraftpb::{Entry, EntryType};
+use raft::{GetEntriesContext, StorageError};
+
+use crate::log::{EntryKind, Index, LogEntry, Reader, Term};
+
+pub(super) struct Older {
+    /// Where each term begins. The first place is that of the entry before the first that the log has.
+    terms: Vec<(Index, Term)>,
+    /// The entries that change the members.
+    changes: Vec<Index>,
+    /// The entries that were read last.
+    chunk: Vec<Entry>,
+    /// The next question for which entries are to be read, and the first of them. Raft asks through `&self`.
+    asked: Cell<Option<(Index, GetEntriesContext)>>,
+    /// The question for which entries are being read, and the first of them.
+    reading: Option<(Index, GetEntriesContext)>,
+}
+
+/// Entries that are to be read from the log.
+pub(crate) struct Lacked {
+    first: Index,
+    last: Index,
+    terms: Vec<(Index, Term)>,
+    changes: Vec<Index>,
+}
+
+impl Older {
+    /// Begins behind this entry.
+    pub(super) fn new(before: (Index, Term)) -> Older {
+        let (terms, changes) = (vec![before], Vec::new());
+        Older { terms, changes, chunk: Vec::new(), asked: Cell::default(), reading: None }
+    }
+
+    /// Begins anew behind this entry. What is being read is reported all the same, and must not answer a later question.
+    pub(super) fn restart(&mut self, before: (Index, Term)) {
+        *self = Older { reading: self.reading.take(), ..Older::new(before) };
+    }
+
+    /// The entry before the first that the log has.
+    pub(super) fn before(&self) -> Index {
+        self.terms[0].0
+    }
+
+    pub(super) fn term_of(&self, index: Index) -> Option<Term> {
+        term_of(&self.terms, index)
+    }
+
+    /// Takes in the next entry that leaves memory.
+    pub(super) fn push(&mut self, entry: &Entry) {
+        let (index, term) = (Index::new(entry.index), Term::new(entry.term));
+        if self.terms.last().is_none_or(|(_, last)| *last != term) {
+            self.terms.push((index, term));
+        }
+        if entry.get_entry_type() != EntryType::EntryNormal {
+            self.changes.push(index);
+        }
+    }
+
+    /// Forgets entries up to `through`, which has left memory.
+    pub(super) fn release(&mut self, through: Index) {
+        let Some(last) = self.terms.partition_point(|(first, _)| *first <= through).checked_sub(1) else { return };
+        self.terms.drain(..last);
+        self.terms[0].0 = through;
+        self.changes.retain(|index| *index > through);
+        if self.chunk.last().is_some_and(|entry| entry.index <= through.get()) {
+            self.chunk = Vec::new();
+        }
+    }
+
+    /// Returns what was read from `low` on.
+    ///
+    /// # Errors
+    /// `LogTemporarilyUnavailable` if `low` has to be read first, and `Compacted` if the log no longer has it.
+    pub(super) fn entries(&self, low: Index, question: GetEntriesContext) -> raft::Result<&[Entry]> {
+        // Raft can wait for what a member lacks, but not for what is to be applied. That is always in memory.
+        if low <= self.before() || !question.can_async() {
+            return Err(StorageError::Compacted.into());
+        }
+        let first = self.chunk.partition_point(|entry| entry.index < low.get());
+        let read = &self.chunk[first..];
+        if read.first().is_some_and(|entry| entry.index == low.get()) {
+            return Ok(read);
+        }
+        let is_being_read = self.reading.as_ref().is_some_and(|(first, _)| *first == low);
+        if !is_being_read {
+            // Another member's question stays, or one that asks often would keep the others waiting. Raft asks again.
+            let earlier = self.asked.take().filter(|(first, _)| *first != low);
+            self.asked.set(earlier.or(Some((low, question))));
+        }
+        Err(StorageError::LogTemporarilyUnavailable.into())
+    }
+
+    /// The entries to read for the next question, up to `last`. `None` while others are being read.
+    pub(super) fn lacked(&mut self, last: Index) -> Option<Lacked> {
+        if self.reading.is_some() {
+            return None;
+        }
+        // Entries that were released since are not looked for. That search would end only with the log.
+        let (first, question) = self.asked.take().filter(|(first, _)| *first > self.before())?;
+        self.reading = Some((first, question));
+        Some(Lacked { first, last, terms: self.terms.clone(), changes: self.changes.clone() })
+    }
+
+    /// Takes in entries that were read, and returns the question for which that was done. If there are none, the log no longer
+    /// has the first that was asked for. It may still have later ones, which other members lack.
+    pub(super) fn take(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
+        let (first, question) = self.reading.take()?;
+        if entries.is_empty() {
+            self.release(first);
+        }
+        self.chunk = entries.into_iter().map(Entry::from).collect();
+        Some(question)
+    }
+}
+
+impl Lacked {
+    /// Reads the first of them. Returns none if the log no longer has them.
+    pub(crate) fn read(&self, log: &mut Reader) -> Vec<LogEntry> {
+        let is_valid = |entry: &LogEntry| {
+            // A member that went on alone has emptied changes of the members, and its log has both entries, of one term.
+            let is_change = entry.kind != EntryKind::Normal;
+            term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.changes.contains(&entry.index)
+        };
+        log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
+            crate::warn!(
+                "a member lacks entries that are no longer in the log, and gets the whole store",
+                index = self.first.get(),
+                error = error.to_string()
+            );
+            Vec::new()
+        })
+    }
+}
+
+/// The term of an entry. `None` for one before the first term begins.
+fn term_of(terms: &[(Index, Term)], index: Index) -> Option<Term> {
+    let begun = terms.partition_point(|(first, _)| *first <= index);
+    begun.checked_sub(1).map(|last| terms[last].1)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::log::{Log, LogOptions, MemDisk, Metadata};
+
+    fn entry(index: u64) -> LogEntry {
+        LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data: "data".into() }
+    }
+
+    /// Entries 1 to 9 have left memory.
+    fn older() -> Older {
+        let mut older = Older::new((Index::new(0), Term::new(0)));
+        for index in 1..=9 {
+            older.push(&entry(index).into());
+        }
+        older
+    }
+
+    /// Asks for entries from `low` on. Returns how many are there.
+    fn ask(older: &Older, low: u64) -> raft::Result<usize> {
+        older.entries(Index::new(low), GetEntriesContext::empty(true)).map(<[Entry]>::len)
+    }
+
+    /// The first entry that is to be read.
+    fn lacked(older: &mut Older) -> Option<u64> {
+        older.lacked(Index::new(9)).map(|lacked| lacked.first.get())
+    }
+
+    #[test]
+    fn one_member_whose_entries_are_gone_takes_none_from_others() {
+        let mut older = older();
+        assert_eq!(ask(&older, 2), Err(StorageError::LogTemporarilyUnavailable.into()));
+        assert_eq!(lacked(&mut older), Some(2));
+        assert!(older.take(Vec::new()).is_some());
+        assert_eq!(ask(&older, 2), Err(StorageError::Compacted.into()));
+        assert_eq!(ask(&older, 3), Err(StorageError::LogTemporarilyUnavailable.into()));
+        assert_eq!(lacked(&mut older), Some(3));
+    }
+
+    #[test]
+    fn members_that_lack_entries_take_turns() {
+        let mut older = older();
+        assert!(ask(&older, 2).is_err());
+        assert_eq!(lacked(&mut older), Some(2));
+        // Another member asks once, and the first one again and again.
+        for low in [2, 7, 2] {
+            assert!(ask(&older, low).is_err());
+        }
+        assert!(older.take(vec![entry(2), entry(3)]).is_some());
+        assert!(ask(&older, 4).is_err());
+        assert_eq!(lacked(&mut older), Some(7));
+        assert!(ask(&older, 4).is_err());
+        assert!(older.take(vec![entry(7)]).is_some());
+        assert_eq!(lacked(&mut older), Some(4));
+    }
+
+    #[test]
+    fn entries_that_are_released_before_they_are_read_are_not_looked_for() {
+        let mut older = older();
+        assert!(ask(&older, 2).is_err());
+        older.release(Index::new(5));
+        assert_eq!(lacked(&mut older), None);
+        assert!(ask(&older, 6).is_err());
+        assert_eq!(lacked(&mut older), Some(6));
+    }
+
+    #[test]
+    fn entries_read_before_another_members_rows_came_answer_no_later_question() {
+        let mut older = older();
+        assert!(ask(&older, 2).is_err());
+        assert_eq!(lacked(&mut older), Some(2));
+        older.restart((Index::new(20), Term::new(1)));
+        older.push(&entry(21).into());
+        assert!(ask(&older, 21).is_err());
+        assert_eq!(lacked(&mut older), None, "one after the other");
+        assert!(older.take(vec![entry(2)]).is_some());
+        assert!(ask(&older, 21).is_err());
+        assert_eq!(lacked(&mut older), Some(21));
+        assert!(older.take(vec![entry(21)]).is_some());
+        assert_eq!(ask(&older, 21), Ok(1));
+    }
+
+    #[test]
+    fn a_change_of_the_members_that_was_emptied_is_read_as_it_is_now() {
+        let change = LogEntry { kind: EntryKind::ConfChange, ..entry(2) };
+        let entries = [entry(1), LogEntry { data: "".into(), ..entry(2) }, entry(3)];
+        let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 1 };
+        let options = LogOptions { segment_bytes: 4096, unsafe_no_fsync: false };
+        let mut log = Log::create(Arc::new(MemDisk::new()), metadata, options).unwrap();
+        log.append(&[entry(1), change, entry(3)], None, true).unwrap();
+        log.append(&entries[1..], None, true).unwrap();
+        let mut older = Older::new((Index::new(0), Term::new(0)));
+        for held in entries.clone() {
+            older.push(&held.into());
+        }
+        assert!(ask(&older, 1).is_err());
+        let lacked = older.lacked(Index::new(3)).unwrap();
+        assert_eq!(lacked.read(&mut log.reader()), entries);
+    }
+}

@@ -8,6 +8,7 @@
 //! ```text
 //! leader                                   the other member
 //!   Head  term, entry, members      ->
+//!   Rows  the store's size          ->     it is refused if the disk has no room for it
 //!   Rows  space, rows ...           ->     rows are taken into a store of their own
 //!   End   how many, their checksum  ->     it is made durable and opened, raft is told
 //!                                   <-     Taken

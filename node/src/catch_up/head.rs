@@ -2,17 +2,20 @@
 //!
 //! ```text
 //! head  term u64, index u64, term of that entry u64, voters: u32 and that many u64, learners: the same
-//! rows  space u8, for each row: key: u32 and that many bytes, value: the same
+//! rows  space u8, for each row: key: u32 and that many bytes, value: the same; the first frame says the store's size
 //! end   rows u64, crc32c of the frames of rows u32
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::cluster;
 use crate::log::{Index, SnapshotMark, Term};
 use crate::storage::{Row, Space};
 
 /// Members that may be named: far more than a cluster has.
 const MEMBERS_MAX: usize = 10_000;
+/// Words in a refusal by which the sender knows that the next try can wait.
+pub(super) const NO_ROOM: &str = "no room for the leader's store";
 
 /// The store that is sent, and the term in which its sender leads.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,6 +67,23 @@ pub(super) fn encode_row((key, value): &Row, out: &mut Vec<u8>) {
     for part in [key, value] {
         out.put_u32_le(u32::try_from(part.len()).expect("a row is far smaller than 4 GiB"));
         out.put_slice(part);
+    }
+}
+
+/// Writes how many bytes the store takes, about. The size stands in the row that says whose store it is. No member takes over
+/// that row from another, so builds that do not know of the size pass over it.
+pub(super) fn encode_size(bytes: u64, out: &mut Vec<u8>) {
+    encode_space(Space::Sys, out);
+    encode_row(&(Bytes::from_static(cluster::IDENTITY_ROW), Bytes::copy_from_slice(&bytes.to_le_bytes())), out);
+}
+
+/// The size of the store, if these rows say it.
+pub(super) fn decode_size(space: Space, rows: &[Row]) -> Option<u64> {
+    match rows {
+        [(name, value)] if space == Space::Sys && name == cluster::IDENTITY_ROW => {
+            <[u8; 8]>::try_from(&value[..]).ok().map(u64::from_le_bytes)
+        }
+        _ => None,
     }
 }
 
@@ -131,6 +151,11 @@ mod tests {
         assert_eq!(whole, [1, 1 + 4 + 1 + 4 + 5]);
         bytes[0] = 9;
         assert_eq!(decode_rows(&bytes), Err("rows of an unknown space"));
+        bytes.clear();
+        encode_size(7 << 30, &mut bytes);
+        let (space, rows) = decode_rows(&bytes).unwrap();
+        assert_eq!((decode_size(space, &rows), decode_size(Space::Kv, &rows)), (Some(7 << 30), None));
+        assert_eq!(decode_size(space, &[(rows[0].0.clone(), "{}".into())]), None, "whose store it is");
         bytes.clear();
         encode_end(9, 8, &mut bytes);
         assert_eq!(decode_end(&bytes), Ok((9, 8)));

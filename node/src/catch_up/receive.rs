@@ -197,6 +197,19 @@ pub(crate) fn index_dump(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
+/// Refuses rows for which there is no room beside the store in use.
+fn check_room(dir: &Path, needed_bytes: u64) -> io::Result<()> {
+    room::check(dir, needed_bytes).map_err(|error| {
+        let (needed_mib, left_mib) = (needed_bytes.div_ceil(1 << 20), room::left_bytes(dir) >> 20);
+        let words = format!(
+            "{}: the member needs {needed_mib} MiB for it beside its own store, and has {left_mib} MiB; make room on its disk, \
+             or stop it and run `kuorum member rebuild`, which removes its own store first",
+            head::NO_ROOM
+        );
+        io::Error::new(error.kind(), words)
+    })
+}
+
 /// The rows of a connection, one by one.
 struct Rows<'a> {
     /// Where they are stored.
@@ -218,9 +231,10 @@ impl Rows<'_> {
             let (kind, payload) = self.connection.receive(SILENCE_MAX).map_err(failed)?;
             match kind {
                 Kind::Rows => {
-                    room::check(self.dir, payload.len() as u64).map_err(failed)?;
                     self.sum = crc32c::crc32c_append(self.sum, payload);
                     let (space, rows) = head::decode_rows(payload).map_err(io::Error::other).map_err(failed)?;
+                    let needed_bytes = head::decode_size(space, &rows).unwrap_or(payload.len() as u64);
+                    check_room(self.dir, needed_bytes).map_err(failed)?;
                     let own = |(name, _): &Row| space == Space::Sys && name == cluster::IDENTITY_ROW;
                     let before = rows.len();
                     self.waiting.extend(rows.into_iter().filter(|row| !own(row)).map(|row| (space, row)));

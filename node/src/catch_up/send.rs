@@ -26,6 +26,8 @@ const BYTES_PER_SECOND: u64 = 64 << 20;
 const READY_PATIENCE: Duration = Duration::from_secs(10);
 /// The pause after a transfer that failed.
 const FAILED_PAUSE: Duration = Duration::from_secs(3);
+/// The pause after a member had no room. Somebody has to make some first. Other members that need rows wait as well.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
 /// How long a member may take to make the rows durable and to read them once.
 const TAKEN_PATIENCE: Duration = Duration::from_secs(600);
 /// How often it is looked meanwhile whether it is a member still.
@@ -58,15 +60,15 @@ impl Sender {
         let (orders, ordered) = crossbeam_channel::bounded(1);
         let sender = self.clone();
         let started = std::thread::Builder::new().name("snapshot-out".into()).spawn(move || {
-            let (to, arrived) = sender.transfer(&ordered);
-            if to.is_some() && !arrived {
+            let (to, sent) = sender.transfer(&ordered);
+            if let Err(pause) = sent {
                 // Raft asks again at once, and what went wrong may last.
-                std::thread::sleep(FAILED_PAUSE);
+                std::thread::sleep(pause);
             }
             *sender.0.transfer.lock() = None;
             // An order that came a moment too late is not carried out.
             let late = ordered.try_recv().ok().map(|order| order.to);
-            sender.0.inbox.push(Event::SnapshotSent { to: to.or(late), arrived });
+            sender.0.inbox.push(Event::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
         });
         match started {
             Ok(_) => *transfer = Some(orders),
@@ -83,20 +85,23 @@ impl Sender {
         }
     }
 
-    /// Returns to whom rows were sent, if to anybody, and whether they are safe there.
-    fn transfer(&self, ordered: &crossbeam_channel::Receiver<SendSnapshot>) -> (Option<MemberId>, bool) {
+    /// Returns to whom rows were sent, if to anybody. If they are not safe there, returns how long the next try is to wait.
+    fn transfer(
+        &self,
+        ordered: &crossbeam_channel::Receiver<SendSnapshot>,
+    ) -> (Option<MemberId>, Result<(), Duration>) {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
                 crate::error!("the store can't be read for a snapshot", error = error);
-                return (None, false);
+                return (None, Err(Duration::ZERO));
             }
         };
         self.0.inbox.push(Event::SnapshotReady(mark.clone()));
-        let Ok(order) = ordered.recv_timeout(READY_PATIENCE) else { return (None, false) };
+        let Ok(order) = ordered.recv_timeout(READY_PATIENCE) else { return (None, Err(Duration::ZERO)) };
         let (to, index) = (order.to, mark.index);
         if order.mark != mark {
-            return (Some(to), false);
+            return (Some(to), Err(FAILED_PAUSE));
         }
         let head = Head { term: order.term, mark };
         let transfers = metrics::get().transfers(metrics::Way::ToMember, &to.to_string());
@@ -108,16 +113,18 @@ impl Sender {
                     "snapshot-index" = index.get(),
                     bytes = bytes
                 );
-                (Some(to), true)
+                (Some(to), Ok(()))
             }
             Err(error) => {
+                let error = error.to_string();
+                let pause = if error.contains(head::NO_ROOM) { NO_ROOM_PAUSE } else { FAILED_PAUSE };
                 crate::warn!(
                     "failed to send database snapshot",
                     "remote-peer-id" = to.to_string(),
                     "snapshot-index" = index.get(),
-                    error = error.to_string()
+                    error = error
                 );
-                (Some(to), false)
+                (Some(to), Err(pause))
             }
         }
     }
@@ -131,33 +138,16 @@ impl Sender {
         Ok((export, mark))
     }
 
-    /// Sends head, rows and end, and waits for the other side's word. Returns how many bytes the rows took.
+    /// Sends a store, and waits for the other side's word. Returns how many bytes the rows took.
     fn stream(&self, to: MemberId, head: &Head, export: Export) -> io::Result<u64> {
         let mut connection = self.0.peers.converse(to)?;
-        connection.send(Kind::Head, |out| head.encode(out))?;
-        let mut pace = Pace::begin();
-        let (mut rows, mut sum, mut open) = (0, 0, None);
-        let mut frame = Vec::new();
-        for found in export.into_rows() {
-            let (space, row) = found.map_err(io::Error::other)?;
-            if open != Some(space) || frame.len() >= FRAME_BYTES {
-                if !self.0.shared.leads_in(head.term) {
-                    // Raft would not take them there, and those of the next leader would have to wait.
-                    return Err(io::Error::other("this member leads no longer"));
-                }
-                flush(&mut connection, &mut frame, &mut sum, &mut pace)?;
-                head::encode_space(space, &mut frame);
-                open = Some::<Space>(space);
-            }
-            head::encode_row(&row, &mut frame);
-            rows += 1;
-        }
-        flush(&mut connection, &mut frame, &mut sum, &mut pace)?;
-        connection.send(Kind::End, |out| head::encode_end(rows, sum, out))?;
+        let bytes = self
+            .send_rows(&mut connection, head, export)
+            .map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
         let mut waited = Duration::ZERO;
         loop {
             match connection.receive(TAKEN_LOOK) {
-                Ok((Kind::Taken, _)) => return Ok(pace.bytes),
+                Ok((Kind::Taken, _)) => return Ok(bytes),
                 Ok((_, words)) => return Err(io::Error::other(String::from_utf8_lossy(words).into_owned())),
                 // One that hangs and is removed must not keep the next one waiting.
                 Err(error) if is_late(&error) && waited < TAKEN_PATIENCE && self.0.peers.knows(to) => {
@@ -166,6 +156,44 @@ impl Sender {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Sends head, rows and end. Returns how many bytes the rows took.
+    fn send_rows(&self, connection: &mut Conversation, head: &Head, export: Export) -> io::Result<u64> {
+        connection.send(Kind::Head, |out| head.encode(out))?;
+        let mut pace = Pace::begin();
+        // The row with the size counts.
+        let (mut rows, mut sum, mut open) = (1, 0, None);
+        let mut frame = Vec::new();
+        head::encode_size(self.0.store.get().sizes().in_use_bytes, &mut frame);
+        for found in export.into_rows() {
+            let (space, row) = found.map_err(io::Error::other)?;
+            if open != Some(space) || frame.len() >= FRAME_BYTES {
+                if !self.0.shared.leads_in(head.term) {
+                    // Raft would not take them there, and those of the next leader would have to wait.
+                    return Err(io::Error::other("this member leads no longer"));
+                }
+                flush(connection, &mut frame, &mut sum, &mut pace)?;
+                head::encode_space(space, &mut frame);
+                open = Some::<Space>(space);
+            }
+            head::encode_row(&row, &mut frame);
+            rows += 1;
+        }
+        flush(connection, &mut frame, &mut sum, &mut pace)?;
+        connection.send(Kind::End, |out| head::encode_end(rows, sum, out))?;
+        Ok(pace.bytes)
+    }
+}
+
+/// The reason that the other side gave before it closed the connection.
+fn refusal(connection: &mut Conversation, error: &io::Error) -> Option<io::Error> {
+    if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
+        return None;
+    }
+    match connection.receive(TAKEN_LOOK) {
+        Ok((Kind::Refused, words)) => Some(io::Error::other(String::from_utf8_lossy(words).into_owned())),
+        Ok(_) | Err(_) => None,
     }
 }
 

@@ -29,6 +29,7 @@ pub(crate) mod age;
 pub(crate) mod budget;
 pub(crate) mod clock;
 pub(crate) mod command;
+pub(crate) mod dns;
 pub(crate) mod files;
 pub(crate) mod inbox;
 pub(crate) mod method;

@@ -8,7 +8,6 @@
 
 mod dns;
 mod registry;
-mod srv;
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};

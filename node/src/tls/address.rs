@@ -3,6 +3,7 @@
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use super::Certificate;
+use crate::dns;
 
 /// Asks the name server where the certificate names hosts and no addresses, and so may take seconds.
 ///
@@ -14,22 +15,20 @@ pub(crate) fn check(certificate: &Certificate, address: IpAddr) -> Result<(), St
     if ip_addresses.contains(&address) || (ip_addresses.is_empty() && dns_names.is_empty()) {
         return Ok(());
     }
-    // A wildcard can't be looked up, so the name of the address is asked for. Where there is no name server, that takes longer
+    // A wildcard can't be looked up, so the names of the address are asked for. Where there is no name server, that takes longer
     // than a handshake may.
-    let own_name = match dns_names.is_empty() {
-        true => String::new(),
-        false => dns_lookup::lookup_addr(&address).unwrap_or_default(),
-    };
-    let is_own_name = |name: &str| match name.strip_prefix('*') {
-        Some(domain) => own_name.ends_with(domain),
-        None => own_name == name,
-    };
-    let leads_here = |name: &str| {
-        let addresses = (name, 0).to_socket_addrs();
+    let is_named = |host: &String| dns_names.iter().any(|name| is_name_of(name, host));
+    let leads_here = |name: &String| {
+        let addresses = (name.as_str(), 0).to_socket_addrs();
         addresses.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address))
     };
-    let mut names = dns_names.iter().map(String::as_str);
-    if names.clone().any(is_own_name) || names.any(|name| !name.starts_with('*') && leads_here(name)) {
+    let host = if dns_names.is_empty() { None } else { dns_lookup::lookup_addr(&address).ok() };
+    if host.as_ref().is_some_and(is_named)
+        || dns_names.iter().filter(|name| !name.starts_with('*')).any(leads_here)
+        // The system tells one name, and a pod of Kubernetes has one for each of its services. Where it finds none, asking again would
+        // only take time from the next who connects.
+        || (host.is_some() && dns::names_of(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
+    {
         return Ok(());
     }
     let addresses = ip_addresses.iter().map(ToString::to_string);
@@ -40,6 +39,14 @@ pub(crate) fn check(certificate: &Certificate, address: IpAddr) -> Result<(), St
          --peer-skip-client-san-verification",
         known.join(", ")
     ))
+}
+
+/// Whether a name in a certificate stands for this host. A wildcard stands for any beginning, and only before a dot, as in etcd.
+fn is_name_of(name: &str, host: &str) -> bool {
+    match name.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
+        Some(domain) => host.ends_with(domain),
+        None => host == name,
+    }
 }
 
 #[cfg(test)]
@@ -59,5 +66,12 @@ mod tests {
         assert_eq!(check(&["10.0.0.1"], &["localhost"]), Ok(()));
         let refused = check(&["10.0.0.1"], &["nowhere.invalid"]).unwrap_err();
         assert!(refused.starts_with("x509: certificate is valid for 10.0.0.1, nowhere.invalid, not 127.0.0.1"));
+    }
+
+    #[test]
+    fn a_wildcard_stands_for_the_hosts_of_a_domain() {
+        let stands_for = |name| is_name_of(name, "m0.etcd.svc");
+        assert!(stands_for("*.etcd.svc") && stands_for("*.svc") && stands_for("m0.etcd.svc"));
+        assert!(!stands_for("*.other.svc") && !stands_for("*") && !stands_for("*cd.svc"));
     }
 }

@@ -12,8 +12,8 @@ const FLOORS: [(&str, &[&str]); 8] = [
     (
         "ground",
         &[
-            "sabotage", "clock", "files", "age", "inbox", "budget", "method", "trace", "config", "tls", "metrics",
-            "sorted",
+            "sabotage", "clock", "files", "dns", "age", "inbox", "budget", "method", "trace", "config", "tls",
+            "metrics", "sorted",
         ],
     ),
     ("disk, wire", &["storage", "log", "cluster", "transport", "channel"]),

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use anyhow::bail;
 
-use super::srv;
 use crate::config::{DnsConfig, Scheme, Url};
+use crate::dns;
 
 /// Names of services, and the scheme of the URLs that their records stand for.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
@@ -29,7 +29,7 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
     for (service, scheme) in SERVICES {
         let suffix = if dns.service.is_empty() { String::new() } else { format!("-{}", dns.service) };
         let query = format!("_{service}{suffix}._tcp.{}", dns.domain);
-        match srv::places(&query) {
+        match dns::places(&query) {
             Ok(places) => found.extend(places.iter().filter_map(|(host, port)| Found::new(scheme, host, *port))),
             Err(error) => last = Some(anyhow::Error::from(error).context(query)),
         }

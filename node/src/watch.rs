@@ -343,6 +343,11 @@ impl WatchRequests {
         self.ask(Event::Progress { stream: self.stream }, 0);
     }
 
+    /// Says that the client makes no more requests. The stream ends with its last watcher.
+    pub(crate) fn end(&self) {
+        self.ask(Event::AskedAll { stream: self.stream }, 0);
+    }
+
     fn ask(&self, event: Event, more_bytes: usize) {
         let bytes = size_of::<Message>() + more_bytes;
         self.outbox.add_request(bytes);
@@ -358,7 +363,7 @@ pub(crate) struct WatchResponses {
 }
 
 impl WatchResponses {
-    /// Waits for the next response. Returns `None` when the node stops.
+    /// Waits for the next response. Returns `None` when the stream has ended or the node stops.
     pub(crate) async fn next(&mut self) -> Option<Response> {
         loop {
             let taken = self.outbox.next().await?;
@@ -366,6 +371,11 @@ impl WatchResponses {
                 return Some(response);
             }
         }
+    }
+
+    /// Returns true when nothing more can happen on the stream.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.outbox.has_ended()
     }
 
     /// Returns the next response if there is one already.

@@ -72,6 +72,25 @@ async fn impolite_idle(member: &Member) {
     answer.unwrap();
 }
 
+/// Case 13's other half (etcd#20484, jetcd#1510). A client that cancels its watcher and asks no more is let go.
+#[test]
+fn a_watch_stream_ends_with_its_last_watcher_once_the_client_asks_no_more() {
+    use pb::watch_request::RequestUnion;
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &[]).await;
+        let create = pb::WatchCreateRequest { key: "k".into(), watch_id: 7, ..pb::WatchCreateRequest::default() };
+        let cancel = pb::WatchCancelRequest { watch_id: 7 };
+        let requests = [RequestUnion::CreateRequest(create), RequestUnion::CancelRequest(cancel)]
+            .map(|request| pb::WatchRequest { request_union: Some(request) });
+        let mut client = Client::new(&member.endpoint());
+        let mut stream = client.watch.watch(tokio_stream::iter(requests)).await.unwrap().into_inner();
+        assert!(stream.message().await.unwrap().unwrap().created);
+        assert!(stream.message().await.unwrap().unwrap().canceled);
+        let end = tokio::time::timeout(CALL_TIMEOUT, stream.message()).await.expect("the stream ends");
+        assert!(end.unwrap().is_none());
+    });
+}
+
 /// Case 12 (etcd#15220, #17507). The answer to a progress request never overtakes an event.
 #[test]
 fn progress_never_overtakes_an_event() {

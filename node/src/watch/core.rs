@@ -88,6 +88,10 @@ pub(super) enum Event {
     Progress {
         stream: u64,
     },
+    /// The client makes no more requests.
+    AskedAll {
+        stream: u64,
+    },
     /// The outbox of a stream whose watchers were put behind has drained.
     Drained {
         stream: u64,
@@ -171,6 +175,7 @@ impl Core {
             Event::Refuse { stream, reason } => self.refuse(stream, reason),
             Event::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
             Event::Progress { stream } => self.answer_progress(stream),
+            Event::AskedAll { stream } => self.hear_no_more(stream),
             Event::Drained { stream } => self.resume(stream),
             Event::Close { stream } => self.close(stream),
             Event::Tick { now_ms } => self.tick(now_ms),
@@ -332,6 +337,21 @@ impl Core {
         self.leaving.push(Box::new(closed.into_watchers()));
     }
 
+    fn hear_no_more(&mut self, id: u64) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.has_asked_all = true;
+            self.end_if_over(id);
+        }
+    }
+
+    /// Ends a stream on which nothing more can happen. Many clients wait for that before they close it.
+    fn end_if_over(&mut self, id: u64) {
+        if let Some(stream) = self.streams.get(&id).filter(|stream| stream.is_over()) {
+            stream.outbox.end();
+            self.close(id);
+        }
+    }
+
     /// Closes every stream, because the node stops.
     pub(super) fn close_all(&mut self) {
         self.streams.drain().for_each(|(_, stream)| stream.outbox.close());
@@ -453,9 +473,9 @@ impl Core {
         stream.send_control(&refusal, &self.options);
     }
 
-    fn cancel(&mut self, stream: u64, id: WatchId) {
+    fn cancel(&mut self, stream_id: u64, id: WatchId) {
         let header = Some(self.facts.header(self.revision.0));
-        let Some(stream) = self.streams.get_mut(&stream) else { return };
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         // An unknown id gets no answer, as in etcd.
         let Some(number) = stream.let_go(id) else { return };
         let canceled = WatchResponse { header, watch_id: id.0, canceled: true, ..WatchResponse::default() };
@@ -463,6 +483,7 @@ impl Core {
         if let Some(number) = number {
             self.forget(number);
         }
+        self.end_if_over(stream_id);
     }
 
     /// Sends one notice for the whole stream if every watcher of it has all changes. Otherwise sends none, as in

@@ -401,6 +401,8 @@ impl World {
             }
             "cancel" => parts.watch.handle(Event::Cancel { stream, id: args.number(1).unwrap_or(0) }),
             "progress" => parts.watch.handle(Event::Progress { stream }),
+            "asked-all" => parts.watch.handle(Event::AskedAll { stream }),
+            "ended" => return Ok(if outbox.has_ended() { "yes" } else { "no" }.to_owned()),
             "tick" => {
                 parts.watch.handle(Event::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
                 parts.watch.send_notices();
@@ -488,7 +490,7 @@ impl Runner for World {
                 self.apply_entry(EntryKind::ConfChange, change.encode(0))
             }
             "watch" | "cancel" | "progress" | "tick" | "catch-up" | "catch-up-once" | "events" | "count" | "close"
-            | "drained" | "look-for-memory" => self.watch(&command.name, &args),
+            | "drained" | "look-for-memory" | "asked-all" | "ended" => self.watch(&command.name, &args),
             "stream-bytes" => {
                 self.stream_bytes_max = usize::try_from(args.number(0).unwrap_or(0))?;
                 self.open();

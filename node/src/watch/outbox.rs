@@ -45,6 +45,8 @@ struct State {
     /// Wakes the stream's request side, which waits until another request may be made.
     asker: Option<Waker>,
     closed: bool,
+    /// True when it was closed because nothing more can happen on the stream.
+    ended: bool,
 }
 
 /// A response, and whose events it holds.
@@ -156,6 +158,15 @@ impl Outbox {
         if let Some(reader) = state.reader.take() {
             reader.wake();
         }
+    }
+
+    /// Notes that nothing more can happen on the stream.
+    pub(super) fn end(&self) {
+        self.0.lock().ended = true;
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.0.lock().ended
     }
 
     /// Closes the outbox and drops its responses, because the client is gone.

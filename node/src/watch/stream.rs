@@ -40,6 +40,8 @@ pub(super) struct Stream {
     awaiting: BTreeSet<(Revision, u64)>,
     /// True when the client asked for progress while watchers were behind.
     pub(super) asks_progress: bool,
+    /// True when the client makes no more requests.
+    pub(super) has_asked_all: bool,
     pub(super) notices: Notices,
     /// True when too much waits for the client. Its watchers stay behind until it has read.
     pub(super) full: bool,
@@ -80,6 +82,7 @@ impl Stream {
             turn: 0,
             awaiting: BTreeSet::new(),
             asks_progress: false,
+            has_asked_all: false,
             notices: Notices { next_ms: next_notices_ms, wanted: BTreeMap::new(), sent_below: None },
             full: false,
         }
@@ -161,6 +164,11 @@ impl Stream {
     pub(super) fn is_in_step(&self, revision: Revision) -> bool {
         let awaits = self.awaiting.last().is_some_and(|(asked, _)| *asked > revision);
         !self.watchers.is_empty() && self.without_watcher == 0 && !awaits
+    }
+
+    /// Returns true when nothing more can happen on this stream.
+    pub(super) fn is_over(&self) -> bool {
+        self.has_asked_all && self.watchers.len() == self.without_watcher
     }
 
     pub(super) fn watcher(&self, id: WatchId) -> Option<u64> {

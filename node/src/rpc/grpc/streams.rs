@@ -283,12 +283,18 @@ impl Steps for WatchSteps {
                 request = Self::request(&self.requests, &mut self.messages, tally), if !self.half_closed => {
                     match request? {
                         Some(request) => self.handle(request, tally),
-                        None => self.half_closed = true,
+                        None => {
+                            self.half_closed = true;
+                            self.requests.end();
+                        }
                     }
                 }
                 response = self.responses.next() => {
-                    let first = response.ok_or(Refusal::Stopped)?;
-                    return Ok(Some(self.with_others(&first, tally)));
+                    return match response {
+                        Some(first) => Ok(Some(self.with_others(&first, tally))),
+                        None if self.responses.has_ended() => Ok(None),
+                        None => Err(Refusal::Stopped.into()),
+                    };
                 }
             }
         }

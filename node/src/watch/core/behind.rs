@@ -120,6 +120,7 @@ impl Core {
         if std::mem::take(&mut stream.asks_progress) && is_in_step {
             self.answer_progress(id);
         }
+        self.end_if_over(id);
     }
 
     fn catch_up_with(&mut self, watchers: Vec<u64>) -> Result<(), ReadError> {

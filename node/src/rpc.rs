@@ -2,6 +2,7 @@
 //!
 //! [`listen`] binds, [`shards`] serves: one single-threaded runtime a core, a connection stays on the shard that got
 //! it. [`connection`] tells gRPC (HTTP/2) from pages (HTTP/1.1, see [`crate::http`]), and [`inflow`] joins small frames.
+//! [`authority`] lets clients in that give their server an impossible name.
 //! [`grpc`] finds the method, decodes, sets the deadline, counts, encodes. [`gateway`] brings it calls in JSON. [`reply`] frames
 //! every answer. [`places`] are for connections, [`client`] is what others know of one, and [`noted`] what the audit log is told.
 //!
@@ -11,6 +12,7 @@
 //! in flight to this process on a connection, sockets waiting for their shard, bytes of answers that wait for clients (flag), and of
 //! requests that wait for their end ([`unfinished`]).
 
+mod authority;
 mod call;
 mod client;
 mod connection;

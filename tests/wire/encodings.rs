@@ -1,8 +1,13 @@
 //! Messages that no client library would write. Kuorum must read the bytes like etcd.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
+use kuorum_tests::http2::{Said, Wire};
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, seed};
 use kuorum_tests::raw;
@@ -100,5 +105,36 @@ fn odd_messages_mean_what_they_mean_to_etcd() {
             answers += usize::from(ours.starts_with(char::is_numeric));
         }
         assert!(answers > MESSAGES / 10, "nearly all were refused: {answers}");
+    });
+}
+
+/// Go's clientv3 3.5.0 gives its server a name that is none.
+#[test]
+fn a_client_may_call_its_server_anything() {
+    block_on(async {
+        for subject in [Subject::kuorum(), Subject::etcd()] {
+            let member = Member::started(&subject, &[]).await;
+            let mut socket = TcpStream::connect(member.endpoint()).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            let mut wire = Wire::new("#initially=[127.0.0.1:2379]");
+            for _ in 0..3 {
+                wire.call("/etcdserverpb.KV/Put", b"\x0a\x01k\x12\x01v", true);
+                let mut messages = None;
+                while messages.is_none() {
+                    socket.write_all(&std::mem::take(&mut wire.out)).unwrap();
+                    let mut bytes = [0; 4_096];
+                    let count = socket.read(&mut bytes).unwrap();
+                    assert!(count > 0, "{}: the connection was closed", subject.name);
+                    wire.input.extend_from_slice(&bytes[..count]);
+                    let heard = wire.hear(|said| {
+                        if let Said::End { messages: count, .. } = said {
+                            messages = Some(count);
+                        }
+                    });
+                    heard.unwrap_or_else(|error| panic!("{}: {error}", subject.name));
+                }
+                assert_eq!(messages, Some(1), "{}", subject.name);
+            }
+        }
     });
 }

@@ -124,8 +124,11 @@ async fn serve_http(front: &Arc<Front>, pages: Pages, socket: Socket, client: &A
     let later = Later::default();
     let service = service_fn(|request: Request<Incoming>| {
         client.asks();
-        let mut request = request.map(|body| Body::new(body, client, &front.stopping));
-        request.extensions_mut().insert(later.clone());
+        let mut request = request.map(|body| Body::new(body, client, front));
+        // Only HTTP/1.1 can go on as something else. So gRPC's calls need no map of extensions.
+        if request.version() != Version::HTTP_2 {
+            request.extensions_mut().insert(later.clone());
+        }
         let open = OpenCall::begin(&front.calls, client);
         let answer = match open {
             Some(_) => route(front, &pages, client, request, is_secure),
@@ -215,7 +218,13 @@ fn route(
 fn builder(front: &Front, role: Role) -> Builder<TokioExecutor> {
     let options = &front.options;
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // Sends the parts of a page without copying them together. hyper would not, since `Inflow` says no before its first write.
+        .writev(true);
     builder
         .http2()
         .timer(TokioTimer::new())

@@ -66,11 +66,17 @@ impl Fault {
         Status::new(code, text)
     }
 
+    /// The status of a call with a stream. grpc-go has another code there for a message that is cut short.
+    pub(crate) fn stream_status(&self) -> Status {
+        let (code, text) = self.describe();
+        Status::new(if matches!(self, Fault::Truncated) { Code::Internal } else { code }, text)
+    }
+
     fn describe(&self) -> (Code, Cow<'static, str>) {
         match self {
             Fault::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
             Fault::NotGrpc { content_type } => {
-                (Code::Internal, format!("invalid gRPC request content-type {content_type:?}").into())
+                (Code::InvalidArgument, format!("invalid gRPC request content-type {content_type:?}").into())
             }
             Fault::NotPost { method } => (
                 Code::Internal,
@@ -98,7 +104,7 @@ impl Fault {
                 Code::ResourceExhausted,
                 format!("grpc: received message larger than max ({bytes} vs. {bytes_max})").into(),
             ),
-            Fault::Truncated => (Code::Internal, "unexpected EOF".into()),
+            Fault::Truncated => (Code::Unknown, "unexpected EOF".into()),
             Fault::NoMessage => (Code::Unknown, "EOF".into()),
             Fault::UndecodableRequest => (
                 Code::Internal,
@@ -128,5 +134,9 @@ mod tests {
         assert_eq!(large.message(), "grpc: received message larger than max (3000008 vs. 2097152)");
         let deflate = Fault::UnknownEncoding("deflate".into()).status();
         assert_eq!(deflate.message(), "grpc: Decompressor is not installed for grpc-encoding \"deflate\"");
+        let json = Fault::NotGrpc { content_type: "application/json".into() }.status();
+        assert_eq!(json.code(), Code::InvalidArgument);
+        assert_eq!(Fault::Truncated.status().code(), Code::Unknown);
+        assert_eq!(Fault::Truncated.stream_status().code(), Code::Internal);
     }
 }

@@ -153,9 +153,9 @@ fn dispatch(call: Call, messages: Body) -> Answer {
 /// How long a call that waits for others may go on when the node stops.
 const LAST_STEPS: Duration = Duration::from_millis(300);
 
-/// Counts the end of a call that failed, and says how.
+/// Counts the end of a stream that failed, and says how.
 fn close(tally: &mut Tally, fault: &Fault) -> Status {
-    let status = fault.status();
+    let status = fault.stream_status();
     tally.end(status.code());
     status
 }

@@ -3,7 +3,7 @@
 //! A stream of small messages comes as one DATA frame each. h2 counts such frames until the call that they are for has taken
 //! them, and ends the connection with all its calls when some eight thousand wait: a client that renews ten thousand leases,
 //! or one that the server kept waiting, is no attack. So frames of one stream that arrive together are joined here, and after
-//! some bytes the calls get their turn before more is read.
+//! some bytes the calls get their turn before more is read. Blocks of headers go through [`HeaderBlock`].
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,10 +17,10 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
+use super::authority::HeaderBlock;
 use super::client::Client;
-use super::shards::becomes_true;
+use super::shards::{Front, becomes_true};
 
 /// Bytes that are read before the calls of the connection, and other connections, get their turn. The smallest frames that fit
 /// into them, six thousand, are fewer than h2 lets wait.
@@ -33,6 +33,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
 /// The kind of frames that carry messages.
 const DATA: u8 = 0;
+/// The kinds that carry a block of headers: its begin, and the rest of a long one.
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
 const SETTINGS: u8 = 4;
 /// How long the rest of a request is read after its answer.
 const REST_PATIENCE: Duration = Duration::from_secs(1);
@@ -57,13 +60,12 @@ pub(crate) struct Body {
     /// `None` once the end has come.
     body: Option<Incoming>,
     client: Arc<Client>,
-    /// Becomes true when the server stops.
-    stopping: watch::Receiver<bool>,
+    front: Arc<Front>,
 }
 
 impl Body {
-    pub(super) fn new(body: Incoming, client: &Arc<Client>, stopping: &watch::Receiver<bool>) -> Body {
-        Body { body: Some(body), client: Arc::clone(client), stopping: stopping.clone() }
+    pub(super) fn new(body: Incoming, client: &Arc<Client>, front: &Arc<Front>) -> Body {
+        Body { body: Some(body), client: Arc::clone(client), front: Arc::clone(front) }
     }
 }
 
@@ -73,7 +75,7 @@ impl Drop for Body {
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
         let (Some(passing), Ok(runtime)) = (self.client.passes_over(), Handle::try_current()) else { return };
-        let (client, stopping) = (Arc::clone(&self.client), self.stopping.clone());
+        let (client, stopping) = (Arc::clone(&self.client), self.front.stopping.clone());
         runtime.spawn(async move {
             let _passing = passing;
             let rest = async {
@@ -125,6 +127,7 @@ pub(super) struct Inflow<S> {
     socket: S,
     client: Arc<Client>,
     frames: Frames,
+    headers: HeaderBlock,
     turns: Turns,
     turn: u64,
     /// Read since the calls last had their turn.
@@ -132,12 +135,15 @@ pub(super) struct Inflow<S> {
     read_frames: usize,
     /// Changes of the client's settings so far.
     settings: usize,
+    has_written: bool,
 }
 
 impl<S> Inflow<S> {
     pub(super) fn new(socket: S, turns: Turns, client: Arc<Client>) -> Inflow<S> {
         let frames = Frames::Preface { seen: 0 };
-        Inflow { socket, client, frames, turns, turn: 0, read_bytes: 0, read_frames: 0, settings: 0 }
+        let headers = HeaderBlock::Untouched;
+        let (turn, read_bytes, read_frames, settings) = (0, 0, 0, 0);
+        Inflow { socket, client, frames, headers, turns, turn, read_bytes, read_frames, settings, has_written: false }
     }
 }
 
@@ -170,7 +176,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflow<S> {
         };
         let read = &mut buffer.filled_mut()[start..];
         self.read_bytes += read.len();
-        let Joined { kept, frames, data_bytes, settings } = self.frames.join(read);
+        let inflow = &mut *self;
+        let Joined { kept, frames, data_bytes, settings } = inflow.frames.join(read, &mut inflow.headers);
         self.settings += settings;
         if self.settings > SETTINGS_MAX {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
@@ -184,6 +191,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflow<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.has_written = true;
         Pin::new(&mut self.socket).poll_write(context, bytes)
     }
 
@@ -192,11 +200,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.has_written = true;
         Pin::new(&mut self.socket).poll_write_vectored(context, slices)
     }
 
+    /// Returns false until something was written, which makes small answers share a write. h2 asks before it writes anything. After
+    /// a yes it writes each message of 256 bytes or more by itself, and after a no only those of 1,024 or more (`CHAIN_THRESHOLD`).
+    /// Later it asks only how to write them.
     fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
+        self.has_written && self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -236,8 +248,8 @@ struct Joined {
 const NEXT_FRAME: Frames = Frames::Head { bytes: [0; HEAD_BYTES], seen: 0 };
 
 impl Frames {
-    /// Joins DATA frames of one stream that stand whole behind each other in `bytes`.
-    fn join(&mut self, bytes: &mut [u8]) -> Joined {
+    /// Joins DATA frames of one stream that stand whole behind each other in `bytes`. Shows `headers` its blocks.
+    fn join(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> Joined {
         let (mut from, mut to, mut frames, mut data_bytes, mut settings) = (0, 0, 0, 0, 0);
         // Where the head of the last frame stands, if the next may be joined to it.
         let mut last: Option<usize> = None;
@@ -261,7 +273,7 @@ impl Frames {
                     frames += usize::from(matches!(self, Frames::Head { seen: 0, .. }));
                     let is_data = matches!(self, Frames::Payload { kind: DATA, .. });
                     let is_head = matches!(self, Frames::Head { .. });
-                    let passed = self.pass(&bytes[from..]);
+                    let passed = self.pass(&mut bytes[from..], headers);
                     settings += usize::from(is_head && matches!(self, Frames::Payload { kind: SETTINGS, .. }));
                     data_bytes += if is_data { passed } else { 0 };
                     passed
@@ -275,8 +287,8 @@ impl Frames {
         Joined { kept: to, frames, data_bytes, settings }
     }
 
-    /// Goes on by some bytes that stay as they are. Returns how many.
-    fn pass(&mut self, bytes: &[u8]) -> usize {
+    /// Goes on by some bytes that stay where they are. Returns how many.
+    fn pass(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
         match self {
             Frames::Foreign => bytes.len(),
             Frames::Preface { seen } => {
@@ -295,12 +307,18 @@ impl Frames {
                 head[*seen..*seen + passed].copy_from_slice(&bytes[..passed]);
                 *seen += passed;
                 if *seen == HEAD_BYTES {
+                    if head[3] == HEADERS {
+                        *headers = HeaderBlock::begin(head[4]);
+                    }
                     *self = Frames::Payload { left: payload_bytes(head), kind: head[3] };
                 }
                 passed
             }
-            Frames::Payload { left, .. } => {
+            Frames::Payload { left, kind } => {
                 let passed = bytes.len().min(*left);
+                if matches!(*kind, HEADERS | CONTINUATION) {
+                    headers.pass(&mut bytes[..passed]);
+                }
                 *left -= passed;
                 if *left == 0 {
                     *self = NEXT_FRAME;
@@ -370,11 +388,11 @@ mod tests {
 
     /// The rest of `sent` when it is read in pieces of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
-        let mut frames = Frames::Preface { seen: 0 };
+        let (mut frames, mut headers) = (Frames::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();
         for piece in sent.chunks(step) {
             let mut piece = piece.to_vec();
-            let Joined { kept, .. } = frames.join(&mut piece);
+            let Joined { kept, .. } = frames.join(&mut piece, &mut headers);
             assert!(kept > 0, "a read of nothing would be the end");
             left.extend_from_slice(&piece[..kept]);
         }

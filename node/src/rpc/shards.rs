@@ -48,7 +48,9 @@ const LEADERLESS_LOOKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
 const FOLD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The things that every call uses.
+/// The things that every call uses. Each shard has its own copy: calls count their references to it, and cores that change the same
+/// count wait for each other.
+#[derive(Clone)]
 pub(super) struct Front {
     pub(super) node: Arc<Node>,
     pub(super) options: Options,
@@ -102,7 +104,6 @@ pub(crate) fn serve(
     let (audit, options, stopping_seen) = (options.audit.clone(), options.clone(), stop.clone());
     let calls = Arc::new(Calls::within(&node.budget));
     let front = Front { node, options, stopping: stopping_seen, leaderless, gateway_places, unfinished, calls };
-    let front = Arc::new(front);
     let mut leaderless_sender = Some(leaderless_sender);
     let mut doors = Vec::new();
     let mut threads = Vec::new();
@@ -110,8 +111,8 @@ pub(crate) fn serve(
         let (door, sockets) = mpsc::channel(SOCKETS_WAITING_MAX);
         doors.push(door);
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(shards().into()).build()?;
-        let shard =
-            Shard { number, front: Arc::clone(&front), office: office.clone(), for_all: leaderless_sender.take() };
+        let front = Arc::new(front.clone());
+        let shard = Shard { number, front, office: office.clone(), for_all: leaderless_sender.take() };
         let thread = std::thread::Builder::new().name(format!("shard-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || shard.run(runtime, sockets))?);
     }

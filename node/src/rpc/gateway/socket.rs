@@ -114,7 +114,8 @@ pub(super) fn accept(front: &Arc<Front>, mut request: Request) -> Response<Body>
             .chain(cookie(headers).or(protocol).map(|token| (AUTHORIZATION, token)))
             .collect(),
     };
-    let later: &Later = request.extensions().get().expect("a connection says where it goes on");
+    // HTTP/2 has no such requests: its library refuses the header `upgrade`.
+    let later: &Later = request.extensions().get().expect("a connection of HTTP/1.1 says where it goes on");
     *later.0.lock() = Some(Box::pin(call.serve(upgrade)));
     response
 }

@@ -36,13 +36,23 @@ fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_others_are_
         cluster.members[other].kill();
         assert_eq!(get(&mut client, "k", true).await.unwrap(), "with two");
         let deadline = Deadline::after(GIVES_UP_WITHIN);
-        let mut reading = client.clone();
-        let (written, read) = tokio::join!(put(&mut client, "k", "alone"), get(&mut reading, "k", false));
-        for refused in [written.unwrap_err(), read.unwrap_err()] {
+        let (mut reading, mut comparing) = (client.clone(), client.clone());
+        // A client asks in this way whether it still holds its lock.
+        let compares = pb::TxnRequest {
+            compare: vec![pb::Compare { key: "k".into(), ..Default::default() }],
+            ..pb::TxnRequest::default()
+        };
+        let (written, read, compared) =
+            tokio::join!(put(&mut client, "k", "alone"), get(&mut reading, "k", false), comparing.kv.txn(compares));
+        for refused in [written.unwrap_err(), read.unwrap_err(), compared.unwrap_err()] {
             assert_eq!(refused.code(), Code::Unavailable, "{refused}");
         }
         assert!(!deadline.has_passed());
         assert_eq!(get(&mut client, "k", true).await.unwrap(), "with two");
+        let read = pb::RangeRequest { key: "k".into(), serializable: true, ..pb::RangeRequest::default() };
+        let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(read)) };
+        let reads = pb::TxnRequest { success: vec![read], ..pb::TxnRequest::default() };
+        assert!(client.kv.txn(reads).await.unwrap().into_inner().succeeded);
         let mut demanding = tonic::Request::new(pb::PutRequest::default());
         demanding.metadata_mut().insert("hasleader", "true".parse().unwrap());
         assert_eq!(client.kv.put(demanding).await.unwrap_err().message(), "etcdserver: no leader");

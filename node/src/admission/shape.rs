@@ -197,12 +197,15 @@ pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|operation| matches!(&operation.request, Some(request_op::Request::RequestRange(_))))
 }
 
-/// Returns true when every operation is a serializable read.
+/// Returns true when the client is content with what this member knows: it reads, and says so of each read. What only
+/// compares, such as a look at who holds a lock, says nothing of the kind.
 pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
-    operations(request).all(|operation| match &operation.request {
+    let mut operations = operations(request).peekable();
+    let is_content = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestRange(range)) => range.serializable,
         _ => false,
-    })
+    };
+    operations.peek().is_some() && operations.all(is_content)
 }
 
 fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {

@@ -378,4 +378,16 @@ mod tests {
         // Three times the cost of two puts is more than the free space.
         assert_eq!(gate.check(put).err(), Some(Refusal::DiskFull));
     }
+
+    #[test]
+    fn what_a_defragmentation_frees_can_be_written_at_once() {
+        let limits = Limits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: Some(10_000) };
+        let sizes = space::Sizes::default();
+        let gate = Gate::new(limits, sizes.clone(), space::Room::default(), &Registry::default());
+        let put = Write::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        sizes.set_allocated_bytes(10_000);
+        assert_eq!(gate.check(put.clone()).err(), Some(Refusal::NoSpace));
+        sizes.set_superfluous_bytes(5_000);
+        assert!(gate.check(put).is_ok());
+    }
 }

@@ -80,3 +80,21 @@ fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_upkeep() {
         }
     });
 }
+
+#[test]
+fn room_that_compactions_free_is_used_again_without_a_defragmentation() {
+    const QUOTA_BYTES: usize = 16 << 20;
+    const PUTS_UNDER_QUOTA: usize = QUOTA_BYTES / VALUE_BYTES;
+    block_on(async {
+        let member = Member::started(&Subject::kuorum(), &[&format!("--quota-backend-bytes={QUOTA_BYTES}")]).await;
+        let mut client = Client::new(&member.endpoint());
+        let mut random = Random::new(7);
+        for number in 1..=4 * PUTS_UNDER_QUOTA {
+            let put = PutRequest { key: "k".into(), value: value(&mut random).into(), ..PutRequest::default() };
+            let revision = client.kv.put(put).await.unwrap().into_inner().header.unwrap().revision;
+            if number % (PUTS_UNDER_QUOTA / 4) == 0 {
+                client.kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
+            }
+        }
+    });
+}

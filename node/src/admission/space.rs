@@ -17,12 +17,19 @@ pub(crate) struct Sizes(Arc<SizesState>);
 #[derive(Default)]
 struct SizesState {
     allocated_bytes: AtomicU64,
+    /// The part of them that a defragmentation under way frees.
+    superfluous_bytes: AtomicU64,
     disk_free_bytes: AtomicU64,
 }
 
 impl Sizes {
     pub(crate) fn set_allocated_bytes(&self, bytes: u64) {
         self.0.allocated_bytes.store(bytes, Ordering::Release);
+    }
+
+    /// Sets how many allocated bytes a defragmentation under way frees. 0 once it has ended.
+    pub(crate) fn set_superfluous_bytes(&self, bytes: u64) {
+        self.0.superfluous_bytes.store(bytes, Ordering::Release);
     }
 
     /// Sets the free space of the store's disk.
@@ -39,8 +46,11 @@ impl Sizes {
         self.0.allocated_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
+    /// The size of the store, without what a defragmentation under way frees.
     pub(crate) fn allocated_bytes(&self) -> u64 {
-        self.0.allocated_bytes.load(Ordering::Acquire)
+        // Once the old tables are replaced they are left out twice, until the defragmentation has ended. That admits a little more.
+        let superfluous_bytes = self.0.superfluous_bytes.load(Ordering::Acquire);
+        self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(superfluous_bytes)
     }
 }
 

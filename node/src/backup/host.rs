@@ -75,8 +75,6 @@ const TURN_MS_MAX: u64 = 600_000;
 const FULL_BYTES_PER_MS: u64 = 10_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
-/// The nice value of the thread, so that requests go first.
-const NICENESS: i32 = 10;
 
 pub(crate) struct Parts {
     pub(crate) store: CurrentStore,
@@ -177,8 +175,7 @@ impl Host {
 
     /// Works until the stop channel closes.
     pub(super) fn run(mut self) {
-        // On Linux this sets the nice value of this thread alone. Without the permission requests get slower meanwhile.
-        rustix::process::setpriority_process(None, NICENESS).ok();
+        rest::be_nice(rest::NICENESS);
         rest::begin();
         // A process that was killed leaves a whole store there. What can't be removed is said before the next trial.
         clear(&self.dir.join(WORK)).ok();

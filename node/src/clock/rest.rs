@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use super::Stopwatch;
 
+/// The nice value of threads whose work can wait for requests, also where it takes a core for seconds.
+pub(crate) const NICENESS: i32 = 10;
 /// The length of a turn before a rest, unless one step of the work takes longer.
 const TURN: Duration = Duration::from_millis(1);
 /// Rests are so many times as long as the turn before.
@@ -27,6 +29,12 @@ enum Pause {
 
 thread_local! {
     static TURN_UNDER_WAY: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
+}
+
+/// Lets the threads of requests go first. On Linux this sets the nice value of this thread alone. Without the permission all
+/// works, but requests get slower meanwhile.
+pub(crate) fn be_nice(niceness: i32) {
+    rustix::process::setpriority_process(None, niceness).ok();
 }
 
 /// Makes this thread one that rests.

@@ -17,6 +17,7 @@ use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
 
 use crate::admission::Gate;
 use crate::alarm::Alarms;
+use crate::clock::rest;
 use crate::cluster::MemberId;
 use crate::consensus::Handle;
 use crate::mvcc::revision::Revision;
@@ -26,9 +27,6 @@ use crate::mvcc::{CurrentStore, ReadError};
 const NOBODY: MemberId = MemberId(0);
 /// How long a leader with wrong data waits for another member to lead.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
-
-/// The nice value of the thread, so that requests go first.
-const NICENESS: i32 = 10;
 
 /// A member's answer to a question about its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -126,7 +124,7 @@ struct Comparison {
 
 impl Comparison {
     fn run(mut self) -> ! {
-        rustix::process::setpriority_process(None, NICENESS).ok();
+        rest::be_nice(rest::NICENESS);
         let ticks = |every: Option<Duration>| every.map_or_else(never, tick);
         let (compactions, all) = (ticks(self.parts.compactions_every), ticks(self.parts.all_every));
         loop {

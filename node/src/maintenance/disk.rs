@@ -6,8 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 use crossbeam_channel::{Receiver, after, never, select};
 use tokio::sync::watch;
 
+use crate::admission::Gate;
 use crate::admission::space::Sizes;
 use crate::apply::Compactions;
+use crate::clock::rest;
 use crate::consensus::Handle;
 use crate::maintenance::{Job, keeping};
 use crate::metrics;
@@ -24,13 +26,15 @@ const READERS_POLL: Duration = Duration::from_millis(20);
 /// How often a compaction that found the disk full looks for room again.
 const ROOM_LOOK: Duration = Duration::from_secs(1);
 
-/// The nice value of the thread. A compaction keeps a core busy for seconds, and requests go first.
-const NICENESS: i32 = 10;
+/// A compaction defragments only if that frees at least one part in so many of the store. All the rest is written anew for it.
+const SUPERFLUOUS_DIVISOR: u64 = 16;
 
 /// Everything the disk thread works with.
 pub(crate) struct Parts {
     pub(crate) store: CurrentStore,
     pub(crate) sizes: Sizes,
+    /// Knows the quota.
+    pub(crate) gate: Gate,
     pub(crate) consensus: Handle,
     pub(crate) jobs: Receiver<Job>,
     pub(crate) compactions: Compactions,
@@ -59,8 +63,7 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
 }
 
 fn run(parts: &Parts) {
-    // On Linux this sets the nice value of this thread alone. Without the permission requests get slower meanwhile.
-    rustix::process::setpriority_process(None, NICENESS).ok();
+    rest::be_nice(rest::NICENESS);
     // The compaction that waits for room on the disk.
     let mut waiting = None;
     loop {
@@ -119,7 +122,15 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
                 "read-rows" = done.rows_read,
                 took = format!("{seconds:.3}s")
             );
+            let superfluous_bytes = bytes_to_free(parts);
+            // They no longer count, so whoever waits for the compaction can write at once.
+            parts.sizes.set_superfluous_bytes(superfluous_bytes);
             parts.compacted.send_replace(to.0);
+            if superfluous_bytes > 0 {
+                // A failure is in the log, and the next compaction tries it again.
+                defragment(parts).ok();
+                parts.sizes.set_superfluous_bytes(0);
+            }
         }
         Err(error @ StorageError::NoRoom { .. }) => {
             if before.is_none() {
@@ -130,6 +141,25 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
         Err(error) => crate::error!("compaction failed; it is taken up again at the next", error = error.to_string()),
     }
     None
+}
+
+/// How many bytes a defragmentation has to free after a compaction. 0 while there is room below the quota. etcd writes into the
+/// pages that a compaction frees. The engine takes new room until it merges its tables, and would reach the quota with few rows
+/// in use.
+fn bytes_to_free(parts: &Parts) -> u64 {
+    let store = parts.store.get();
+    let (allocated_bytes, superfluous_bytes) = (store.sizes().allocated_bytes, store.superfluous_bytes());
+    match parts.gate.quota_bytes() {
+        Some(quota_bytes) if is_short(quota_bytes, allocated_bytes, superfluous_bytes) => superfluous_bytes,
+        _ => 0,
+    }
+}
+
+/// Whether the store may reach the quota before the next compaction.
+fn is_short(quota_bytes: u64, allocated_bytes: u64, superfluous_bytes: u64) -> bool {
+    let left_bytes = quota_bytes.saturating_sub(allocated_bytes);
+    // More may be written until then than since the last one.
+    superfluous_bytes > (left_bytes / 2).max(allocated_bytes / SUPERFLUOUS_DIVISOR)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the clock seam of upkeep: durations for logs and metrics")]
@@ -158,6 +188,30 @@ fn defragment(parts: &Parts) -> Result<(), Refusal> {
         Err(error) => {
             crate::error!("defragmenting failed", error = error.to_string());
             Err(Refusal::Internal(error.to_string()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_short;
+
+    #[test]
+    fn a_steady_load_that_fits_below_the_quota_never_reaches_it() {
+        const QUOTA_BYTES: u64 = 1_000;
+        for live_bytes in (0_u64..900).step_by(10) {
+            for written_bytes in (10..=900 - live_bytes).step_by(10) {
+                let mut superfluous_bytes = 0;
+                for _ in 0..100 {
+                    // Each write replaces another one.
+                    superfluous_bytes += written_bytes;
+                    let allocated_bytes = live_bytes + superfluous_bytes;
+                    assert!(allocated_bytes < QUOTA_BYTES, "{live_bytes} in use, {written_bytes} between compactions");
+                    if is_short(QUOTA_BYTES, allocated_bytes, superfluous_bytes) {
+                        superfluous_bytes = 0;
+                    }
+                }
+            }
         }
     }
 }

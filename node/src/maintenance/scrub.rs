@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::clock::rest;
 use crate::mvcc::{CurrentStore, Store};
 use crate::storage::StorageError;
 
@@ -14,8 +15,6 @@ const INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes read in a second. A store of 2 GiB takes half a minute, and requests still find the disk free.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// The nice value of the thread, so that requests go first.
-const NICENESS: i32 = 10;
 
 pub(crate) struct Parts {
     pub(crate) store: CurrentStore,
@@ -31,7 +30,7 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<()> {
 }
 
 fn run(parts: &Parts) -> ! {
-    rustix::process::setpriority_process(None, NICENESS).ok();
+    rest::be_nice(rest::NICENESS);
     let looks_between = INTERVAL.as_secs() / LOOK_INTERVAL.as_secs();
     let mut looks = 0;
     loop {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::row::{self, RevRow, Version};
-use crate::mvcc::store::{KvHash, Store};
+use crate::mvcc::store::{KvHash, Sizes, Store, WHOLE};
 use crate::mvcc::{hash, long_scan};
 use crate::sabotage::{Sabotage, is_on};
 use crate::storage::{Batch, Space, StorageError, View};
@@ -113,6 +113,25 @@ impl Store {
         self.0.storage.drop_rev_tables(&row::rev_key(below))?;
         self.0.storage.nudge()?;
         Ok(done)
+    }
+
+    /// Rewrites the store without what is dead in it, while it serves.
+    pub(crate) fn defragment(&self) -> Result<(), StorageError> {
+        self.0.storage.rewrite(self.in_use_bytes())?;
+        // Nothing superfluous is left, so the next look tells exactly.
+        self.0.taken.store(WHOLE, Ordering::Release);
+        let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
+        self.0.lasting_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
+        Ok(())
+    }
+
+    /// About how many bytes [`Store::defragment`] would free.
+    pub(crate) fn superfluous_bytes(&self) -> u64 {
+        let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
+        let other_bytes = allocated_bytes.saturating_sub(in_use_bytes);
+        // Some of what lasted goes later, such as the changes of a history that was compacted since.
+        let lasting_bytes = self.0.lasting_bytes.fetch_min(other_bytes, Ordering::AcqRel);
+        other_bytes.saturating_sub(lasting_bytes)
     }
 }
 

@@ -93,6 +93,7 @@ pub(crate) fn open(
         floor,
         written_bytes: AtomicU64::new(state.written_bytes),
         taken: AtomicU64::new(WHOLE),
+        lasting_bytes: AtomicU64::new(0),
         is_compacting: AtomicBool::new(false),
         freed_bytes: AtomicU64::new(done.freed_bytes),
         options,

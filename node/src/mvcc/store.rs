@@ -78,6 +78,8 @@ pub(super) struct Inner {
     /// How much a needed byte takes on the disk, in parts of [`WHOLE`]. The least seen since the last defragmentation, because
     /// superfluous rows take some too.
     pub(super) taken: AtomicU64,
+    /// Bytes beside the needed rows that a defragmentation does not free. The least seen since the last one, and 0 after a start.
+    pub(super) lasting_bytes: AtomicU64,
     /// Whether rows are being removed that still count as needed.
     pub(super) is_compacting: AtomicBool,
     pub(super) options: MvccOptions,
@@ -521,14 +523,6 @@ impl Store {
     pub(crate) fn persist(&self) -> Result<(), StorageError> {
         self.0.storage.persist()
     }
-
-    /// Rewrites the store without what is dead in it, while it serves.
-    pub(crate) fn defragment(&self) -> Result<(), StorageError> {
-        self.0.storage.rewrite(self.in_use_bytes())?;
-        // Nothing superfluous is left, so the next look tells exactly.
-        self.0.taken.store(WHOLE, Ordering::Release);
-        Ok(())
-    }
 }
 
 impl Inner {
@@ -916,5 +910,20 @@ pub(super) mod tests {
         let tables = std::fs::read_dir(dir.path().join("store/keyspaces/1/tables")).unwrap();
         let on_disk: u64 = tables.map(|table| table.unwrap().metadata().unwrap().len()).sum();
         assert!(on_disk < 3 * VALUE_BYTES as u64, "{on_disk} bytes on disk for one value of {VALUE_BYTES}");
+    }
+
+    #[test]
+    fn bytes_that_a_defragmentation_left_and_that_went_later_hide_nothing() {
+        const VALUE_BYTES: usize = 1 << 20;
+        let (_dir, store, mut writer) = filled(1);
+        store.0.lasting_bytes.store(100 << 20, Ordering::Release);
+        assert_eq!(store.superfluous_bytes(), 0);
+        let mut txn = writer.txn();
+        txn.put("k".into(), Noise(1).bytes(VALUE_BYTES), 0);
+        txn.finish();
+        writer.commit(AppliedMark::default()).unwrap();
+        // As a compaction does.
+        store.0.freed_bytes.fetch_add(VALUE_BYTES as u64, Ordering::AcqRel);
+        assert!(store.superfluous_bytes() > VALUE_BYTES as u64 / 2);
     }
 }

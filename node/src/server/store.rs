@@ -93,6 +93,7 @@ pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Resul
     let disk = disk::start(disk::Parts {
         store: state.store.clone(),
         sizes: base.space.sizes.clone(),
+        gate: base.space.gate.clone(),
         consensus: links.handle.clone(),
         jobs,
         compactions,

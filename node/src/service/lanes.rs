@@ -104,8 +104,7 @@ impl Lane {
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
             std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-                // Of this thread alone, on Linux. Where it is not allowed all works, but less evenly.
-                rustix::process::setpriority_process(None, niceness).ok();
+                rest::be_nice(niceness);
                 rest::begin_yielding();
                 loop {
                     queue.next()();

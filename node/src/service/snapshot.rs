@@ -20,6 +20,7 @@ use super::Node;
 use super::caller::Caller;
 use super::places::{Place, Places};
 use crate::auth::Refused;
+use crate::clock::rest;
 use crate::metrics;
 use crate::refusal::Refusal;
 use crate::snapshot::{Failure, Hashed, Outgoing};
@@ -37,8 +38,6 @@ const PIECES_MAX: usize = 32;
 /// How often a full queue is looked at, and for how long. The snapshot of a client that takes nothing for a minute ends.
 const QUEUE_POLL: Duration = Duration::from_millis(2);
 const QUEUE_POLLS_MAX: u32 = 30_000;
-/// How nice the thread is to those that answer, as the disk thread is.
-const NICENESS: i32 = 10;
 
 /// The parts that snapshots share.
 pub(crate) struct Snapshots {
@@ -75,8 +74,7 @@ impl SnapshotStream {
         let (sender, messages) = mpsc::channel(PIECES_MAX);
         let (ended, outcome) = oneshot::channel();
         let send = move || {
-            // Of this thread alone, on Linux. Where it is not allowed all works, but less evenly.
-            rustix::process::setpriority_process(None, NICENESS).ok();
+            rest::be_nice(rest::NICENESS);
             // A client that has gone needs no answer.
             ended.send(send(&node, &sender, (place, was_open), read)).ok();
         };

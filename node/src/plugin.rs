@@ -42,6 +42,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
 pub(crate) use self::admission::{Code, Ctx, Judged, Op, Question, Space, Verdict};
-pub(crate) use self::author::{Interfaces, Keys, Trial, describe_component, make_component, read_interfaces};
+pub(crate) use self::author::{Keys, Trial, describe_component, make_component};
 pub(crate) use self::backup_target::{BackupMeta, KeptBackup, PluginDownload, PluginUpload};
 /// Questions about backups and their answers.
 pub(crate) mod backups {
@@ -63,7 +64,8 @@ pub(crate) use self::breaker::Health;
 pub(crate) use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, Planned};
 pub(crate) use self::compile::{Compiler, Urgency};
 pub(crate) use self::host_calls::LineListener;
-pub(crate) use self::instance::{Failure, FieldProblem, Spent};
+pub(crate) use self::inspect::{Interfaces, read_interfaces};
+pub(crate) use self::instance::{Failure, FieldProblem, Spent, with_cpu_ms};
 pub(crate) use self::kv::{KvError, KvReader, KvRow};
 pub(crate) use self::limits::{AskedLimits, Limits};
 pub(crate) use self::manifest::{Key, Manifest, OnFailure, OpKind, check_name};
@@ -78,7 +80,7 @@ use self::compile::{CompileError, one_line};
 use self::engine::Runtime;
 use self::host_calls::{LogBudget, UserMetrics};
 use self::instance::{Plugin, Started, State, Template};
-use self::limits::SETUP;
+use self::limits::{SETUP, TotalMemory};
 use self::manifest::ValueShown;
 use self::outside::Reach;
 use self::pace::Pace;
@@ -163,7 +165,10 @@ pub(crate) enum PrepareError {
 impl PrepareError {
     /// Whether the reason is this member's own, so that requests wait for another try.
     pub(crate) fn is_members(&self) -> bool {
-        matches!(self, PrepareError::Grant(_) | PrepareError::Member(_))
+        matches!(
+            self,
+            PrepareError::Grant(_) | PrepareError::Member(_) | PrepareError::Start(Failure::OutOfMemory { .. })
+        )
     }
 
     /// Whether another try can go well.
@@ -210,6 +215,8 @@ pub(crate) struct Host {
     reader: Arc<dyn KvReader>,
     listener: Option<Arc<dyn LineListener>>,
     outside: Outside,
+    /// The memory of all instances.
+    memory: Arc<TotalMemory>,
     /// Revisions that were prepared, by the hash of their file. Those of one file share their code, which may be large.
     // A lock, so that only one plugin is compiled at a time. A compiler may take gigabytes.
     prepared: Mutex<Vec<(Digest, Weak<Inner>)>>,
@@ -229,7 +236,8 @@ impl Host {
         bindings::AnyPlugin::add_to_linker::<State, HasSelf<State>>(&mut linker, |state| state)
             .map_err(|error| format!("the calls of plugins can't be linked: {error:#}"))?;
         let (listener, outside, prepared) = (None, Outside::default(), Mutex::default());
-        Ok(Host { runtime, linker, cache, compiler, reader, listener, outside, prepared })
+        let memory = Arc::new(TotalMemory::of_machine());
+        Ok(Host { runtime, linker, cache, compiler, reader, listener, outside, memory, prepared })
     }
 
     /// Sets the servers and directories that plugins can be granted, for all that are prepared from now on.
@@ -260,7 +268,8 @@ impl Host {
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
         template.configure(&mut first, SETUP).map_err(PrepareError::Start)?;
         template.check_exports(&kinds, &mut first).map_err(PrepareError::World)?;
-        // Later instances are not asked about the configuration, and may start faster or slower.
+        // Later instances are not asked about the configuration, and may start faster or slower. There may be no memory
+        // for two.
         let started = match template.start_on_shard() {
             Err(Failure::StartsSlowly) => first,
             later => later.map_err(PrepareError::Start)?,
@@ -284,6 +293,7 @@ impl Host {
             may_take_long,
             breakers: Default::default(),
             pool,
+            lacks_memory: AtomicBool::new(false),
         });
         self.prepared.lock().push((digest, Arc::downgrade(&prepared)));
         Ok(Prepared(prepared))
@@ -384,6 +394,9 @@ impl Host {
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),
             reach,
             limits,
+            memory: Arc::clone(&self.memory),
+            start_bytes: AtomicUsize::new(0),
+            clock: self.runtime.clock(),
             reader: Arc::clone(&self.reader),
             lines: LogBudget::default(),
             listener: self.listener.clone(),
@@ -401,7 +414,6 @@ impl Host {
             quota: exports::quota::GuestIndices::new(&before).ok(),
             before,
             config: revision.config.clone(),
-            clock: self.runtime.clock(),
         })
     }
 }
@@ -415,7 +427,8 @@ fn is_ours(interface: &str) -> bool {
 }
 
 fn foreign_import(name: &str) -> String {
-    format!("the component imports {name}, which this host does not have")
+    let advice = if name.starts_with("wasi:") { ": build it without WASI" } else { "" };
+    format!("the component imports {name}, which this host does not have{advice}")
 }
 
 /// The kinds that a component with these exports answers.
@@ -433,9 +446,15 @@ fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
 }
 
 impl Manifest {
-    /// Reads the manifest of a component or a core module, without compiling it. The error is one sentence.
+    /// Reads the manifest of a component or a core module, without compiling it. Checks what a component answers and needs. The
+    /// error is one sentence.
     pub(crate) fn of_file(file: &[u8]) -> Result<Manifest, String> {
-        Manifest::parse(&inspect::inspect(file)?.manifest)
+        let inspected = inspect::inspect(file)?;
+        let manifest = Manifest::parse(&inspected.manifest)?;
+        if inspected.form == inspect::Form::Component {
+            check_interfaces(file, &manifest)?;
+        }
+        Ok(manifest)
     }
 
     /// Checks that the manifest has this name and asks for every prefix that is granted. Returns the limits in force.
@@ -462,6 +481,17 @@ impl Manifest {
         let granted = Prefixes::of(grants.iter().map(AsRef::as_ref));
         self.kv_read.iter().map(|prefix| prefix.0.as_slice()).filter(|prefix| !granted.cover(prefix)).collect()
     }
+}
+
+/// Checks a component's imports and exports without compiling it. Returns its kinds.
+fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<Kind>, String> {
+    let interfaces = read_interfaces(component)?;
+    let kinds = kinds_of(&interfaces.exports)?;
+    if let Some(foreign) = interfaces.imports.iter().find(|name| !is_ours(name)) {
+        return Err(foreign_import(foreign));
+    }
+    check_kinds(&kinds, manifest)?;
+    Ok(kinds)
 }
 
 fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
@@ -535,6 +565,8 @@ struct Inner {
     /// One for each kind, in the order of [`Kind::ALL`].
     breakers: [Breaker; Kind::ALL.len()],
     pool: Pool,
+    /// Whether the last call of admission failed for lack of memory. The next one then does not wait for any.
+    lacks_memory: AtomicBool,
 }
 
 impl Prepared {
@@ -596,6 +628,10 @@ impl Prepared {
         let breakage = failure.filter(|failure| failure.is_breakage());
         if let Some(failure) = failure {
             failure.count(&plugin.counts);
+        }
+        if matches!(failure, Some(Failure::OutOfMemory { .. })) {
+            // Others have the memory. Whoever gives some back must not find the plugin at rest.
+            return breaker.put_off();
         }
         match breakage {
             None => {

@@ -178,7 +178,7 @@ fn compile_bomb() -> String {
 
 const ATTEMPTS: usize = 8;
 
-/// A slow plugin delays only the requests that it judges, and that even in shadow.
+/// A slow plugin delays only the requests that it judges. In shadow it delays none.
 #[test]
 fn a_slow_plugin_holds_up_nobody_else() {
     block_on(async {
@@ -188,6 +188,20 @@ fn a_slow_plugin_holds_up_nobody_else() {
         let words = [&["--name", "probe", "--config-json", &config][..], &limits].concat();
         load(&cluster, 0, &golden_path("probe"), &words).json();
         ask(&cluster.members[0], &["shadow", "probe"]).json();
+        put(&cluster, 0, "/bad/k", "v").await.unwrap();
+        let counted = metrics(&cluster.members[0]);
+        assert!(counted.contains("plugin_traps_total{plugin=\"probe\"} 0"), "the put waited for it: {counted}");
+        // While all threads for slow plugins are busy, one in shadow is skipped. Reads have threads of their own.
+        let mut many: futures::stream::FuturesUnordered<_> = (0..16).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
+        while let Some(told) = futures::StreamExt::next(&mut many).await {
+            told.unwrap();
+        }
+        let counted = metrics(&cluster.members[0]);
+        let spared = "plugin_unjudged_requests_total{plugin=\"probe\",outcome=\"spared\"} ";
+        let line = counted.lines().find(|line| line.starts_with(spared)).expect("the series is there");
+        assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
+
+        ask(&cluster.members[0], &["activate", "probe"]).json();
         // If others waited for it, no attempt would succeed. On a busy machine some may fail all the same.
         let mut is_overtaken = false;
         for _ in 0..ATTEMPTS {
@@ -200,24 +214,15 @@ fn a_slow_plugin_holds_up_nobody_else() {
             });
             tokio::select! {
                 biased;
-                told = &mut bad => assert!(told.is_ok(), "{told:?}"),
+                told = &mut bad => assert!(told.is_err(), "{told:?}"),
                 () = &mut good => {
                     is_overtaken = true;
-                    bad.await.unwrap();
+                    bad.await.unwrap_err();
                     break;
                 }
             }
         }
         assert!(is_overtaken, "the plugin was not asked, or others waited for it");
-        // While all threads for slow plugins are busy, one in shadow is skipped. Reads have threads of their own.
-        let mut many: futures::stream::FuturesUnordered<_> = (0..16).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
-        while let Some(told) = futures::StreamExt::next(&mut many).await {
-            told.unwrap();
-        }
-        let counted = metrics(&cluster.members[0]);
-        let spared = "plugin_unjudged_requests_total{plugin=\"probe\",outcome=\"spared\"} ";
-        let line = counted.lines().find(|line| line.starts_with(spared)).expect("the series is there");
-        assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
     });
 }
 

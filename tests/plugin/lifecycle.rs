@@ -67,7 +67,10 @@ fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
         assert_eq!(again.refusal(), words);
 
         let refused = ask(&cluster.members[2], &["remove", "guard"]);
-        assert_eq!(refused.refusal(), "kuorum plugin remove: plugin guard is not off");
+        assert_eq!(
+            refused.refusal(),
+            "kuorum plugin remove: plugin guard is not off; `kuorum plugin off guard` ends it"
+        );
         assert_eq!(ask(&cluster.members[2], &["off", "guard"]).json()["policy_epoch"], 4);
         ask(&cluster.members[2], &["remove", "guard"]).json();
         assert_eq!(ask(&cluster.members[0], &["list"]).json()["plugins"], json!([]));

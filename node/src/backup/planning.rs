@@ -11,7 +11,7 @@ use crate::clock::unix_ms;
 use crate::cluster::MemberId;
 use crate::consensus;
 use crate::mvcc::CurrentStore;
-use crate::plugin::{Kind, backups};
+use crate::plugin::{Kind, backups, with_cpu_ms};
 use crate::policy::backup::{Action, Ageing, Existing, Plan, Schedule};
 use crate::policy::plan;
 use crate::policy::plugins::Registry;
@@ -90,7 +90,8 @@ impl Planner {
         if is_answered || matches!(asked.readiness(), Readiness::Preparing) {
             return;
         }
-        let (outcome, next_ms) = match self.ask(asked, now) {
+        let (answer, worked_ms) = with_cpu_ms(|| self.ask(asked, now));
+        let (outcome, next_ms) = match answer {
             Ok(plan) => {
                 let next_ms = plan::next_call_ms(plan.next_call_in_ms);
                 (Ok(plan), next_ms)
@@ -113,7 +114,8 @@ impl Planner {
             }
             Ok(_) | Err(_) => {}
         }
-        self.answers.insert(key, Answer { plan: outcome.ok(), until_ms: now.now_ms + next_ms });
+        let until_ms = now.now_ms + worked_ms + next_ms.max(plan::rest_ms(worked_ms));
+        self.answers.insert(key, Answer { plan: outcome.ok(), until_ms });
     }
 
     fn ask(&self, asked: &Asked, now: Now<'_>) -> Result<Plan, String> {

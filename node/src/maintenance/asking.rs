@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 
-use crate::clock::now_ms;
+use crate::clock::{now_ms, rest};
 use crate::cluster::MemberId;
 use crate::consensus::Handle;
 use crate::consensus::handle::RaftStatus;
 use crate::log::Term;
 use crate::mvcc::CurrentStore;
-use crate::plugin::{Ctx, Failure, Kind, Prepared};
+use crate::plugin::{Ctx, Failure, Kind, Prepared, with_cpu_ms};
 use crate::policy::plan::{self, StandIn};
 use crate::policy::plugins::Registry;
 use crate::roster::{self, Asked, Readiness, Roster, Weight};
@@ -74,6 +74,7 @@ pub(super) struct Parts {
 pub(super) fn start(name: &str, parts: Parts, subject: impl Subject) -> std::io::Result<JoinHandle<()>> {
     let thread = std::thread::Builder::new().name(name.to_owned());
     thread.spawn(move || {
+        rest::be_nice(rest::NICENESS);
         Asking { parts, subject, term: Term::new(0), due_ms: BTreeMap::new(), epoch: 0, said: Said::default() }.run()
     })
 }
@@ -165,7 +166,8 @@ impl<S: Subject> Asking<S> {
         }
         let Parts { store, member, registry, .. } = &self.parts;
         let ctx = roster::context(&store.get(), status, *member, registry, rand::random());
-        let next_ms = match self.subject.ask(asked, prepared, ctx) {
+        let (outcome, worked_ms) = with_cpu_ms(|| self.subject.ask(asked, prepared, ctx));
+        let next_ms = match outcome {
             Ok(answer) => {
                 self.said.forget(&asked.name);
                 if asked.weight == Weight::Enforced {
@@ -180,11 +182,13 @@ impl<S: Subject> Asking<S> {
                 self.subject.count_failed(asked);
                 match failure {
                     Failure::Transient { retry_ms, .. } => plan::next_call_ms(retry_ms),
+                    // Calls of other plugins give some back soon.
+                    Failure::OutOfMemory { .. } => plan::next_call_ms(0),
                     _ => plan::RETRY_MS,
                 }
             }
         };
-        self.due_ms.insert(key, self.now_ms() + next_ms);
+        self.due_ms.insert(key, self.now_ms() + next_ms.max(plan::rest_ms(worked_ms)));
     }
 
     /// Notes that a plugin has no answer. If it is enforced, the native default stands in. Returns whether the reason is

@@ -29,6 +29,9 @@ use crate::policy::timeline;
 use crate::refusal::Refusal;
 use crate::roster::{Asked, Roster, Weight};
 
+/// A member is not defragmented if less than one part in so many of its store is free.
+const FREE_PART_MIN: u64 = 20;
+
 /// Requests of the leader to the members, itself among them.
 pub(crate) trait Neighbours: Send {
     /// Asks members how full and how busy they are. Those that don't answer in time are left out.
@@ -67,7 +70,8 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
         started: parts.started,
         stop: parts.stop.clone(),
     };
-    asking::start("plan", asking, Planning { parts, surroundings: None, last: None, said: Said::default() })
+    let planning = Planning { parts, surroundings: None, last: None, defragments_from_ms: 0, said: Said::default() };
+    asking::start("plan", asking, planning)
 }
 
 struct Planning {
@@ -76,7 +80,9 @@ struct Planning {
     surroundings: Option<Surroundings>,
     /// The last compaction of this term.
     last: Option<Last>,
-    /// Plans, as last logged, that change nothing.
+    /// No member is defragmented before this time, since the last ones took long.
+    defragments_from_ms: u64,
+    /// Plans that compact nothing, and members that are not defragmented, as last logged.
     said: Said,
 }
 
@@ -165,7 +171,7 @@ impl Planning {
             return;
         }
         let what = match (is_enforced, within) {
-            (true, Within { to: None, clamped_by: Some(by) }) if plan.defragment.is_empty() => by.to_owned(),
+            (true, Within { to: None, clamped_by }) => format!("{clamped_by:?} {:?}", plan.defragment),
             (true, _) => String::new(),
             (false, Within { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
         };
@@ -282,13 +288,20 @@ impl Planning {
         }
     }
 
-    fn defragment(&self, asked: &Asked, plan: &Plan, term: Term) {
+    fn defragment(&mut self, asked: &Asked, plan: &Plan, term: Term) {
+        let begun_ms = self.now_ms();
         let members = self.surroundings.as_ref().map_or(&[][..], |surroundings| &surroundings.members);
-        let known = |member: MemberId| members.iter().find(|space| space.member == member.0);
+        let check = |member: MemberId| {
+            check_space(members.iter().find(|space| space.member == member.0))?;
+            if begun_ms < self.defragments_from_ms { Err("the last defragmentation was not long ago") } else { Ok(()) }
+        };
         let named = plan.defragment.iter().map(|member| MemberId(*member));
-        let round = plan::round(named, self.parts.member, |member| known(member).map(|space| space.healthy));
-        for (member, why) in round.skipped {
-            crate::info!("a member is not defragmented", member = member.to_string(), reason = why);
+        let round = plan::round(named, self.parts.member, check);
+        // The plugin may name the same members each second, for as long as the pause lasts.
+        if self.said.is_news(begun_ms, &format!("members of {}", asked.name), &format!("{:?}", round.skipped)) {
+            for (member, why) in round.skipped {
+                crate::info!("a member is not defragmented", member = member.to_string(), reason = why);
+            }
         }
         let leads = || {
             let status = self.parts.consensus.status();
@@ -302,7 +315,23 @@ impl Planning {
             let plans = metrics::get().plans(&asked.name);
             plans.defragmented.increment(done);
             plans.not_defragmented.increment(failed);
+            let now_ms = self.now_ms();
+            self.defragments_from_ms = now_ms + plan::rest_ms(now_ms - begun_ms);
         }
+    }
+}
+
+/// Returns the reason not to defragment a member. `None` stands for an id that is no member of the cluster.
+fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
+    let is_full = |space: &MemberSpace| {
+        let free_bytes = space.db_bytes.saturating_sub(space.in_use_bytes);
+        free_bytes < space.db_bytes / FREE_PART_MIN
+    };
+    match space {
+        None => Err("it is no member of the cluster"),
+        Some(space) if !space.healthy => Err("it does not answer"),
+        Some(space) if is_full(space) => Err("there is little to free"),
+        Some(_) => Ok(()),
     }
 }
 
@@ -409,6 +438,18 @@ mod tests {
         check(&[(2, Refusal::Timeout)], 9, &[1, 2], (1, 1));
         // Another member leads meanwhile.
         check(&[], 2, &[1], (1, 0));
+    }
+
+    #[test]
+    fn a_member_with_little_to_free_is_not_defragmented() {
+        let space = |healthy, in_use_bytes| {
+            let (member, leader, disk_free_bytes) = (1, false, 0);
+            MemberSpace { member, leader, healthy, db_bytes: 1_000, in_use_bytes, disk_free_bytes }
+        };
+        assert_eq!(check_space(Some(&space(true, 951))), Err("there is little to free"));
+        assert_eq!(check_space(Some(&space(true, 950))), Ok(()));
+        assert_eq!(check_space(Some(&space(false, 0))), Err("it does not answer"));
+        assert_eq!(check_space(None), Err("it is no member of the cluster"));
     }
 
     #[test]

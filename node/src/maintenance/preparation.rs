@@ -219,7 +219,12 @@ impl Preparation {
         self.outcomes.insert(revision.identity.clone(), outcome);
         let (registry, roster) = (&self.parts.registry, &self.parts.roster);
         match prepared {
-            Ok(prepared) => roster.set_outcome(registry, &revision.identity, Ok(prepared)),
+            Ok(prepared) => {
+                if revision.mode() == PluginMode::Off {
+                    prepared.free_spares();
+                }
+                roster.set_outcome(registry, &revision.identity, Ok(prepared));
+            }
             Err(Trouble { text, is_members: true, .. }) => roster.set_hindrance(registry, &revision.identity, &text),
             Err(Trouble { text, .. }) => roster.set_outcome(registry, &revision.identity, Err(text)),
         }

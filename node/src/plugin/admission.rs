@@ -5,6 +5,7 @@
 //! that nobody waits for. A thread begins its search at its own place, so shards do not meet.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -140,14 +141,10 @@ impl Pool {
         Pool((0..places).map(|_| Mutex::default()).collect())
     }
 
-    /// Drops all instances but one.
-    fn keep_one(&self) {
-        let mut kept = false;
+    /// Drops all instances.
+    fn clear(&self) {
         for place in &self.0 {
-            let mut place = place.lock();
-            let resting = if kept { place.take() } else { None };
-            kept |= place.is_some();
-            drop(place);
+            let resting = place.lock().take();
             drop(resting);
         }
     }
@@ -156,8 +153,12 @@ impl Pool {
         self.places().find_map(|place| place.try_lock().and_then(|mut place| place.take()))
     }
 
-    /// Puts an instance back. Drops it if every place is taken.
+    /// Puts an instance back. Drops it if every place is taken, or if memory is scarce and the plugin has another one.
     fn give_back(&self, warm: Warm) {
+        let is_free = |place: &Mutex<Option<Warm>>| place.try_lock().is_some_and(|place| place.is_none());
+        if warm.store.data().ceiling.is_memory_scarce() && !self.0.iter().all(is_free) {
+            return;
+        }
         for place in self.places() {
             if let Some(mut place) = place.try_lock()
                 && place.is_none()
@@ -219,9 +220,9 @@ impl Prepared {
         self.0.reads_values || shown as usize > bytes
     }
 
-    /// Frees the spare warm instances of a plugin that is not asked for now.
+    /// Frees the warm instances of a plugin that is not asked for now. They may have much memory.
     pub(crate) fn free_spares(&self) {
-        self.0.pool.keep_one();
+        self.0.pool.clear();
     }
 
     /// Asks the plugin, on a thread for which nobody else waits. At least one operation should match.
@@ -256,6 +257,11 @@ impl Prepared {
             breaker.put_off();
             return outcome;
         }
+        let lacks_memory = matches!(outcome, Err(Failure::OutOfMemory { .. }));
+        // Not written at each call, since all shards read it.
+        if inner.lacks_memory.load(Ordering::Relaxed) != lacks_memory {
+            inner.lacks_memory.store(lacks_memory, Ordering::Relaxed);
+        }
         match &outcome {
             // Any client can make a request that is too much for a plugin. Others need not pay for it.
             Err(failure @ (Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } | Failure::Trapped { .. }))
@@ -275,15 +281,33 @@ impl Prepared {
         question: &Question<'_>,
         start: impl FnOnce(&Template) -> Result<Started, Failure>,
     ) -> Result<Judged, Failure> {
-        let Inner { pool, template, .. } = &*self.0;
-        if let Some(warm) = pool.take() {
-            let has_answered = warm.has_answered;
-            let judged = self.judge_with(warm, question);
-            if !is_worn_out(has_answered, &judged) {
+        let Inner { template, lacks_memory, .. } = &*self.0;
+        if let Some(judged) = self.judge_warm(question) {
+            return judged;
+        }
+        let mut started = start(template);
+        // Where others keep the memory, a row of waiting calls would hold all threads on which other plugins are asked.
+        let waits = !lacks_memory.load(Ordering::Relaxed);
+        let patience_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
+        let (began, patience) = (engine::now(), Duration::from_millis(patience_ms.into()));
+        // Other calls may have the memory, and end soon. Nobody tells when, since that would cost every call. No shard
+        // waits here, because `start_on_shard` does not fail this way.
+        while matches!(started, Err(Failure::OutOfMemory { .. })) && began.elapsed() < patience {
+            std::thread::sleep(engine::TICK);
+            if let Some(judged) = self.judge_warm(question) {
                 return judged;
             }
+            started = template.start(SETUP);
         }
-        self.judge_with(warm(template, start(template)?)?, question)
+        self.judge_with(warm(template, started?)?, question)
+    }
+
+    /// Asks a warm instance. `None` if there is none, or if it was worn out.
+    fn judge_warm(&self, question: &Question<'_>) -> Option<Result<Judged, Failure>> {
+        let warm = self.0.pool.take()?;
+        let has_answered = warm.has_answered;
+        let judged = self.judge_with(warm, question);
+        (!is_worn_out(has_answered, &judged)).then_some(judged)
     }
 
     /// Asks this instance, and keeps it unless it broke.
@@ -350,7 +374,7 @@ impl Verdict {
 /// Whether a new instance may answer where this one trapped. Some languages free no memory, and what fills up with the answers before
 /// is no fault of the request.
 pub(super) fn is_worn_out(has_answered: bool, judged: &Result<Judged, Failure>) -> bool {
-    has_answered && matches!(judged, Err(Failure::Trapped { .. }))
+    has_answered && matches!(judged, Err(Failure::Trapped { .. } | Failure::OutOfMemory { .. }))
 }
 
 fn is_large(ops: &[Op<'_>]) -> bool {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use wasmparser::{Parser, Payload};
+use wasmparser::Parser;
 
 use super::admission::{Judged, Question, guest_of, is_worn_out};
 use super::backup_schedule;
@@ -17,7 +17,7 @@ use super::kv::{KvError, KvReader, KvRow};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
 use super::quota::{self, Decided};
-use super::{Kind, Prepared, check_kinds, compile, foreign_import, inspect, is_ours, kinds_of};
+use super::{Kind, Prepared, check_interfaces, compile, inspect};
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -64,45 +64,8 @@ pub(crate) fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind
     if inspected.form == inspect::Form::CoreModule {
         return Err("the file is a core module, not a component: build it with `kuorum plugin build`".to_owned());
     }
-    let interfaces = read_interfaces(component)?;
-    let kinds = kinds_of(&interfaces.exports)?;
-    if let Some(foreign) = interfaces.imports.iter().find(|name| !is_ours(name)) {
-        return Err(foreign_import(foreign));
-    }
-    check_kinds(&kinds, &manifest)?;
+    let kinds = check_interfaces(component, &manifest)?;
     Ok((manifest, kinds))
-}
-
-/// The names of a component's imports and exports.
-#[derive(Default)]
-pub(crate) struct Interfaces {
-    pub(crate) imports: Vec<String>,
-    pub(crate) exports: Vec<String>,
-}
-
-/// Reads the names without compiling the component. The error is one sentence.
-pub(crate) fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
-    let mut interfaces = Interfaces::default();
-    // Modules and components in the component have imports and exports too.
-    let mut depth = 0_usize;
-    for payload in Parser::new(0).parse_all(component) {
-        match payload.map_err(|error| inspect::broken(&error))? {
-            Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
-            Payload::End(_) => depth = depth.saturating_sub(1),
-            Payload::ComponentImportSection(imports) if depth == 0 => {
-                for import in imports {
-                    interfaces.imports.push(import.map_err(|error| inspect::broken(&error))?.name.name.to_owned());
-                }
-            }
-            Payload::ComponentExportSection(exports) if depth == 0 => {
-                for export in exports {
-                    interfaces.exports.push(export.map_err(|error| inspect::broken(&error))?.name.name.to_owned());
-                }
-            }
-            _ => {}
-        }
-    }
-    Ok(interfaces)
 }
 
 /// An instance that the author of a plugin asks as often as they like. Nothing that it does quarantines the plugin.

@@ -56,7 +56,8 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Keeps the clock ticking until the longest call is over. Must be called before each call of a plugin.
+    /// Keeps the clock ticking until the longest call is over. Must be called before each call of a plugin, and when a
+    /// call goes on that has waited for a server or a disk.
     #[inline]
     pub(super) fn wake(&self) {
         // Both accesses are sequentially consistent. So either the thread sees the call before it sleeps, or the call

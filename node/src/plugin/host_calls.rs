@@ -75,6 +75,8 @@ impl State {
         let took = engine::now().saturating_duration_since(began);
         self.call.outside += took;
         self.call.outside_unused += took;
+        // The clock may have gone to sleep meanwhile.
+        self.plugin.clock.wake();
         Ok(Some(done))
     }
 

@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 
 use wasmparser::{
-    BinaryReaderError, CompositeInnerType, CoreType, FunctionBody, MemoryType, ModuleTypeDeclaration, Operator, Parser,
-    Payload, RecGroup, TableType,
+    BinaryReaderError, ComponentTypeRef, CompositeInnerType, CoreType, FunctionBody, MemoryType, ModuleTypeDeclaration,
+    Operator, Parser, Payload, RecGroup, TableType,
 };
 
 use super::limits::{MEMORIES_MAX, MEMORY_BYTES_MAX, TABLE_ELEMENTS_MAX, TABLES_MAX};
@@ -268,4 +268,39 @@ fn flow_of(body: &FunctionBody<'_>) -> Result<Flow, String> {
         flow.nesting = flow.nesting.max(around.len());
     }
     Ok(flow)
+}
+
+/// The names of a component's imports and exports. Imports of types alone are left out, since they ask for nothing.
+#[derive(Default)]
+pub(crate) struct Interfaces {
+    pub(crate) imports: Vec<String>,
+    pub(crate) exports: Vec<String>,
+}
+
+/// Reads the names without compiling the component. The error is one sentence.
+pub(crate) fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
+    let mut interfaces = Interfaces::default();
+    // Modules and components in the component have imports and exports too.
+    let mut depth = 0_usize;
+    for payload in Parser::new(0).parse_all(component) {
+        match payload.map_err(|error| broken(&error))? {
+            Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
+            Payload::End(_) => depth = depth.saturating_sub(1),
+            Payload::ComponentImportSection(imports) if depth == 0 => {
+                for import in imports {
+                    let import = import.map_err(|error| broken(&error))?;
+                    if !matches!(import.ty, ComponentTypeRef::Type(_)) {
+                        interfaces.imports.push(import.name.name.to_owned());
+                    }
+                }
+            }
+            Payload::ComponentExportSection(exports) if depth == 0 => {
+                for export in exports {
+                    interfaces.exports.push(export.map_err(|error| broken(&error))?.name.name.to_owned());
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(interfaces)
 }

@@ -4,6 +4,7 @@
 //! traps leaves the plugin's memory in any state, so its store is dropped; the next call gets a new one.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ::metrics::Histogram;
@@ -22,7 +23,7 @@ use super::compile::one_line;
 use super::engine::{self, Clock};
 use super::host_calls::{LineListener, LogBudget, UserMetrics};
 use super::kv::KvReader;
-use super::limits::{Budget, Ceiling, Limits, SETUP, SETUP_ON_SHARD};
+use super::limits::{Budget, Ceiling, Limits, NoMemoryLeft, SETUP, SETUP_ON_SHARD, TotalMemory};
 use super::outside::Reach;
 use super::pace::Pace;
 use super::rules::Prefixes;
@@ -44,6 +45,11 @@ pub(super) struct Plugin {
     pub(super) grants: Prefixes,
     pub(super) reach: Reach,
     pub(super) limits: Limits,
+    /// Shared with all other plugins.
+    pub(super) memory: Arc<TotalMemory>,
+    /// Memory of an instance that has just been configured. 0 before the first one.
+    pub(super) start_bytes: AtomicUsize,
+    pub(super) clock: Arc<Clock>,
     pub(super) reader: Arc<dyn KvReader>,
     pub(super) lines: LogBudget,
     /// Gets the lines that the plugin logs.
@@ -112,7 +118,7 @@ impl State {
             plugin: Arc::clone(plugin),
             call: CallState::default(),
             writers,
-            ceiling: Ceiling::new(&plugin.limits),
+            ceiling: Ceiling::new(&plugin.limits, Arc::clone(&plugin.memory)),
             grace: Grace::default(),
         }
     }
@@ -158,6 +164,14 @@ fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
+/// Does some work. Returns also how many milliseconds of processor time it took. Waits for others do not count.
+pub(crate) fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let began = thread_cpu_time();
+    let done = work();
+    let worked = thread_cpu_time().saturating_sub(began);
+    (done, u64::try_from(worked.as_millis()).unwrap_or(u64::MAX))
+}
+
 /// Why a question has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -170,6 +184,10 @@ pub(crate) enum Failure {
     },
     OutOfTime {
         deadline_ms: u32,
+    },
+    /// All plugins together have as much memory as they may. Later there may be some again.
+    OutOfMemory {
+        bytes_max: usize,
     },
     /// The plugin trapped, or could not be started.
     Trapped {
@@ -197,6 +215,10 @@ impl std::fmt::Display for Failure {
             Failure::StartsSlowly => f.write_str("it takes long to start"),
             Failure::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
             Failure::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
+            Failure::OutOfMemory { bytes_max } => {
+                let mib = bytes_max >> 20;
+                write!(f, "the member has no memory left for it, since all plugins together may take {mib} MiB")
+            }
             Failure::Trapped { place, .. } if place.is_empty() => f.write_str(&self.brief()),
             Failure::Trapped { place, .. } => write!(f, "{} ({place})", self.brief()),
             Failure::Internal(text) => write!(f, "it says that it is broken: {text}"),
@@ -227,9 +249,11 @@ impl Failure {
     /// Whether the plugin broke instead of answering. Then its store is dropped, and the breaker counts it.
     pub(super) fn is_breakage(&self) -> bool {
         match self {
-            Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } | Failure::Trapped { .. } | Failure::Internal(_) => {
-                true
-            }
+            Failure::OutOfFuel { .. }
+            | Failure::OutOfTime { .. }
+            | Failure::OutOfMemory { .. }
+            | Failure::Trapped { .. }
+            | Failure::Internal(_) => true,
             Failure::Quarantined
             | Failure::StartsSlowly
             | Failure::Transient { .. }
@@ -244,7 +268,11 @@ impl Failure {
             Failure::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
             Failure::OutOfTime { .. } => counts.out_of_time.increment(1),
             Failure::Internal(_) | Failure::Transient { .. } | Failure::Permanent(_) => counts.failures.increment(1),
-            Failure::Trapped { .. } | Failure::Quarantined | Failure::StartsSlowly | Failure::NotAsked => {}
+            Failure::OutOfMemory { .. }
+            | Failure::Trapped { .. }
+            | Failure::Quarantined
+            | Failure::StartsSlowly
+            | Failure::NotAsked => {}
         }
         if self.is_breakage() {
             counts.traps.increment(1);
@@ -288,7 +316,6 @@ pub(super) struct Template {
     pub(super) backup_schedule: Option<backup_schedule::GuestIndices>,
     pub(super) quota: Option<quota::GuestIndices>,
     pub(super) config: String,
-    pub(super) clock: Arc<Clock>,
 }
 
 /// An instance in a store of its own.
@@ -300,8 +327,11 @@ pub(super) struct Started {
 }
 
 impl Template {
-    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`.
+    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once
+    /// where there is less memory than the last one needed.
     pub(super) fn start(&self, budget: Budget) -> Result<Started, Failure> {
+        let room = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
+        room.map_err(|NoMemoryLeft { bytes_max }| Failure::OutOfMemory { bytes_max })?;
         let mut started = self.instantiate(budget)?;
         self.configure(&mut started, budget)?;
         Ok(started)
@@ -310,13 +340,14 @@ impl Template {
     /// Makes a configured instance within the time that a shard has.
     ///
     /// # Errors
-    /// `StartsSlowly` if that time is not enough.
+    /// `StartsSlowly` if that time is not enough, or if it would have to wait for memory.
     pub(super) fn start_on_shard(&self) -> Result<Started, Failure> {
         self.start(SETUP_ON_SHARD).map_err(|failure| match failure {
             Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } => {
                 self.plugin.pace.note_slow_start();
                 Failure::StartsSlowly
             }
+            Failure::OutOfMemory { .. } => Failure::StartsSlowly,
             other => other,
         })
     }
@@ -351,7 +382,9 @@ impl Template {
             guest.call_configure(store, &self.config)
         });
         started.spent = started.spent + spent;
-        outcome?.map_err(Failure::of_plugin)
+        outcome?.map_err(Failure::of_plugin)?;
+        self.plugin.start_bytes.store(started.store.data().ceiling.memory_bytes(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Checks that the functions of its kinds have the types of the interface.
@@ -389,7 +422,7 @@ impl Template {
         // One tick more, since the current one is partly over.
         store.set_epoch_deadline(u64::from(budget.deadline_ms) + 1);
         store.data_mut().grace = Grace::of(budget.deadline_ms);
-        self.clock.wake();
+        self.plugin.clock.wake();
         let began = engine::now();
         let outcome = call(store);
         let elapsed = engine::now().saturating_duration_since(began);
@@ -426,6 +459,9 @@ pub(super) fn begin(store: &mut Store<State>, kind: CallKind, revision: i64) -> 
 }
 
 fn trapped(store: &mut Store<State>, error: &wasmtime::Error) -> Failure {
+    if let Some(NoMemoryLeft { bytes_max }) = error.downcast_ref::<NoMemoryLeft>() {
+        return Failure::OutOfMemory { bytes_max: *bytes_max };
+    }
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
         // As when memory is short. Later there may be enough.
         return Failure::Transient {

@@ -2,10 +2,16 @@
 //! instances.
 //!
 //! Fuel is the budget of processor time, the same on every machine. The deadline stops work that costs time but no
-//! fuel. Both are per call. Memory is per instance.
+//! fuel. Both are per call. Memory is per instance, and the instances of all plugins together have a limit too.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
+
+use crate::files::memory::memory_bytes;
 
 /// About 10 ms of a slow plugin. A check written in Rust uses some thousands.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
@@ -14,6 +20,8 @@ const FUEL_MAX: u64 = 5_000_000_000;
 const MEMORY_BYTES_DEFAULT: u64 = 32 << 20;
 /// Components made from Python and JavaScript need 64 to 128 MiB.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
+/// All plugins together may take one part in so many of the memory of the machine or the container.
+const MEMORY_PART: u64 = 4;
 /// Far longer than the default fuel lasts. An innocent plugin must not fail because the machine kept its thread
 /// waiting.
 pub(super) const DEADLINE_MS_DEFAULT: u32 = 100;
@@ -27,6 +35,8 @@ pub(super) const SETUP_ON_SHARD: Budget = Budget { fuel: FUEL_DEFAULT, deadline_
 
 /// Elements of all tables of an instance. CPython has some 10,000.
 pub(super) const TABLE_ELEMENTS_MAX: usize = 100_000;
+/// Memory of a table element, which is a pointer.
+const TABLE_ELEMENT_BYTES: usize = 8;
 /// Core instances of one component. One that is composed of many libraries has about thirty.
 pub(super) const CORE_INSTANCES_MAX: u32 = 64;
 pub(super) const TABLES_MAX: u32 = 32;
@@ -110,8 +120,65 @@ fn within(name: &str, asked: u64, max: u64) -> Result<u64, String> {
     }
 }
 
-/// Counts the memory and the table elements of one store, and refuses growth beyond the limits.
+/// The memory of all instances of a host, and the most that they may have together.
+pub(super) struct TotalMemory {
+    bytes_max: usize,
+    bytes: AtomicUsize,
+}
+
+/// The reason why an instance gets no more memory: all of them together have as much as they may.
+#[derive(Debug)]
+pub(super) struct NoMemoryLeft {
+    pub(super) bytes_max: usize,
+}
+
+impl fmt::Display for NoMemoryLeft {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "all plugins together may take {} MiB of memory", self.bytes_max >> 20)
+    }
+}
+
+impl std::error::Error for NoMemoryLeft {}
+
+impl TotalMemory {
+    /// Allows a part of the memory that this process may use.
+    pub(super) fn of_machine() -> TotalMemory {
+        TotalMemory::new(usize::try_from(memory_bytes() / MEMORY_PART).unwrap_or(usize::MAX))
+    }
+
+    pub(super) fn new(bytes_max: usize) -> TotalMemory {
+        TotalMemory { bytes_max, bytes: AtomicUsize::new(0) }
+    }
+
+    /// Checks that there are so many bytes now. Another instance may take them first.
+    pub(super) fn check(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
+        match self.sum(self.bytes.load(Ordering::Relaxed), bytes) {
+            Some(_) => Ok(()),
+            None => Err(NoMemoryLeft { bytes_max: self.bytes_max }),
+        }
+    }
+
+    /// `None` if the instances may not have as much together.
+    fn sum(&self, taken: usize, bytes: usize) -> Option<usize> {
+        taken.checked_add(bytes).filter(|sum| *sum <= self.bytes_max)
+    }
+
+    fn take(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
+        match self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| self.sum(taken, bytes)) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(NoMemoryLeft { bytes_max: self.bytes_max }),
+        }
+    }
+
+    fn give_back(&self, bytes: usize) {
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+/// Counts the memory and the table elements of one store, and refuses growth beyond the limits. Gives the memory back
+/// when it is dropped with the store.
 pub(super) struct Ceiling {
+    total: Arc<TotalMemory>,
     memory_bytes_max: usize,
     memory_bytes: usize,
     table_elements: usize,
@@ -120,9 +187,9 @@ pub(super) struct Ceiling {
 }
 
 impl Ceiling {
-    pub(super) fn new(limits: &Limits) -> Ceiling {
+    pub(super) fn new(limits: &Limits, total: Arc<TotalMemory>) -> Ceiling {
         let memory_bytes_max = usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX);
-        Ceiling { memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
+        Ceiling { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
     }
 
     /// Memory that the store has now.
@@ -130,13 +197,9 @@ impl Ceiling {
         self.memory_bytes
     }
 
-    /// Counts growth, unless it goes beyond what the module allows itself. The engine refuses that only afterwards.
-    fn grows(&mut self, desired: usize, max: Option<usize>, count: impl FnOnce(&mut Ceiling)) -> bool {
-        let may_grow = max.is_none_or(|max| desired <= max);
-        if may_grow {
-            count(self);
-        }
-        may_grow
+    /// Whether all plugins together have more than half of the memory that they may have.
+    pub(super) fn is_memory_scarce(&self) -> bool {
+        self.total.bytes.load(Ordering::Relaxed) > self.total.bytes_max / 2
     }
 
     pub(super) fn take_refusal(&mut self) -> Option<String> {
@@ -144,24 +207,47 @@ impl Ceiling {
     }
 }
 
+impl Drop for Ceiling {
+    fn drop(&mut self) {
+        self.total.give_back(self.memory_bytes + self.table_elements * TABLE_ELEMENT_BYTES);
+    }
+}
+
+/// Whether the module allows itself to grow so far. The engine refuses more only afterwards, when it would be counted.
+fn is_allowed(desired: usize, max: Option<usize>) -> bool {
+    max.is_none_or(|max| desired <= max)
+}
+
 impl ResourceLimiter for Ceiling {
+    /// An error ends the call. So a plugin does not go on without memory that others may give back soon.
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
-        let total = self.memory_bytes.saturating_sub(current).saturating_add(desired);
-        if total > self.memory_bytes_max {
+        let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
+        if bytes > self.memory_bytes_max {
             self.refused =
-                Some(format!("it asked for {total} bytes of memory, and its limit is {}", self.memory_bytes_max));
+                Some(format!("it asked for {bytes} bytes of memory, and its limit is {}", self.memory_bytes_max));
             return Ok(false);
         }
-        Ok(self.grows(desired, max, |ceiling| ceiling.memory_bytes = total))
+        if !is_allowed(desired, max) {
+            return Ok(false);
+        }
+        self.total.take(bytes.saturating_sub(self.memory_bytes))?;
+        self.memory_bytes = bytes;
+        Ok(true)
     }
 
     fn table_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
-        let total = self.table_elements.saturating_sub(current).saturating_add(desired);
-        if total > TABLE_ELEMENTS_MAX {
-            self.refused = Some(format!("it asked for {total} table elements, and the limit is {TABLE_ELEMENTS_MAX}"));
+        let elements = self.table_elements.saturating_sub(current).saturating_add(desired);
+        if elements > TABLE_ELEMENTS_MAX {
+            self.refused =
+                Some(format!("it asked for {elements} table elements, and the limit is {TABLE_ELEMENTS_MAX}"));
             return Ok(false);
         }
-        Ok(self.grows(desired, max, |ceiling| ceiling.table_elements = total))
+        if !is_allowed(desired, max) {
+            return Ok(false);
+        }
+        self.total.take(elements.saturating_sub(self.table_elements) * TABLE_ELEMENT_BYTES)?;
+        self.table_elements = elements;
+        Ok(true)
     }
 
     fn instances(&self) -> usize {
@@ -189,9 +275,28 @@ mod tests {
         assert_eq!(limits, Limits { fuel: 7, memory_bytes: 1 << 20, deadline_ms: DEADLINE_MS_DEFAULT });
     }
 
+    fn ceiling(total: &Arc<TotalMemory>) -> Ceiling {
+        let limits = Limits::resolve(&AskedLimits::default(), &AskedLimits::default()).unwrap();
+        Ceiling::new(&limits, Arc::clone(total))
+    }
+
+    #[test]
+    fn all_instances_together_have_a_limit_and_give_back_their_memory() {
+        let total = Arc::new(TotalMemory::new(3 << 20));
+        let (mut one, mut other) = (ceiling(&total), ceiling(&total));
+        assert!(one.memory_growing(0, 2 << 20, None).unwrap() && other.memory_growing(0, 1 << 20, None).unwrap());
+        let refused = other.memory_growing(1 << 20, 2 << 20, None).unwrap_err();
+        assert!(refused.is::<NoMemoryLeft>(), "{refused}");
+        assert!(other.table_growing(0, 1, None).unwrap_err().is::<NoMemoryLeft>(), "tables take memory too");
+        drop(one);
+        assert!(other.memory_growing(1 << 20, 2 << 20, None).unwrap() && other.table_growing(0, 1, None).unwrap());
+        drop(other);
+        assert_eq!(total.bytes.load(Ordering::Relaxed), 0);
+    }
+
     #[test]
     fn growth_that_a_module_forbids_itself_does_not_count() {
-        let mut ceiling = Ceiling::new(&Limits::resolve(&AskedLimits::default(), &AskedLimits::default()).unwrap());
+        let mut ceiling = ceiling(&Arc::new(TotalMemory::new(2 << 20)));
         assert!(ceiling.memory_growing(0, 1 << 20, Some(2 << 20)).unwrap());
         assert!(!ceiling.memory_growing(1 << 20, 3 << 20, Some(2 << 20)).unwrap());
         assert!(ceiling.table_growing(0, 10, Some(20)).unwrap() && !ceiling.table_growing(10, 30, Some(20)).unwrap());

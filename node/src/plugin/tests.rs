@@ -259,18 +259,66 @@ fn a_second_preparation_takes_the_compiled_code_from_the_cache() {
 }
 
 #[test]
-fn a_plugin_that_rests_keeps_one_instance() {
-    let test = TestHost::new();
-    let prepared = test.prepare(&Guest::new("rests")).unwrap();
-    let asking: Vec<_> = std::iter::repeat_with(|| prepared.0.pool.take()).take(3).collect();
-    assert_eq!(asking.iter().flatten().count(), 1);
+fn plugins_share_the_memory_and_those_that_are_off_have_none() {
+    let mut test = TestHost::new();
+    test.host.memory = Arc::new(TotalMemory::new(24 << 20));
+    // Each instance takes 16 MiB, so there is no room for two.
+    let guest = Guest::new("fills").configure("(drop (memory.grow (i32.const 256)))");
+    let first = test.prepare(&guest).unwrap();
+    let told = "the member has no memory left for it, since all plugins together may take 24 MiB";
+    assert_eq!(test.refusal(&guest), format!("the plugin does not start: {told}"));
+    first.free_spares();
+    assert!(first.0.pool.take().is_none());
+    let second = test.prepare(&guest).unwrap();
+    assert_eq!(ask(&first), Err(Failure::OutOfMemory { bytes_max: 24 << 20 }));
+    assert_eq!(ask(&second).unwrap().verdict, Verdict::Allow);
+    drop(second);
+    assert_eq!(ask(&first).unwrap().verdict, Verdict::Allow);
+}
+
+#[test]
+fn calls_wait_for_each_other_where_there_is_memory_for_one() {
+    let mut test = TestHost::new();
+    test.host.memory = Arc::new(TotalMemory::new(24 << 20));
+    // Counts its calls in its memory. Each instance is worn out after three of them.
+    let body = "(i32.store (i32.const 1024) (i32.add (i32.load (i32.const 1024)) (i32.const 1)))
+        (if (i32.gt_u (i32.load (i32.const 1024)) (i32.const 3)) (then unreachable))";
+    let mut guest = Guest::new("takes-turns").configure("(drop (memory.grow (i32.const 256)))").check(body);
+    guest.limits.deadline_ms = Some(10_000);
+    let prepared = test.prepare(&guest).unwrap();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| (0..50).for_each(|_| assert_eq!(ask(&prepared).unwrap().verdict, Verdict::Allow)));
+        }
+    });
+}
+
+#[test]
+fn one_call_waits_in_vain_for_memory_and_the_next_ones_do_not() {
+    let mut test = TestHost::new();
+    test.host.memory = Arc::new(TotalMemory::new(24 << 20));
+    let mut guest = Guest::new("waits-in-vain").configure("(drop (memory.grow (i32.const 256)))");
+    guest.limits.deadline_ms = Some(200);
+    let prepared = test.prepare(&guest).unwrap();
+    let busy = prepared.0.pool.take();
+    let began = engine::now();
+    assert!((0..100).all(|_| ask(&prepared) == Err(Failure::OutOfMemory { bytes_max: 24 << 20 })));
+    assert!(began.elapsed() < Duration::from_secs(10), "each has waited");
+    drop(busy);
+    assert_eq!(ask(&prepared).unwrap().verdict, Verdict::Allow);
+}
+
+#[test]
+fn spare_instances_leave_memory_to_others() {
+    let mut test = TestHost::new();
+    // Each instance has a page of 64 KiB and a small table. The third one takes more than half of the memory.
+    test.host.memory = Arc::new(TotalMemory::new(300 << 10));
+    let prepared = test.prepare(&Guest::new("spares")).unwrap();
     for _ in 0..3 {
-        let started = prepared.0.template.start(limits::SETUP).unwrap();
+        let started = prepared.0.template.start(SETUP).unwrap();
         prepared.0.pool.add(&prepared.0.template, started).unwrap();
     }
-    prepared.free_spares();
-    assert!(prepared.0.pool.take().is_some());
-    assert!(prepared.0.pool.take().is_none());
+    assert_eq!(std::iter::from_fn(|| prepared.0.pool.take()).count(), 2);
 }
 
 /// Prints the cost of a call. It asserts no bound, because unit tests are not optimized.

@@ -15,6 +15,8 @@ use crate::mvcc::revision::Revision;
 pub(crate) const HISTORY_MS_MIN: u64 = 60_000;
 /// The shortest and the longest pause that a plugin may choose before its next call.
 const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
+/// The pause after long work is so many times as long as the work. So a plugin takes no more than a tenth of a core.
+const REST_PER_WORK: u64 = 10;
 /// The pause before a plugin that failed is asked again.
 pub(crate) const RETRY_MS: u64 = 60_000;
 /// The time over which the mean of writes is taken.
@@ -87,6 +89,11 @@ pub(crate) fn next_call_ms(asked_ms: u32) -> u64 {
     u64::from(asked_ms).clamp(*NEXT_CALL_MS.start(), *NEXT_CALL_MS.end())
 }
 
+/// The shortest pause after work that took so long, in milliseconds. An hour at most.
+pub(crate) fn rest_ms(worked_ms: u64) -> u64 {
+    worked_ms.saturating_mul(REST_PER_WORK).min(*NEXT_CALL_MS.end())
+}
+
 /// The members to defragment, and those that are left out.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) struct Round {
@@ -96,20 +103,18 @@ pub(crate) struct Round {
     pub(crate) skipped: Vec<(MemberId, &'static str)>,
 }
 
-/// Picks the members that a plan names, each once and the leader last. `is_healthy` returns `None` for an id that is no
-/// member of the cluster.
+/// Picks the members that a plan names, each once and the leader last. `check` returns the reason to leave one out.
 pub(crate) fn round(
     asked: impl IntoIterator<Item = MemberId>,
     leader: MemberId,
-    is_healthy: impl Fn(MemberId) -> Option<bool>,
+    check: impl Fn(MemberId) -> Result<(), &'static str>,
 ) -> Round {
     let mut round = Round { members: Vec::new(), skipped: Vec::new() };
     for member in asked {
-        match is_healthy(member) {
+        match check(member) {
             _ if round.members.contains(&member) => {}
-            Some(true) => round.members.push(member),
-            Some(false) => round.skipped.push((member, "it does not answer")),
-            None => round.skipped.push((member, "it is no member of the cluster")),
+            Ok(()) => round.members.push(member),
+            Err(reason) => round.skipped.push((member, reason)),
         }
     }
     // The sort is stable, so all others stay in the plan's order.
@@ -186,17 +191,13 @@ mod tests {
     #[test]
     fn a_plugin_is_asked_again_neither_at_once_nor_never() {
         assert_eq!([0, 999, 5_000, u32::MAX].map(next_call_ms), [1_000, 1_000, 5_000, 3_600_000]);
+        assert_eq!([0, 7_000, u64::MAX].map(rest_ms), [0, 70_000, 3_600_000]);
     }
 
     #[test]
     fn members_are_defragmented_once_each_and_the_leader_last() {
-        let is_healthy = |member: MemberId| {
-            [(1, true), (2, true), (3, false), (4, true)]
-                .into_iter()
-                .find(|known| known.0 == member.0)
-                .map(|known| known.1)
-        };
-        let found = round([2, 9, 4, 3, 1, 4].map(MemberId), MemberId(2), is_healthy);
+        let check = |member: MemberId| if [1, 2, 4].contains(&member.0) { Ok(()) } else { Err("it does not answer") };
+        let found = round([2, 9, 4, 3, 1, 4].map(MemberId), MemberId(2), check);
         assert_eq!(found.members, [4, 1, 2].map(MemberId));
         assert_eq!(found.skipped.iter().map(|skipped| skipped.0.0).collect::<Vec<_>>(), [9, 3]);
     }

@@ -251,9 +251,11 @@ impl Registry {
         self.state.read().component_bytes(sha256)
     }
 
-    /// Whether this member has prepared every revision in force.
+    /// Whether this member has prepared every enforced revision. No write waits for one in shadow.
     pub(crate) fn is_prepared(&self, member: MemberId) -> bool {
-        self.state.read().in_force().all(|(_, revision)| is_ready(revision, member))
+        let state = self.state.read();
+        let mut enforced = state.revisions().filter(|(_, revision)| revision.mode() == PluginMode::Enforce);
+        enforced.all(|(_, revision)| is_ready(revision, member))
     }
 
     /// Carries out a change, or refuses it. Every member comes to the same result. The caller writes the rows that are

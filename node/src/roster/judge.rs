@@ -32,6 +32,15 @@ pub(crate) enum Place {
     BusyShard,
     /// The thread for plugins that may take long. Nobody else waits for it.
     SlowLane,
+    /// The same while others wait for such a thread. Slow plugins in shadow are skipped.
+    BusyLane,
+}
+
+impl Place {
+    /// Whether nobody else waits for the thread.
+    pub(crate) fn is_lane(self) -> bool {
+        matches!(self, Place::SlowLane | Place::BusyLane)
+    }
 }
 
 /// The caller of the plugins.
@@ -155,99 +164,125 @@ impl Table {
             let is_asked = !(place == Place::BusyShard && asked.weight == Weight::Shadow);
             is_asked && asked.may_take_long() && ops.iter().any(|op| asked.concerns(op))
         };
-        place != Place::SlowLane && self.of(Kind::Admission).iter().any(is_slow)
+        !place.is_lane() && self.of(Kind::Admission).iter().any(is_slow)
     }
 
-    /// Asks all plugins that a request concerns. Returns the keys on which the verdicts depend: those that plugins
-    /// read, and those whose value or lease the request keeps.
+    fn concerned(&self, weight: Weight, question: &Question<'_>) -> impl Iterator<Item = &Arc<Asked>> {
+        let of_weight = self.of(Kind::Admission).iter().filter(move |asked| asked.weight == weight);
+        of_weight.filter(move |asked| question.ops.iter().any(|op| asked.concerns(op)))
+    }
+
+    /// Asks the enforced plugins that a request concerns. Returns the keys on which the verdicts depend: those that
+    /// plugins read, and those whose value or lease the request keeps.
     ///
     /// # Errors
     /// `Denied` if a plugin says no. `Unjudged` if an enforced plugin did not answer. `SlowPolicy` if one has to be
     /// asked on another thread.
     pub(crate) fn judge(&self, asker: &Asker<'_>, question: &Question<'_>, kept: &Kept) -> Result<ReadSet, Refusal> {
-        let concerned = |weight| {
-            let of_weight = self.of(Kind::Admission).iter().filter(move |asked| asked.weight == weight);
-            of_weight.filter(|asked| question.ops.iter().any(|op| asked.concerns(op)))
-        };
         let mut read_set = kept.read_set();
-        let mut verdict = Ok(());
-        for asked in concerned(Weight::Enforced) {
-            verdict = enforce(asked, question, asker, &mut read_set);
-            match verdict {
-                Ok(()) => {}
-                // All plugins are asked again, on another thread.
-                Err(Refusal::SlowPolicy) => return Err(Refusal::SlowPolicy),
-                Err(_) => break,
+        for asked in self.concerned(Weight::Enforced, question) {
+            self.enforce(asked, question, asker, &mut read_set)?;
+        }
+        Ok(read_set)
+    }
+
+    fn enforce(
+        &self,
+        asked: &Asked,
+        question: &Question<'_>,
+        asker: &Asker<'_>,
+        read_set: &mut ReadSet,
+    ) -> Result<(), Refusal> {
+        let broadcaster = asker.broadcaster;
+        let prepared = match asked.readiness() {
+            Readiness::Ready(prepared) => prepared,
+            Readiness::Failed(failure) => {
+                broadcaster.send_unjudged(asked, question, asked.fails_open(), failure);
+                return if asked.fails_open() { Ok(()) } else { Err(unjudged(asked, Some(failure.to_owned()))) };
+            }
+            Readiness::Preparing | Readiness::Hindered(_)
+                if asked.fails_open() && (asker.has_waited || asked.missed_for() > asker.patience) =>
+            {
+                broadcaster.send_unjudged(asked, question, true, "it is not ready on this member yet");
+                return Ok(());
+            }
+            Readiness::Preparing | Readiness::Hindered(_) => return Err(unjudged(asked, None)),
+        };
+        let outcome = self.ask_enforced(asked, prepared, question, asker.place);
+        if outcome == Err(Failure::StartsSlowly) {
+            return Err(Refusal::SlowPolicy);
+        }
+        match &outcome {
+            Ok(judged) => broadcaster.send_verdict(asked, question, judged),
+            Err(failure) => broadcaster.send_unjudged(asked, question, asked.fails_open(), &failure.to_string()),
+        }
+        match outcome {
+            Ok(Judged { verdict, read_set: reads, .. }) => {
+                verdict.count(&prepared.counts().enforced);
+                for read in reads {
+                    if !read_set.iter().any(|known| known.key[..] == read.key[..]) {
+                        read_set.push(ReadSetEntry { key: read.key.into(), mod_revision: read.mod_revision });
+                    }
+                }
+                match verdict {
+                    Verdict::Allow => Ok(()),
+                    Verdict::Warn(message) => {
+                        log_remark(prepared, asked, "a plugin warns of a request that it lets pass", &message);
+                        Ok(())
+                    }
+                    Verdict::Deny { code, message } => {
+                        let (plugin, code) = (asked.name.clone(), denial_code(code));
+                        let has_read = !read_set.is_empty();
+                        Err(Refusal::Denied(Box::new(Denial { plugin, code, message, has_read })))
+                    }
+                }
+            }
+            Err(failure) if asked.fails_open() => {
+                prepared.counts().passed_unjudged.increment(1);
+                log_remark(prepared, asked, "a request passes that a plugin could not judge", &failure.to_string());
+                Ok(())
+            }
+            Err(failure) => {
+                prepared.counts().refused_unjudged.increment(1);
+                Err(unjudged(asked, Some(shown(&failure))))
             }
         }
-        for asked in concerned(Weight::Shadow) {
-            ask_in_shadow(asked, question, asker, verdict.is_ok());
+    }
+
+    /// Asks an enforced plugin. Where memory is short, those in shadow give back theirs.
+    fn ask_enforced(
+        &self,
+        asked: &Asked,
+        prepared: &Prepared,
+        question: &Question<'_>,
+        place: Place,
+    ) -> Result<Judged, Failure> {
+        let outcome = ask(prepared, question, place);
+        if !matches!(outcome, Err(Failure::OutOfMemory { .. })) {
+            return outcome;
         }
-        verdict.map(|()| read_set)
+        log_remark(prepared, asked, "a plugin lacks memory", "those in shadow give back theirs");
+        let in_shadow = self.of(Kind::Admission).iter().filter(|asked| asked.weight == Weight::Shadow);
+        for asked in in_shadow {
+            if let Readiness::Ready(prepared) = asked.readiness() {
+                prepared.free_spares();
+            }
+        }
+        ask(prepared, question, place)
+    }
+
+    /// Asks the plugins in shadow that a request concerns. `passes` says whether the enforced ones allowed it.
+    pub(crate) fn ask_shadows(&self, asker: &Asker<'_>, question: &Question<'_>, passes: bool) {
+        for asked in self.concerned(Weight::Shadow, question) {
+            ask_in_shadow(asked, question, asker, passes);
+        }
     }
 }
 
 fn ask(prepared: &Prepared, question: &Question<'_>, place: Place) -> Result<Judged, Failure> {
     match place {
         Place::Shard | Place::BusyShard => prepared.admission_on_shard(question),
-        Place::SlowLane => prepared.admission(question),
-    }
-}
-
-fn enforce(asked: &Asked, question: &Question<'_>, asker: &Asker<'_>, read_set: &mut ReadSet) -> Result<(), Refusal> {
-    let broadcaster = asker.broadcaster;
-    let prepared = match asked.readiness() {
-        Readiness::Ready(prepared) => prepared,
-        Readiness::Failed(failure) => {
-            broadcaster.send_unjudged(asked, question, asked.fails_open(), failure);
-            return if asked.fails_open() { Ok(()) } else { Err(unjudged(asked, Some(failure.to_owned()))) };
-        }
-        Readiness::Preparing | Readiness::Hindered(_)
-            if asked.fails_open() && (asker.has_waited || asked.missed_for() > asker.patience) =>
-        {
-            broadcaster.send_unjudged(asked, question, true, "it is not ready on this member yet");
-            return Ok(());
-        }
-        Readiness::Preparing | Readiness::Hindered(_) => return Err(unjudged(asked, None)),
-    };
-    let outcome = ask(prepared, question, asker.place);
-    if outcome == Err(Failure::StartsSlowly) {
-        return Err(Refusal::SlowPolicy);
-    }
-    match &outcome {
-        Ok(judged) => broadcaster.send_verdict(asked, question, judged),
-        Err(failure) => broadcaster.send_unjudged(asked, question, asked.fails_open(), &failure.to_string()),
-    }
-    match outcome {
-        Ok(Judged { verdict, read_set: reads, .. }) => {
-            verdict.count(&prepared.counts().enforced);
-            for read in reads {
-                if !read_set.iter().any(|known| known.key[..] == read.key[..]) {
-                    read_set.push(ReadSetEntry { key: read.key.into(), mod_revision: read.mod_revision });
-                }
-            }
-            match verdict {
-                Verdict::Allow => Ok(()),
-                Verdict::Warn(message) => {
-                    log_remark(prepared, asked, "a plugin warns of a request that it lets pass", &message);
-                    Ok(())
-                }
-                Verdict::Deny { code, message } => {
-                    let (plugin, code) = (asked.name.clone(), denial_code(code));
-                    let has_read = !read_set.is_empty();
-                    Err(Refusal::Denied(Box::new(Denial { plugin, code, message, has_read })))
-                }
-            }
-        }
-        Err(failure) if asked.fails_open() => {
-            prepared.counts().passed_unjudged.increment(1);
-            log_remark(prepared, asked, "a request passes that a plugin could not judge", &failure.to_string());
-            Ok(())
-        }
-        Err(failure) => {
-            prepared.counts().refused_unjudged.increment(1);
-            Err(unjudged(asked, Some(shown(&failure))))
-        }
+        Place::SlowLane | Place::BusyLane => prepared.admission(question),
     }
 }
 
@@ -256,7 +291,9 @@ fn ask_in_shadow(asked: &Asked, question: &Question<'_>, asker: &Asker<'_>, pass
     let broadcaster = asker.broadcaster;
     let Readiness::Ready(prepared) = asked.readiness() else { return };
     let outcome = match asker.place {
-        Place::BusyShard if prepared.may_take_long() => Err(Failure::StartsSlowly),
+        Place::BusyShard | Place::BusyLane if prepared.may_take_long() => Err(Failure::StartsSlowly),
+        // A new instance must not keep the thread for long either.
+        Place::BusyLane => ask(prepared, question, Place::BusyShard),
         place => ask(prepared, question, place),
     };
     match outcome {

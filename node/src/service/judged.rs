@@ -4,12 +4,14 @@
 //! A consent rests on the policy epoch and on the keys that plugins read, and goes with the entry: apply looks whether they
 //! still hold. A denial rests on what this member knew, and is told once that is known to be the newest.
 
+use std::cell::Cell;
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::PutRequest;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::caller::Caller;
@@ -59,9 +61,9 @@ impl Drop for InLane {
 }
 
 impl SlowLane {
-    /// `threads`: how many requests are judged at the same time.
+    /// `threads`: how many requests are judged at the same time. Plugins in shadow may keep as many threads busy.
     pub(crate) fn start(threads: usize) -> std::io::Result<SlowLane> {
-        let lane = Lane::start("judge", threads, 0)?.of_at_most(SLOW_WAITING_MAX);
+        let lane = Lane::start("judge", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
         Ok(SlowLane { lane, threads, judged: Arc::default() })
     }
 
@@ -143,6 +145,10 @@ impl Patience {
         Patience { give_up, has_waited: false, is_newest: false, judgements: 0, stale: Refusal::StalePolicy, note }
     }
 
+    fn note(&self) -> Option<Weak<Note>> {
+        self.note.as_ref().map(Arc::downgrade)
+    }
+
     /// Returns when a write that was refused is to be judged again. `before` is what was [`known`] before the policies were asked.
     ///
     /// # Errors
@@ -202,50 +208,68 @@ async fn judge(
     write: &Write,
     patience: &Patience,
 ) -> Result<Judgement, Refusal> {
-    let (has_waited, note) = (patience.has_waited, patience.note.as_deref());
-    match (Judge { node, caller, write, has_waited, note }).ask(Place::Shard) {
+    match judge_here(node, caller, write, patience, Place::Shard) {
         Err(Refusal::SlowPolicy) => judge_slowly(node, caller, write, patience).await,
         judgement => judgement,
     }
 }
 
-/// Asks policies that may take long on a thread that serves nobody. Enforced ones are waited for; those in shadow refuse
-/// nothing by being slow, and are left out where all threads are busy or the time is over.
+/// Asks the policies in force on the shard.
+fn judge_here(
+    node: &Node,
+    caller: &Caller,
+    write: &Write,
+    patience: &Patience,
+    place: Place,
+) -> Result<Judgement, Refusal> {
+    let (has_waited, note) = (patience.has_waited, patience.note());
+    Judge { node, caller, write, has_waited, note, tell: &|_| () }.ask(place)
+}
+
+/// Asks policies that may take long on a thread that serves nobody. The request goes on as soon as the enforced ones have
+/// answered. Those in shadow are asked after that, or skipped if all threads are busy.
 async fn judge_slowly(
     node: &Arc<Node>,
     caller: &Arc<Caller>,
     write: &Write,
     patience: &Patience,
 ) -> Result<Judgement, Refusal> {
-    let (has_waited, give_up) = (patience.has_waited, patience.give_up);
-    let note = patience.note.as_deref();
-    let without_shadow = || Judge { node, caller, write, has_waited, note }.ask(Place::BusyShard);
     let (in_lane, is_free) = node.slow_lane.enter();
     if !is_free {
-        match without_shadow() {
+        match judge_here(node, caller, write, patience, Place::BusyShard) {
             Err(Refusal::SlowPolicy) => {}
             judgement => return judgement,
         }
     }
-    let judged = node.slow_lane.lane.run(caller.peer, {
+    let place = if is_free { Place::SlowLane } else { Place::BusyLane };
+    let judgement = node.gate.judgement();
+    let (verdict, told) = oneshot::channel();
+    let work = node.slow_lane.lane.run(caller.peer, {
         let (node, caller, write) = (Arc::clone(node), Arc::clone(caller), write.clone());
-        let note = patience.note.clone();
+        let (has_waited, note) = (patience.has_waited, patience.note());
         move || {
             // Held to the end, even if nobody waits for it.
             let _in_lane = in_lane;
-            Judge { node: &node, caller: &caller, write: &write, has_waited, note: note.as_deref() }
-                .ask(Place::SlowLane)
+            let verdict = Cell::new(Some(verdict));
+            let tell = |judged: &Result<ReadSet, Refusal>| {
+                if let Some(verdict) = verdict.take() {
+                    // The client may have given up.
+                    verdict.send(judged.clone()).ok();
+                }
+            };
+            Judge { node: &node, caller: &caller, write: &write, has_waited, note, tell: &tell }.read_set(place)
         }
     });
-    let late = match tokio::time::timeout_at(give_up, judged).await {
-        Ok(Ok(judgement)) => return judgement,
-        Ok(Err(refusal)) => refusal,
-        Err(_) => Refusal::Timeout,
+    let judged = async {
+        tokio::select! {
+            biased;
+            Ok(judged) = told => judged,
+            judged = work => judged.flatten(),
+        }
     };
-    match without_shadow() {
-        Err(Refusal::SlowPolicy) => Err(late),
-        judgement => judgement,
-    }
+    let judged = tokio::time::timeout_at(patience.give_up, judged).await;
+    let read_set = judged.unwrap_or(Err(Refusal::Timeout))?;
+    Ok(Judgement { read_set, ..judgement })
 }
 
 /// A write, for the plugins in force.
@@ -254,7 +278,10 @@ struct Judge<'a> {
     caller: &'a Caller,
     write: &'a Write,
     has_waited: bool,
-    note: Option<&'a Note>,
+    /// Only the request itself keeps the note, which recorders get at its end. So they do not wait for plugins in shadow.
+    note: Option<Weak<Note>>,
+    /// Gets the verdict before plugins in shadow are asked, which may take long.
+    tell: &'a dyn Fn(&Result<ReadSet, Refusal>),
 }
 
 impl Judge<'_> {
@@ -286,7 +313,7 @@ impl Judge<'_> {
     }
 
     fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>, place: Place) -> Result<Kept, Refusal> {
-        let is_beside = place == Place::SlowLane;
+        let is_beside = place.is_lane();
         let mut meter = if is_beside { Meter { bytes: KEPT_BYTES_MAX, ..Meter::UNBOUNDED } } else { reads::ON_SHARD };
         let table = self.node.roster.admission();
         let is_shown = |put: &&PutRequest| {
@@ -346,11 +373,16 @@ impl Judge<'_> {
         };
         let (broadcaster, patience) = (node.roster.broadcaster(), node.patience);
         let asker = Asker { broadcaster, has_waited: self.has_waited, patience, place };
-        let judged = table.map_or_else(|| Ok(ReadSet::new()), |table| table.judge(&asker, &question, kept));
-        if let Some(note) = self.note
-            && judged != Err(Refusal::SlowPolicy)
-        {
+        let judged = table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.judge(&asker, &question, kept));
+        if judged == Err(Refusal::SlowPolicy) {
+            return judged;
+        }
+        if let Some(note) = self.note.as_ref().and_then(Weak::upgrade) {
             note.set(&question, judged.as_ref().err());
+        }
+        (self.tell)(&judged);
+        if let Some(table) = table {
+            table.ask_shadows(&asker, &question, judged.is_ok());
         }
         judged
     }

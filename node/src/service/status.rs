@@ -60,7 +60,7 @@ const NO_REVISIONS: &str =
 const NO_PLACE: &str = "kuorum: too many snapshots or uploads are under way; try again later, or ask another member";
 const PLACE_LOST: &str = "kuorum: the client was too slow, and others waited for its place; try again later";
 const LEARNER_NOT_PREPARED: &str =
-    "kuorum: the learner has not prepared every plugin that is in force; `kuorum plugin inspect` tells why";
+    "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` tells why";
 const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 const STALE_POLICY: &str = "kuorum: the policies changed while the request was judged; send it again";
 const SLOW_POLICY: &str = "kuorum: policies that take long were not asked; send it again";

@@ -77,10 +77,10 @@ impl Policies {
         Ok(())
     }
 
-    /// Whether a member is ready for all that is asked.
+    /// Whether a member is ready for what is enforced.
     fn has_prepared(&self, member: u64) -> bool {
-        let asked = [&self.current, &self.candidate].into_iter().flatten().filter(|kept| kept.mode != PluginMode::Off);
-        asked.into_iter().all(|kept| kept.acks.get(&member) == Some(&true))
+        let is_ready = |kept: &Revision| kept.acks.get(&member) == Some(&true);
+        self.current.as_ref().is_none_or(|current| current.mode != PluginMode::Enforce || is_ready(current))
     }
 
     // ---- the plugin

@@ -184,10 +184,9 @@ fn push_field(out: &mut Vec<u8>, field: &Field<'_>) {
 
 /// Appends the name of a field. etcd spells its fields with dashes, which no Rust name can have.
 fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
-    let name = field.name.trim_matches('"');
-    out.push(b'"');
-    out.extend(name.bytes().map(|byte| if byte == b'_' { b'-' } else { byte }));
-    out.push(b'"');
+    let start = out.len();
+    push_string(out, format_args!("{}", field.name.trim_matches('"')));
+    out[start..].iter_mut().filter(|byte| **byte == b'_').for_each(|byte| *byte = b'-');
 }
 
 /// The last two segments of a path, as in zap's short caller.
@@ -314,6 +313,11 @@ mod tests {
         let line = check(LogFormat::Json, "a \"quoted\"\n\\ line\u{1}", &[Field::new("none", &None::<u64>)]);
         assert!(line.contains(r#""msg":"a \"quoted\"\n\\ line\u0001","none":null}"#), "{line}");
         serde_json::from_str::<serde_json::Value>(&line).expect("JSON");
+        // Plugins choose names too.
+        let name = "a\":1,\"msg\":\"forged\\";
+        let line = check(LogFormat::Json, "said", &[Field::new(name, &2u64)]);
+        let read: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+        assert_eq!((&read["msg"], &read[name]), (&"said".into(), &2.into()), "{line}");
     }
 
     #[test]

@@ -35,7 +35,7 @@ Writing a plugin, for which no member has to run:
   build                    Build a project for wasm32-unknown-unknown, and make the component of it.
       --path DIR           The project (default .).
       --out FILE           The component (default DIR/NAME.wasm).
-      --module FILE        Take this core module instead of running cargo: of a plugin that is not written in Rust.
+      --module FILE        Take this core module or component instead of running cargo: for a plugin that is not written in Rust.
   test FILE                Ask a component, in two new instances and again in one that has been asked before, and fail
                            where the answers differ.
       --config FILE | --config-json TEXT

@@ -13,6 +13,8 @@ use crate::trace::{self, Caller, Field};
 const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
 const LINES_PER_SECOND_MAX: u32 = 100;
+/// Fields that the member writes itself.
+const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
 /// A listener to the log lines of plugins. It also hears those below the level of the node's own log.
 pub(crate) trait LineListener: Send + Sync {
@@ -85,7 +87,7 @@ impl Host for State {
         let fields: Vec<(String, String)> = fields
             .iter()
             .take(FIELDS_MAX)
-            .map(|(name, value)| (fit(cut(name, &mut bytes_left)), fit(cut(value, &mut bytes_left))))
+            .map(|(name, value)| (own_name(&fit(cut(name, &mut bytes_left))), fit(cut(value, &mut bytes_left))))
             .collect();
         if let Some(listener) = listener {
             let fields = fields.iter().map(|(name, value)| format!(" {name}={value}"));
@@ -98,6 +100,14 @@ impl Host for State {
         trace::write(level, Caller { file: file!(), line: line!() }, &message, &shown);
         Ok(())
     }
+}
+
+/// The name of a plugin's field in the log. It can't be taken for a field of the member.
+fn own_name(name: &str) -> String {
+    // The log removes quotes around names, and some readers ignore the case.
+    let name = name.trim_matches('"');
+    let is_reserved = RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name));
+    if is_reserved { format!("plugin-{name}") } else { name.to_owned() }
 }
 
 /// Cuts `text` to the bytes that are left, between letters, and subtracts its length from them.
@@ -117,6 +127,12 @@ mod tests {
         let taken = (0..3 * LINES_PER_SECOND_MAX).filter(|_| budget.take(now)).count();
         assert_eq!(taken, LINES_PER_SECOND_MAX as usize);
         assert!(budget.take(now + Duration::from_secs(1)));
+    }
+
+    #[test]
+    fn a_field_can_not_pass_for_one_of_the_member() {
+        let names = ["level", "\"Msg\"", "levels", "key"].map(own_name);
+        assert_eq!(names, ["plugin-level", "plugin-Msg", "levels", "key"]);
     }
 
     #[test]

@@ -196,9 +196,16 @@ fn another_world_is_refused() {
     let compaction = r#"(export "kuorum:policy/compaction@0.1.0" (instance $i))"#;
     let wasi = r#"(import "wasi:cli/environment@0.2.0" (instance (export "f" (func))))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
-    assert_eq!(refusal, "the component imports wasi:cli/environment@0.2.0, which this host does not have");
+    assert_eq!(
+        refusal,
+        "the component imports wasi:cli/environment@0.2.0, which this host does not have: build it without WASI"
+    );
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");
+    // A type alone asks for nothing.
+    let word = r#"(type $word u32) (import "word" (type (eq $word)))"#;
+    let file = wat::parse_str(format!("(component {manifest} {word} {lifecycle} {compaction})")).unwrap();
+    assert!(Manifest::of_file(&file).is_ok());
 }
 
 #[test]

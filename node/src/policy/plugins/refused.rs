@@ -68,6 +68,18 @@ pub(crate) enum Refused {
     Unusable(String),
 }
 
+/// The members that lack a revision, and why.
+fn members_of(lacking: &[Lacking]) -> String {
+    let one = |lacking: &Lacking| match lacking.failure.as_str() {
+        "" => format!("{} has not answered", lacking.member),
+        failure => {
+            let cut: String = failure.chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
+            format!("{}: {cut}", lacking.member)
+        }
+    };
+    lacking.iter().map(one).collect::<Vec<_>>().join("; ")
+}
+
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -124,18 +136,18 @@ impl fmt::Display for Refused {
                 "the policy epoch is {epoch}, not {expected}: somebody changed the policies; look at them again"
             ),
             Refused::NotReady { name, revision, lacking } => {
-                let one = |lacking: &Lacking| match lacking.failure.as_str() {
-                    "" => format!("{} has not answered", lacking.member),
-                    failure => {
-                        let cut: String = failure.chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
-                        format!("{}: {cut}", lacking.member)
-                    }
-                };
-                let members: Vec<String> = lacking.iter().map(one).collect();
-                write!(f, "revision {revision} of plugin {name} is not ready on every voter ({})", members.join("; "))
+                write!(
+                    f,
+                    "revision {revision} of plugin {name} is not ready on every voter ({})",
+                    members_of(lacking)
+                )?;
+                match lacking.iter().all(|lacking| lacking.failure.is_empty()) {
+                    true => f.write_str("; --allow-missing-members goes on without them"),
+                    false => Ok(()),
+                }
             }
             Refused::Unusable(reason) => f.write_str(reason),
-            Refused::InUse(name) => write!(f, "plugin {name} is not off"),
+            Refused::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
         }
     }
 }

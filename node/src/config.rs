@@ -29,7 +29,7 @@ mod usage;
 mod validate;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -52,6 +52,8 @@ use crate::trace::{self, LogConfig};
 
 /// The etcd release whose surface this server offers. `--version`, `/version` and snapshots name it.
 pub const ETCD_VERSION: &str = "3.7.3";
+/// The default of `--initial-advertise-peer-urls`.
+pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The command on the command line.
 #[derive(Debug)]
@@ -135,7 +137,10 @@ impl MemberConfig {
 pub struct ClusterConfig {
     /// Member name -> sorted peer URLs. This member alone while `discovery` is to find the others.
     pub initial: BTreeMap<String, Vec<Url>>,
-    /// Why no member can begin with `initial`. One that has data may have moved since.
+    /// Why this member can't begin if its URLs in `initial` lead elsewhere than `advertise_peer_urls`. Different names may lead to
+    /// the same place.
+    pub elsewhere: Option<String>,
+    /// Why no member can begin with `initial`. One that has data needs no list.
     pub unfit: Option<String>,
     pub discovery: Option<Discovery>,
     pub token: String,

@@ -35,8 +35,28 @@ use std::path::Path;
 
 use crate::files;
 
-/// The number of the last change to a database of bbolt. Every start of etcd raises it.
-pub(crate) fn transaction(path: &Path) -> Result<u64, Unfit> {
+/// Describes the state of a database of etcd by the number of its last change and a checksum. Every start of etcd raises the
+/// number. Databases that were made of snapshots may have the same. The checksum is left out if a page can't be read.
+pub(crate) fn state(path: &Path) -> Result<String, Unfit> {
     let reader = bolt::Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
-    Ok(reader.transaction())
+    let sum = sum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
+    Ok(format!("{}{sum}", reader.transaction()))
+}
+
+/// A CRC-32C over the rows. Of the history only the newest change counts, since reading all of it may take minutes.
+fn sum(reader: &bolt::Reader) -> Result<u32, bolt::ReadError> {
+    let (root, mut sum) = (reader.root()?, 0);
+    let mut add = |row: &bolt::Row| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &row.key), &row.value);
+    for name in root.buckets() {
+        let name = name?;
+        let Some(bucket) = root.bucket(&name)? else { continue };
+        if name == etcd::KEY.as_bytes() {
+            bucket.last()?.iter().for_each(&mut add);
+            continue;
+        }
+        for row in bucket.rows() {
+            add(&row?);
+        }
+    }
+    Ok(sum)
 }

@@ -27,7 +27,8 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use crate::cluster::{Identity, MemberId, Members};
+use crate::cluster::{Identity, Member, MemberId, Members};
+use crate::config::DEFAULT_PEER_URL;
 use crate::metrics;
 use crate::tls::Credentials;
 use call::{Call, Failure};
@@ -86,7 +87,7 @@ pub(crate) struct Peers(Arc<Inner>);
 pub(crate) struct Own {
     /// The number of its data directory, 0 when it has none.
     pub(crate) data_dir: u64,
-    /// Its peer URLs, as long as the log does not say them.
+    /// The peer URLs that it advertises. The log may not say them yet, or say others.
     pub(crate) urls: Vec<String>,
     /// The credentials for connections to https:// URLs.
     pub(crate) credentials: Credentials,
@@ -140,7 +141,7 @@ impl Peers {
         let me = self.0.identity.member_id;
         let mut others = self.0.members.list();
         others.retain(|member| member.id != me);
-        let own_urls = self.own_urls();
+        let (own_urls, places) = (self.own_urls(), self.other_places(&others));
         let mut links = self.0.links.write();
         let is_gone = |id: &MemberId, link: &Links| {
             !link.is_leaving
@@ -177,6 +178,7 @@ impl Peers {
                 }
                 None => {
                     let streams = self.links_to(member.id, &member.peer_urls)?;
+                    streams.iter().for_each(|link| link.may_be_at(&places));
                     links.insert(member.id, Links { streams, is_guest: false, is_leaving: false });
                 }
             }
@@ -236,7 +238,9 @@ impl Peers {
     /// A caller is connected. If this member does not know it, it is answered where it says that it is.
     fn meet(&self, hello: &Hello) {
         if let Some(known) = self.0.links.read().get(&hello.from) {
-            return known.streams.iter().for_each(|link| link.call_back(&hello.peer_urls));
+            // Each of two members may say that it is at localhost.
+            let urls: Vec<String> = hello.peer_urls.iter().filter(|url| !self.is_at(url)).cloned().collect();
+            return known.streams.iter().for_each(|link| link.call_back(&urls));
         }
         let mut links = self.0.links.write();
         // A change of the members may just have made it known.
@@ -285,9 +289,33 @@ impl Peers {
         Err(failure)
     }
 
+    /// The URLs at which the members know this one, and those that it advertises. It may have moved.
     fn own_urls(&self) -> Vec<String> {
         let own = self.0.members.get(self.0.identity.member_id);
-        own.map_or_else(|| self.0.own.urls.clone(), |own| own.peer_urls)
+        let mut urls = own.map_or_else(Vec::new, |own| own.peer_urls);
+        // Only the first start needs the flag. Later its default would lead each of the others to itself.
+        let is_first = urls.is_empty();
+        for url in self.0.own.urls.iter().filter(|url| is_first || *url != DEFAULT_PEER_URL) {
+            if !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        }
+        urls
+    }
+
+    /// Whether this member advertises a URL as its own.
+    fn is_at(&self, url: &str) -> bool {
+        self.0.own.urls.iter().any(|own| own == url)
+    }
+
+    /// The URLs at which any other member may be if addresses have changed hands. That is so if this member is where another is known
+    /// to be. Otherwise there are none.
+    fn other_places(&self, others: &[Member]) -> Vec<String> {
+        let known = || others.iter().flat_map(|other| &other.peer_urls);
+        if !known().any(|url| self.is_at(url)) {
+            return Vec::new();
+        }
+        self.own_urls().into_iter().chain(known().cloned()).filter(|url| !self.is_at(url)).collect()
     }
 
     fn call(&self, stream: Stream, to: MemberId) -> Call {

@@ -144,6 +144,27 @@ fn a_member_that_was_away_meets_those_who_came_meanwhile() {
     });
 }
 
+/// A network that gives out addresses may give each member another one's when all start at once.
+#[test]
+fn members_whose_addresses_have_changed_hands_go_on() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+        put(&mut cluster.client(0), "k", "before").await.unwrap();
+        cluster.members.iter().for_each(|member| member.signal("TERM"));
+        for member in &mut cluster.members {
+            member.exited_within(DONE_WITHIN).expect("it stops");
+        }
+        let mut ports: Vec<u16> = cluster.members.iter().map(|member| member.peer_port).collect();
+        ports.rotate_left(1);
+        for (member, port) in cluster.members.iter_mut().zip(ports) {
+            member.peer_port = port;
+        }
+        cluster.start().await;
+        put(&mut cluster.client(1), "k", "after").await.unwrap();
+        cluster.aligned().await;
+    });
+}
+
 #[test]
 fn a_member_that_lost_its_data_is_refused_until_it_is_added_anew() {
     block_on(async {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::{Random, seed};
-use kuorum_tests::subject::Subject;
+use kuorum_tests::subject::{Subject, oracle};
 
 use crate::damage::rebuild;
 use crate::{block_on, get, put};
@@ -215,6 +216,52 @@ fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
         member.start();
         assert_eq!(get(&mut member.ready().await, "a", false).await.unwrap(), "3");
         assert!(etcdctl(&member.endpoint(), &["member", "list"]).stdout.contains("started"));
+    });
+}
+
+/// Restores a snapshot with `program` and puts it in the place of the directory `member`, as operators of etcd do.
+fn restore(program: &Path, snapshot: &str, member: &Member) {
+    let (restored, place) = (member.home().join("restored"), member.data_dir().join("member"));
+    let url = member.peer_url();
+    let mut command = Command::new(program);
+    command.args(["snapshot", "restore", snapshot, "--data-dir"]).arg(&restored);
+    command.args(["--name", &member.name, "--initial-advertise-peer-urls", &url]);
+    command.arg(format!("--initial-cluster={}={url}", member.name));
+    assert!(command.status().unwrap().success());
+    std::fs::create_dir_all(&place).unwrap();
+    std::fs::remove_dir_all(&place).unwrap();
+    std::fs::rename(restored.join("member"), &place).unwrap();
+    std::fs::remove_dir_all(restored).unwrap();
+}
+
+#[test]
+fn a_snapshot_in_the_place_of_etcds_data_is_not_passed_over() {
+    block_on(async {
+        let source = Member::started(&Subject::kuorum(), &[]).await;
+        let mut saved = Vec::new();
+        for value in ["1", "2"] {
+            put(&mut source.client(), "a", value).await.unwrap();
+            let file = source.home().join(value).display().to_string();
+            assert!(etcdctl(&source.endpoint(), &["snapshot", "save", &file]).success);
+            saved.push(file);
+        }
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        let (etcdutl, kuorum) = (oracle("etcdutl"), member.subject.binary.clone());
+        restore(&etcdutl, &saved[0], &member);
+        member.start();
+        assert_eq!(get(&mut member.ready().await, "a", false).await.unwrap(), "1");
+        member.kill();
+        for (program, words) in [(etcdutl, "a snapshot was restored"), (kuorum, "a store of Kuorum was put here")] {
+            restore(&program, &saved[1], &member);
+            member.start();
+            let status = member.exited_within(DONE_WITHIN).expect("it does not start");
+            let log = member.log();
+            let said = log.lines().last().unwrap_or_default();
+            assert!(!status.success() && said.contains(words), "{said}");
+        }
+        std::fs::remove_dir_all(member.data_dir().join("kuorum")).unwrap();
+        member.start();
+        assert_eq!(get(&mut member.ready().await, "a", false).await.unwrap(), "2");
     });
 }
 

@@ -224,6 +224,20 @@ fn sigterm_stops_cleanly() {
 }
 
 #[test]
+fn signals_that_etcd_lives_on_at_end_no_member() {
+    block_on(async {
+        for subject in [Subject::etcd(), Subject::kuorum()] {
+            let mut side = Side::started(&subject, &[]).await;
+            for signal in ["USR1", "USR2", "ALRM"] {
+                side.member.signal(signal);
+            }
+            prepare(&mut side, &["put a 1"]).await;
+            assert!(side.member.is_running(), "{}", side.member.log_tail());
+        }
+    });
+}
+
+#[test]
 fn a_member_killed_before_its_first_write_starts_again() {
     block_on(async {
         for round in 0..20 {

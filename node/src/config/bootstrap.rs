@@ -1,7 +1,7 @@
 //! `--initial-cluster`: who is in the cluster at its first start.
 //!
 //! The checks are those etcd makes before it writes a new data directory, in its order and words. Host names are
-//! not looked up: only `localhost` and 127.0.0.1 are known to be the same.
+//! not looked up here: only `localhost` and 127.0.0.1 are known to be the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,25 +10,30 @@ use super::url::{self, Url};
 use super::validate::refused;
 use super::{Config, ConfigError};
 
-/// The members, and why no member can begin with them.
-type Initial = (BTreeMap<String, Vec<Url>>, Option<String>);
+/// The members, and why no member can begin with them. The fields are those of `ClusterConfig`.
+pub(super) struct Initial {
+    pub(super) members: BTreeMap<String, Vec<Url>>,
+    pub(super) elsewhere: Option<String>,
+    pub(super) unfit: Option<String>,
+}
 
 pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result<Initial, ConfigError> {
     let name = settings.text("name");
     let mut cluster = parse(&text(settings, name, advertised))
         .map_err(|words| refused(format!("error setting up initial cluster: {words}")))?;
-    let unfit = match cluster.get(name) {
-        None => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
+    let elsewhere = match cluster.get(name) {
         // The cluster that it joins knows already where it will be.
-        Some(_) if settings.text("initial-cluster-state") == "existing" => None,
-        Some(own) => check_own_urls(name, own, advertised).err(),
+        Some(own) if settings.text("initial-cluster-state") != "existing" => {
+            check_own_urls(name, own, advertised).err()
+        }
+        Some(_) | None => None,
     };
-    let has_duplicate = || format!("initial cluster {} has duplicate url", written(&cluster));
-    let unfit = unfit.or_else(|| has_url_twice(&cluster).then(has_duplicate));
-    if unfit.is_some() {
-        cluster.insert(name.to_owned(), advertised.to_vec());
-    }
-    Ok((cluster, unfit))
+    let unfit = match cluster.contains_key(name) {
+        false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
+        true => has_url_twice(&cluster).then(|| format!("initial cluster {} has duplicate url", written(&cluster))),
+    };
+    cluster.entry(name.to_owned()).or_insert_with(|| advertised.to_vec());
+    Ok(Initial { members: cluster, elsewhere, unfit })
 }
 
 /// The members that were found in place of `--initial-cluster`, in its form.

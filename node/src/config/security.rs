@@ -149,6 +149,10 @@ pub(super) fn security(
     let client_urls = || listen.client.iter().chain(&listen.client_http);
     let mut clients = of_kind(settings, &OF_CLIENTS, data_dir, &mut client_urls())?;
     let mut peers = of_kind(settings, &OF_PEERS, data_dir, &mut listen.peer.iter())?;
+    if peers.self_signed.is_some() && peers.authorities.take().is_some() {
+        let reason = "no authority signs certificates that members make themselves";
+        warn_of_no_effect(settings, OF_PEERS.authorities, reason);
+    }
     peers.checks_address = !settings.bool("peer-skip-client-san-verification");
     for security in [&mut clients, &mut peers] {
         (security.is_tls12_off, security.is_tls13_off) = (is_tls12_off, is_tls13_off);
@@ -164,12 +168,8 @@ pub(super) fn security(
     check_secure_urls(&OF_CLIENTS, &clients, client_urls(), "client url")?;
     check_secure_urls(&OF_CLIENTS, &clients, listen.metrics.iter(), "metrics secure url")?;
     check_secure_urls(&OF_PEERS, &peers, listen.peer.iter(), "peer url")?;
-    if peers.self_signed.is_some() && peers.authorities.is_some() {
-        return Err(refused(
-            "--peer-auto-tls and --peer-trusted-ca-file exclude each other: no authority signs certificates that members \
-             make themselves",
-        ));
-    }
+    check_authorities(settings, &OF_CLIENTS, &mut clients, client_urls().chain(&listen.metrics))?;
+    check_authorities(settings, &OF_PEERS, &mut peers, listen.peer.iter())?;
     warn_of_open_urls(settings, &OF_CLIENTS, &clients, client_urls());
     warn_of_open_urls(settings, &OF_PEERS, &peers, listen.peer.iter());
     Ok(TlsConfig { clients, peers })
@@ -247,20 +247,6 @@ fn of_kind(
     }
     let authorities = path(settings, flags.authorities);
     let revoked = path(settings, flags.revoked);
-    if authorities.is_none() {
-        let needs_them = [
-            (settings.bool(flags.demands_certificate), flags.demands_certificate),
-            (!names.is_empty(), flags.names),
-            (!hosts.is_empty(), flags.hosts),
-            (revoked.is_some(), flags.revoked),
-        ];
-        if let Some((_, flag)) = needs_them.iter().find(|(is_set, _)| *is_set) {
-            return Err(refused(format!(
-                "--{flag} is set, but nobody says who may sign certificates: name the file of the authorities with --{}",
-                flags.authorities
-            )));
-        }
-    }
     let self_signed = match (settings.bool(flags.self_signed), &own) {
         (false, _) => None,
         (true, Some(_)) => {
@@ -325,6 +311,40 @@ fn check_secure_urls<'a>(
         ))),
         None => Ok(()),
     }
+}
+
+/// Refuses rules for certificates if nobody says who may sign them. As in etcd, they have no effect where nobody is asked for one.
+fn check_authorities<'a>(
+    settings: &mut Settings,
+    flags: &Flags,
+    security: &mut SecurityConfig,
+    mut urls: impl Iterator<Item = &'a Url>,
+) -> Result<(), ConfigError> {
+    if security.authorities.is_some() {
+        return Ok(());
+    }
+    let SecurityConfig { revoked, names, hosts, self_signed, .. } = security;
+    let needs_them = [
+        (settings.bool(flags.demands_certificate), flags.demands_certificate),
+        (!std::mem::take(names).is_empty(), flags.names),
+        (!std::mem::take(hosts).is_empty(), flags.hosts),
+        (revoked.take().is_some(), flags.revoked),
+    ];
+    let is_asked_for = self_signed.is_none() && urls.any(is_secure);
+    for (_, flag) in needs_them.into_iter().filter(|(is_set, _)| *is_set) {
+        if is_asked_for {
+            return Err(refused(format!(
+                "--{flag} is set, but nobody says who may sign certificates: name the file of the authorities with --{}",
+                flags.authorities
+            )));
+        }
+        warn_of_no_effect(settings, flag, "nobody is asked for a certificate");
+    }
+    Ok(())
+}
+
+fn warn_of_no_effect(settings: &mut Settings, flag: &str, reason: &str) {
+    settings.warn("flag has no effect", vec![("flag-name", flag.to_owned()), ("reason", reason.to_owned())]);
 }
 
 /// The words are etcd's.

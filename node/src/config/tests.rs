@@ -25,7 +25,8 @@ fn served(arguments: &[&str], environment: &[(&str, &str)]) -> (Config, Vec<Stri
     }
 }
 
-fn config(arguments: &[&str]) -> Config {
+/// The configuration that these arguments make.
+pub(crate) fn config(arguments: &[&str]) -> Config {
     served(arguments, &[]).0
 }
 
@@ -238,7 +239,10 @@ const NONSENSE: &[(&[&str], &str)] = &[
 
 #[test]
 fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
-    let unfit = |initial| config(&[initial, PEERS]).cluster.unfit;
+    let unfit = |initial| {
+        let cluster = config(&[initial, PEERS]).cluster;
+        cluster.elsewhere.or(cluster.unfit)
+    };
     assert_eq!(unfit("--initial-cluster=default=http://127.0.0.1:2398"), None);
     for (initial, words) in [
         (
@@ -268,7 +272,8 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
     }
     // Who joins was announced to the others with its URLs.
     let joins = ["--initial-cluster=default=http://127.0.0.1:2397", "--initial-cluster-state=existing", PEERS];
-    assert_eq!(config(&joins).cluster.unfit, None);
+    let joins = config(&joins).cluster;
+    assert_eq!((joins.elsewhere, joins.unfit), (None, None));
 }
 
 #[test]
@@ -317,6 +322,16 @@ fn certificates_that_no_url_asks_for_are_warned_of() {
     // The words are etcd's.
     let words = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
     assert_eq!(warnings, [words]);
+}
+
+#[test]
+fn rules_for_certificates_that_nobody_is_asked_for_have_no_effect() {
+    let (_, warnings) = served(&["--client-crl-file=a", "--peer-cert-allowed-cn=a"], &[]);
+    assert_eq!(warnings, ["flag has no effect"; 2]);
+    let made = ["--peer-auto-tls", "--peer-client-cert-auth", "--listen-peer-urls=https://127.0.0.1:1"];
+    let (config, warnings) = served(&[&made[..], &["--peer-trusted-ca-file=a"]].concat(), &[]);
+    assert_eq!(warnings, ["flag has no effect"; 2]);
+    assert_eq!(config.tls.peers.authorities, None);
 }
 
 #[test]
@@ -636,13 +651,18 @@ fn half_a_security_is_refused() {
         ),
         (&SECURE[1..], "--key-file is set without --cert-file"),
         (&["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url https://127.0.0.1:1"),
-        (&["--client-cert-auth"], "--client-cert-auth is set, but nobody says who may sign certificates"),
-        (&["--peer-crl-file=a"], "name the file of the authorities with --peer-trusted-ca-file"),
+        (
+            &[SECURE[0], SECURE[1], SECURE[2], SECURE[3], "--client-cert-auth"],
+            "--client-cert-auth is set, but nobody says who may sign certificates",
+        ),
+        (
+            &["--peer-cert-file=c", "--peer-key-file=k", "--listen-peer-urls=https://127.0.0.1:1", "--peer-crl-file=a"],
+            "name the file of the authorities with --peer-trusted-ca-file",
+        ),
         (
             &["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"],
             "--peer-cert-allowed-cn and --peer-cert-allowed-hostname are mutually exclusive",
         ),
-        (&["--peer-trusted-ca-file=a", "--peer-auto-tls"], "exclude each other"),
         (&["--auto-tls", "--self-signed-cert-validity=0"], "is valid for a year at least"),
         (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "min version (TLS1.3) is greater than max"),
         (&["--tls-min-version=TLS1.3", "--cipher-suites=a"], "cannot be configured when only TLS1.3 is enabled"),

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::bootstrap::Initial;
 use super::flags::{self, Tier};
 use super::gates::FeatureGates;
 use super::number;
@@ -15,9 +16,9 @@ use super::security;
 use super::settings::Settings;
 use super::url::{self, Scheme, Url};
 use super::{
-    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, ConfigError, Discovery, GrpcConfig,
-    HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig, RestoreConfig,
-    RestoreMoment, UpkeepConfig,
+    AutoCompaction, BackupConfig, ClusterConfig, CompactionConfig, Config, ConfigError, DEFAULT_PEER_URL, Discovery,
+    GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig,
+    RestoreConfig, RestoreMoment, UpkeepConfig,
 };
 use super::{audit, auth, bootstrap, discovery};
 use crate::age::Recipient;
@@ -221,9 +222,12 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
         )));
     }
     let discovery = discovery::discovery(settings)?;
-    let (initial, unfit) = match &discovery {
+    let Initial { members: initial, elsewhere, unfit } = match &discovery {
         None => bootstrap::initial_cluster(settings, &advertise_peer_urls)?,
-        Some(_) => ([(settings.text("name").to_owned(), advertise_peer_urls.clone())].into(), None),
+        Some(_) => {
+            let members = [(settings.text("name").to_owned(), advertise_peer_urls.clone())].into();
+            Initial { members, elsewhere: None, unfit: None }
+        }
     };
     let token = match &discovery {
         Some(Discovery::Registry(registry)) => registry.token.clone(),
@@ -231,6 +235,7 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
     };
     Ok(ClusterConfig {
         initial,
+        elsewhere,
         unfit,
         discovery,
         token,
@@ -244,7 +249,7 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
 }
 
 /// The defaults of the flags that advertise URLs.
-const DEFAULT_URLS: [&str; 2] = ["http://localhost:2380", "http://localhost:2379"];
+const DEFAULT_URLS: [&str; 2] = [DEFAULT_PEER_URL, "http://localhost:2379"];
 
 /// The URLs for others. Where this member listens on all addresses and nobody says which of them others should use, it is that of
 /// the machine, as in etcd.

@@ -28,6 +28,9 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The request to [`REPLACE`]. The answer is the new id as a number.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Replacement {
+    /// The name of the member. Empty from earlier builds, which do not tell it.
+    #[serde(default)]
+    pub(crate) name: String,
     #[serde(rename = "peerURLs")]
     pub(crate) peer_urls: Vec<String>,
     /// Whether the member may have asked before.
@@ -118,11 +121,11 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
         return mismatch();
     }
     let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.unwrap_or_default();
-    let Ok(Replacement { peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
+    let Ok(Replacement { name, peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
         return error(StatusCode::BAD_REQUEST, "the request names no peer URLs");
     };
     // Runs to its end though the member that asks may go: half done it would be one member less.
-    let replaced = tokio::spawn(async move { service::replace_member(node, &peer_urls, is_again).await });
+    let replaced = tokio::spawn(async move { service::replace_member(node, &name, &peer_urls, is_again).await });
     match replaced.await.unwrap_or(Err(Unreplaced::HalfWay(Refusal::Stopped))) {
         Ok(id) => page(id.0.to_string()),
         Err(Unreplaced::Untouched(Refusal::MemberNotFound)) => {
@@ -143,4 +146,16 @@ fn is_of_cluster(node: &Node, headers: &HeaderMap) -> bool {
 
 fn mismatch() -> Response<Body> {
     error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_is_understood_between_builds() {
+        let earlier = r#"{"peerURLs":["http://a:1"],"again":true}"#;
+        let Replacement { name, peer_urls, is_again } = serde_json::from_str(earlier).unwrap();
+        assert_eq!((name.as_str(), peer_urls, is_again), ("", vec!["http://a:1".to_owned()], true));
+    }
 }

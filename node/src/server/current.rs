@@ -107,7 +107,8 @@ fn store_of_dump(name: &str) -> Option<String> {
     dump.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
 }
 
-fn has_stores(member_dir: &Path) -> io::Result<bool> {
+/// Whether a member has a store there, in use or not.
+pub(super) fn has_stores(member_dir: &Path) -> io::Result<bool> {
     let mut entries = fs::read_dir(member_dir)?;
     Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name().to_str().is_some_and(is_store))))
 }

@@ -295,11 +295,14 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
         member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
     };
     // While the log is replayed, this member may not be there yet, and the one before it still is.
-    let is_known = members.list().iter().any(|member| member.id == identity.member_id);
-    if let Some(other) = members.list().into_iter().find(taken).filter(|_| is_known)
-        // It may have moved there while it was down.
-        && !join::is_known_here(config, identity.member_id)
-    {
+    let Some(own) = members.get(identity.member_id) else { return Ok(()) };
+    let Some(other) = members.list().into_iter().find(taken) else { return Ok(()) };
+    // It may have moved there while it was down.
+    if join::is_known_here(config, identity.member_id) {
+        return Ok(());
+    }
+    // Members whose addresses have changed hands keep their names.
+    if own.name != config.member.name {
         bail!(
             "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member with its \
              own --data-dir, or with the peer URLs of the member that the directory belongs to",
@@ -309,12 +312,22 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
             other.id
         );
     }
+    crate::warn!(
+        "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. Where members have \
+         changed places, give one of them an unused URL first",
+        "initial-advertise-peer-urls" = advertised.join(","),
+        "local-member-id" = identity.member_id.to_string(),
+        "remote-peer-id" = other.id.to_string()
+    );
     Ok(())
 }
 
 /// Refuses to begin with flags that make no cluster.
 pub(super) fn check_is_fit(config: &Config) -> anyhow::Result<()> {
-    config.cluster.unfit.as_ref().map_or(Ok(()), |unfit| Err(anyhow::anyhow!("{unfit}")))
+    let cluster = &config.cluster;
+    let is_there = || join::lead_to_same_places(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
+    let elsewhere = cluster.elsewhere.as_ref().filter(|_| !is_there());
+    elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow::anyhow!("{unfit}")))
 }
 
 fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) -> anyhow::Result<(Log, Recovered)> {
@@ -428,4 +441,23 @@ fn warn_of_foreign_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow:
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::config;
+
+    #[test]
+    fn a_member_whose_address_another_had_starts_and_the_directory_of_another_does_not() {
+        let config = config(&[]);
+        let member = |id, url: &str| Member::unstarted(MemberId(id), vec![url.to_owned()], false);
+        let starts = |name: &str| {
+            let own = Member { name: name.to_owned(), ..member(1, "http://10.0.0.1:2380") };
+            let members = Members::new(vec![own, member(2, "http://localhost:2380")]);
+            let identity = Identity { cluster_id: ClusterId(7), member_id: MemberId(1) };
+            check_own_urls(&config, identity, &members).is_ok()
+        };
+        assert!(starts("default") && !starts("b"));
+    }
 }

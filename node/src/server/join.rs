@@ -19,6 +19,7 @@ use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
 use super::rebuild::Begun;
+use crate::clock::Stopwatch;
 use crate::cluster::{ClusterId, Identity, MemberId};
 use crate::config::{Config, Scheme, Url};
 use crate::http::{CLUSTER_ID, REPLACE, Replacement};
@@ -35,6 +36,9 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// while to notice that it is gone, or that they are healthy.
 const REPLACE_ATTEMPTS_MAX: usize = 10;
 const REPLACE_PAUSE: Duration = Duration::from_secs(1);
+/// How long the host names of a new cluster may stay unknown, and the pause before they are looked up again (both as in etcd).
+const NAMED_WITHIN: Duration = Duration::from_secs(30);
+const NAMED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The content of a member's page `/members`.
 struct Others {
@@ -169,32 +173,54 @@ fn texts(urls: &[Url]) -> Vec<&str> {
 
 /// The member at these URLs, in whatever order.
 fn find<'a>(others: &'a Others, urls: &[Url]) -> Option<&'a Other> {
-    find_by(others, urls, Url::is_same_endpoint).or_else(|| {
-        // Only then, since a name may take long to look up.
-        find_by(others, urls, |one, other| one.is_same_endpoint(other) || is_name_of(one, other))
-    })
+    // Host names are looked up last, since that may take long.
+    find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_place))
 }
 
 fn find_by<'a>(others: &'a Others, urls: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> Option<&'a Other> {
-    let is_at = |known: &[Url], url: &Url| known.iter().any(|other| is_same(other, url));
     others.members.iter().find(|other| {
         let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
-        known.len() == urls.len()
-            && urls.iter().all(|url| is_at(&known, url))
-            && known.iter().all(|url| is_at(urls, url))
+        are_same(&known, urls, &is_same)
     })
+}
+
+/// Whether each URL of a list is in the other one too.
+fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> bool {
+    let is_in = |urls: &[Url], url: &Url| urls.iter().any(|known| is_same(known, url));
+    one.len() == other.len() && one.iter().all(|url| is_in(other, url)) && other.iter().all(|url| is_in(one, url))
+}
+
+/// Whether two lists of URLs lead to the same places. Waits for names that are not known yet, as when a whole cluster starts.
+pub(super) fn lead_to_same_places(one: &[Url], other: &[Url]) -> bool {
+    let waiting = Stopwatch::start();
+    while one.len() == other.len() && waiting.elapsed() < NAMED_WITHIN {
+        if are_same(one, other, is_same_place) {
+            return true;
+        }
+        let is_unknown = |url: &&Url| url.port() != 0 && addresses(url).is_empty();
+        let Some(unknown) = one.iter().chain(other).find(is_unknown) else { return false };
+        // The words are etcd's.
+        crate::warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
+        std::thread::sleep(NAMED_PAUSE);
+    }
+    false
+}
+
+fn is_same_place(one: &Url, other: &Url) -> bool {
+    one.is_same_endpoint(other) || is_name_of(one, other)
 }
 
 /// Whether they lead to one address, by whatever names.
 fn is_name_of(one: &Url, other: &Url) -> bool {
-    let addresses = |url: &Url| -> Vec<IpAddr> {
-        let found = (url.host(), url.port()).to_socket_addrs();
-        found.map_or_else(|_| Vec::new(), |found| found.map(|found| found.ip()).collect())
-    };
     one.scheme() == other.scheme() && one.port() == other.port() && {
         let known = addresses(one);
         addresses(other).iter().any(|address| known.contains(address))
     }
+}
+
+fn addresses(url: &Url) -> Vec<IpAddr> {
+    let found = (url.host(), url.port()).to_socket_addrs();
+    found.map_or_else(|_| Vec::new(), |found| found.map(|found| found.ip()).collect())
 }
 
 /// Asks the other members of --initial-cluster, and returns what `read` makes of the first answer that it takes.
@@ -296,8 +322,8 @@ where
 pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::Result<Option<Identity>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
-    let own = &config.cluster.initial[&config.member.name];
-    let peer_urls: Vec<String> = own.iter().map(|url| url.text().to_owned()).collect();
+    let name = &config.member.name;
+    let peer_urls: Vec<String> = config.cluster.initial[name].iter().map(|url| url.text().to_owned()).collect();
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
     let urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
     let mut last = anyhow::anyhow!("--initial-cluster names no other member");
@@ -307,7 +333,7 @@ pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::R
         }
         for url in &urls {
             let answer = runtime.block_on(async {
-                tokio::time::timeout(PATIENCE_TO_JOIN, replace(url, &credentials, &peer_urls, begun)).await
+                tokio::time::timeout(PATIENCE_TO_JOIN, replace(url, &credentials, (name, &peer_urls), begun)).await
             });
             match answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", PATIENCE_TO_JOIN.as_secs()))) {
                 Ok(answer) => return Ok(answer),
@@ -321,13 +347,14 @@ pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::R
 async fn replace(
     url: &Url,
     credentials: &Credentials,
-    peer_urls: &[String],
+    (name, peer_urls): (&str, &[String]),
     begun: &mut Begun<'_>,
 ) -> anyhow::Result<Option<Identity>> {
     let cluster_id = ask(url, credentials).await?.cluster_id;
     // An answer that does not come may be a good one.
     let is_again = begun.note()?;
-    let asked = serde_json::to_vec(&Replacement { peer_urls: peer_urls.to_vec(), is_again })?;
+    let asked = Replacement { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
+    let asked = serde_json::to_vec(&asked)?;
     let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(asked))?;
     let response = page(url, credentials, request).await?;
     let text = String::from_utf8_lossy(response.body());
@@ -346,8 +373,10 @@ async fn replace(
 
 #[cfg(test)]
 mod tests {
+    use super::super::data_dir;
     use super::*;
     use crate::config::SecurityConfig;
+    use crate::config::tests::config;
 
     #[test]
     fn a_member_is_found_by_where_it_is() {
@@ -370,6 +399,19 @@ mod tests {
         let named = url("http://localhost:1");
         assert!(is_name_of(&named, &url("http://127.0.0.1:1")) && is_name_of(&url("http://127.0.0.1:1"), &named));
         assert!(!is_name_of(&named, &url("http://127.0.0.1:2")) && !is_name_of(&named, &url("http://127.0.0.9:1")));
+    }
+
+    #[test]
+    fn a_new_member_may_have_one_name_in_the_list_and_advertise_another() {
+        let begins = |host: &str| {
+            let listed = format!("--initial-cluster=default=http://{host}:1");
+            let config = config(&["--initial-advertise-peer-urls=http://127.0.0.1:1", &listed]);
+            // The others make its id of the name that the list has.
+            assert_eq!(config.cluster.initial["default"][0].host(), host);
+            data_dir::check_is_fit(&config).is_ok()
+        };
+        // The system takes these for 127.0.0.1 and 127.0.0.9.
+        assert!(begins("127.1") && !begins("127.9"));
     }
 
     #[test]

@@ -19,8 +19,8 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 
 use super::damage::Damage;
-use super::data_dir;
 use super::restore::{self, Beginning, Source};
+use super::{current, data_dir};
 use crate::cluster::{ClusterId, Identity, MemberId};
 use crate::config::{Config, Predecessor};
 use crate::log::{HardState, Recovered};
@@ -29,7 +29,7 @@ use crate::snapshot::{self, DATABASE, Incoming, Restored, Stopped, Unfit};
 
 /// The name of this member's directory in etcd's.
 pub(super) const DIR: &str = "kuorum";
-/// The file that says as of which change etcd's database was read.
+/// The file that says in which state etcd's database was read.
 const NOTE: &str = "predecessor";
 /// Memory for entries that etcd's database has already. They are kept for members that were stopped earlier. A log of a running
 /// member may have as much.
@@ -44,14 +44,23 @@ pub(super) fn is_known(name: &str) -> bool {
 /// long as the file is held.
 ///
 /// # Errors
-/// A sentence, when that etcd runs.
+/// A sentence, when that etcd runs, or when somebody has put a store of Kuorum beside its data or in its place.
 pub(super) fn find(config: &Config) -> anyhow::Result<(Config, Option<File>)> {
     let mut config = config.clone();
     let data_dir = &config.member.data_dir;
-    let (snap_dir, own_dir) = (data_dir.join("member").join("snap"), data_dir.join(DIR));
+    let (member_dir, own_dir) = (data_dir.join("member"), data_dir.join(DIR));
+    let snap_dir = member_dir.join("snap");
     let database = snap_dir.join(DATABASE);
-    if !database.exists() && !own_dir.join("member").exists() {
+    let has_own = own_dir.join("member").exists();
+    if !database.exists() && !has_own {
         return Ok((config, None));
+    }
+    if member_dir.exists() && current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
+        bail!(
+            "{}: a store of Kuorum was put here, and there is other data in {}: remove the one that is not to be served",
+            member_dir.join(current::FIRST).display(),
+            if has_own { own_dir } else { snap_dir }.display()
+        );
     }
     let held = match database.exists() {
         true => Some(hold(&database)?),
@@ -135,45 +144,91 @@ fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
     Ok((database, Beginning { identity, is_new_cluster: false, members, applied, before, entries, hard_state }))
 }
 
-/// Notes as of which change etcd's database is read.
+/// Notes in which state etcd's database is read.
 fn note(member_dir: &Path, database: &Path) -> anyhow::Result<()> {
     let path = member_dir.join(NOTE);
-    let write = |transaction: u64| {
+    let write = |state: &str| {
         let mut file = File::create(&path)?;
-        file.write_all(transaction.to_string().as_bytes())?;
+        file.write_all(state.as_bytes())?;
         file.sync_all()
     };
-    write(transaction(database)?).with_context(|| path.display().to_string())
+    write(&state(database)?).with_context(|| path.display().to_string())
 }
 
-fn transaction(database: &Path) -> anyhow::Result<u64> {
-    snapshot::transaction(database).with_context(|| database.display().to_string())
+fn state(database: &Path) -> anyhow::Result<String> {
+    snapshot::state(database).with_context(|| database.display().to_string())
 }
 
-/// Refuses to go on with older data than etcd has, where an operator went back to it for a while.
+/// Compares two states. The checksum is missing in notes of earlier builds, and where the database is damaged by now.
+fn is_same(noted: &str, found: &str) -> bool {
+    noted.split(' ').zip(found.split(' ')).all(|(noted, found)| noted == found)
+}
+
+/// Refuses to go on with other data than etcd has, where an operator went back to it for a while, or restored a snapshot there.
 ///
 /// # Errors
 /// A sentence that says so.
 pub(super) fn check_unchanged(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
     let (path, database) = (member_dir.join(NOTE), from.snap_dir.join(DATABASE));
+    if !database.exists() {
+        // The operator has removed etcd's files.
+        return Ok(());
+    }
     let noted = match fs::read_to_string(&path) {
-        Ok(noted) if database.exists() => noted,
-        // The operator has removed etcd's files, or this member's data never came from them.
-        Ok(_) => return Ok(()),
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(error).with_context(|| path.display().to_string());
+        }
+        noted => noted.unwrap_or_default(),
     };
-    if noted != transaction(&database)?.to_string() {
-        let own_dirs =
-            config.member.wal_dir.iter().fold(config.member.data_dir.display().to_string(), |dirs, wal_dir| {
-                format!("{dirs} and {}", wal_dir.display())
-            });
+    if noted.is_empty() {
+        // This member's data does not come from there. Best effort: the database may be damaged, or the disk full.
+        note(member_dir, &database).ok();
+        return Ok(());
+    }
+    let own_dirs = config.member.wal_dir.iter().fold(config.member.data_dir.display().to_string(), |dirs, wal_dir| {
+        format!("{dirs} and {}", wal_dir.display())
+    });
+    if !is_same(&noted, &state(&database)?) {
         bail!(
-            "{}: etcd has run here again since this member took its place: remove {own_dirs} to take over etcd's data as it is \
-             now, or remove {} to go on without it",
+            "{}: etcd has run here again since this member took its place, or a snapshot was restored: remove {own_dirs} to take \
+             over etcd's data as it is now, or remove {} to go on without it",
             database.display(),
             path.display()
         );
     }
+    let written = |path: &Path| fs::metadata(path).and_then(|file| file.modified());
+    if written(&database)? > written(&path)? {
+        // The same snapshot may have been restored again, or the whole directory copied.
+        crate::warn!(
+            "etcd's database was written again with the same content; this member goes on with its own data",
+            path = database.display().to_string(),
+            "own-data" = own_dirs
+        );
+    }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::config;
+
+    #[test]
+    fn a_store_in_the_place_of_etcds_data_is_not_passed_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(&["--data-dir", dir.path().to_str().unwrap()]);
+        fs::create_dir_all(dir.path().join("kuorum/member")).unwrap();
+        assert!(find(&config).unwrap().0.predecessor.is_some());
+        fs::create_dir_all(dir.path().join("member/store")).unwrap();
+        let refused = find(&config).unwrap_err().to_string();
+        assert!(refused.contains("member/store: a store of Kuorum was put here"), "{refused}");
+        fs::remove_dir_all(dir.path().join("kuorum")).unwrap();
+        assert!(find(&config).unwrap().0.predecessor.is_none());
+    }
+
+    #[test]
+    fn notes_of_earlier_builds_have_no_checksum() {
+        assert!(is_same("7", "7 0a") && is_same("7 0a", "7") && is_same("7 0a", "7 0a"));
+        assert!(!is_same("7", "8 0a") && !is_same("7 0a", "7 0b"));
+    }
 }

@@ -194,14 +194,10 @@ fn give_to_owner(config: &Config, member_dir: &Path) {
 mod tests {
     use super::*;
     use crate::cluster::ClusterId;
-    use crate::config::{self, Command};
+    use crate::config::tests;
 
     fn config(dir: &Path) -> Config {
-        let flags = ["--data-dir".into(), dir.as_os_str().to_owned()];
-        match config::parse(flags.into_iter(), std::iter::empty()) {
-            Ok(Command::Serve(config, _)) => *config,
-            other => panic!("{other:?}"),
-        }
+        tests::config(&["--data-dir", dir.to_str().unwrap()])
     }
 
     #[test]

@@ -28,6 +28,10 @@ pub(super) fn watch(audit: Option<Audit>) -> io::Result<Starting> {
     let [mut terminate, mut interrupt] = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     // Without an audit log this one ends the process anyway.
     let mut hangup = audit.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
+    // They end no program in Go, and so no etcd. A signal that was caught once never ends the process again.
+    for harmless in [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()] {
+        drop(signal(harmless)?);
+    }
     drop(context);
     let seen = starting.clone();
     std::thread::Builder::new().name("signals".into()).spawn(move || {

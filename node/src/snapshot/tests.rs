@@ -6,7 +6,7 @@ use std::path::Path;
 
 use kuorum_proto::authpb;
 
-use super::{Contents, Hashed, Incoming, Outgoing, Owner, Unfit};
+use super::{Contents, Hashed, Incoming, Outgoing, Owner, Unfit, state};
 use crate::age::Keys;
 use crate::alarm::Alarms;
 use crate::apply;
@@ -197,6 +197,21 @@ fn a_snapshot_that_nobody_wants_any_more_ends() {
     }
     writer.commit(APPLIED).unwrap();
     assert!(matches!(Outgoing::read(&store, dir.path(), &|| false), Err(super::Failure::Unwanted)));
+}
+
+#[test]
+fn states_differ_where_the_number_of_the_last_change_is_the_same() {
+    let [one, other] = ["1", "2"].map(|value| {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, mut writer) = opened(dir.path());
+        members().to_rows().into_iter().for_each(|(name, row)| writer.sys_put(name, row));
+        let mut txn = writer.txn();
+        txn.put("a".into(), value.into(), 0);
+        txn.finish();
+        writer.commit(APPLIED).unwrap();
+        state(&saved(&store, dir.path())).unwrap()
+    });
+    assert!(one.starts_with("2 ") && other.starts_with("2 ") && one != other, "{one}, {other}");
 }
 
 #[test]

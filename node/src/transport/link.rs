@@ -36,8 +36,9 @@ pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// A ping is sent when nothing else was for so long, several times in [`super::DEAD_AFTER`].
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// Claimed places that are tried, and how long a connection to one lasts unless the members learn that the member is there.
-const CLAIMED_MAX: usize = 4;
+/// Claimed places that are tried. Seven members with two URLs each may have changed places.
+const CLAIMED_MAX: usize = 12;
+/// How long a connection to such a place lasts, unless the members learn that the member is there.
 const CLAIMED_FOR: Duration = Duration::from_secs(10);
 /// The first of these pauses when there is reason to look at the connection: a process that ends closes one after another.
 const LOOK_AFTER: Duration = Duration::from_millis(1);
@@ -66,8 +67,8 @@ struct Queue {
     since: Option<Instant>,
     urls: Vec<String>,
     own_urls: Vec<String>,
-    /// Where the member said that it is when it called. This member may have been away when that was agreed on. But anybody can call
-    /// and say so.
+    /// The URLs at which the member said that it is when it called, or may be. This member may have been away when that was agreed on.
+    /// But anybody can call and say so.
     claimed_urls: Vec<String>,
     /// The connection is to be looked at.
     look: bool,
@@ -87,7 +88,7 @@ impl Link {
             shared: Arc::clone(&shared),
             call,
             inlet,
-            said: String::new(),
+            said: Default::default(),
             led_to: None,
             url: String::new(),
             is_claimed: false,
@@ -138,15 +139,19 @@ impl Link {
 
     /// The member is connected to this one, and says where it is. If it could not be called before, it can be now.
     pub(super) fn call_back(&self, urls: &[String]) {
+        self.may_be_at(urls);
+        self.shared.queue.lock().has_called = true;
+        self.shared.changed.notify_one();
+    }
+
+    /// The member may be at these URLs if it is not where the members know it to be.
+    pub(super) fn may_be_at(&self, urls: &[String]) {
         let mut queue = self.shared.queue.lock();
-        queue.has_called = true;
         // Whoever is known to speak TLS is never called without.
         let is_plain = |url: &String| !url.starts_with("https://") && !url.starts_with("unixs://");
         let may_be_plain = queue.urls.iter().any(is_plain);
         let is_new = |url: &&String| !queue.urls.contains(url) && (may_be_plain || !is_plain(url));
         queue.claimed_urls = urls.iter().filter(is_new).take(CLAIMED_MAX).cloned().collect();
-        drop(queue);
-        self.shared.changed.notify_one();
     }
 
     /// For how long there has been a connection.
@@ -154,8 +159,10 @@ impl Link {
         self.shared.queue.lock().since.map(|since| since.elapsed())
     }
 
+    /// The URLs at which the member may be. Those that the members know come first.
     pub(super) fn urls(&self) -> Vec<String> {
-        self.shared.queue.lock().urls.clone()
+        let queue = self.shared.queue.lock();
+        queue.urls.iter().chain(&queue.claimed_urls).cloned().collect()
     }
 
     /// Where the member is from now on, and where this one is. A connection that stands stays.
@@ -228,8 +235,9 @@ struct Dialer {
     shared: Arc<Shared>,
     call: Call,
     inlet: Arc<dyn Inlet>,
-    /// The last line in the log about this link, so that each is logged once.
-    said: String,
+    /// The last lines in the log about this link, so that each is logged once. The second is about places where the member was only
+    /// said to be, which are called in turn with the others.
+    said: [String; 2],
     /// Where the last connection led, if that is worth another try at once.
     led_to: Option<Place>,
     /// The URL that was called last, and whether the member was only said to be there.
@@ -247,7 +255,7 @@ impl Dialer {
             failed = if dialed.is_ok() && !self.is_claimed { 0 } else { failed + 1 };
             match dialed {
                 Ok((mut connection, leads_to)) => {
-                    self.said.clear();
+                    self.said = Default::default();
                     pause = PAUSE_MIN;
                     if self.call.hello.stream == Stream::Messages {
                         self.inlet.reached(self.call.hello.to);
@@ -315,8 +323,9 @@ impl Dialer {
     }
 
     fn say(&mut self, what: &str) {
-        if self.said != what {
-            what.clone_into(&mut self.said);
+        let said = &mut self.said[usize::from(self.is_claimed)];
+        if *said != what {
+            what.clone_into(said);
             crate::warn!(
                 "a peer can't be reached",
                 "remote-peer-id" = self.call.hello.to.to_string(),

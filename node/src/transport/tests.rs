@@ -201,6 +201,38 @@ fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
 }
 
 #[test]
+fn a_member_that_was_started_without_its_urls_tells_those_that_are_known() {
+    let tells = |members| {
+        let identity = Identity { cluster_id: ClusterId(5), member_id: MemberId(1) };
+        let own = Own::for_tests(7, vec![DEFAULT_PEER_URL.to_owned()]);
+        Peers::new(identity, own, Members::new(members), Heard::new().0).own_urls()
+    };
+    assert_eq!(tells(vec![member(1, "http://10.0.0.1:2380", 7)]), ["http://10.0.0.1:2380"]);
+    assert_eq!(tells(Vec::new()), [DEFAULT_PEER_URL]);
+}
+
+#[test]
+fn members_whose_addresses_have_changed_hands_find_each_other() {
+    let (listeners, urls): (Vec<_>, Vec<_>) = (0..7).map(|_| listener()).unzip();
+    let members = Members::new((1..).zip(&urls).map(|(id, url)| member(id, url, 0)).collect());
+    // Each is where the one before it was.
+    let ends: Vec<End> = (2..=7)
+        .chain([1])
+        .zip(listeners)
+        .map(|(id, listener)| End::new(5, id, 6, listener, &members))
+        .inspect(|end| end.peers.follow_members().unwrap())
+        .collect();
+    for (from, other) in ends.iter().flat_map(|from| ends.iter().map(move |other| (from, other))) {
+        let [id, other_id] = [from, other].map(|end| end.peers.0.identity.member_id);
+        while id != other_id && !other.has_heard(&format!("{id} Message here")) {
+            from.send(other_id.0, "here");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(id == other_id || from.peers.converse(other_id).is_ok(), "its state can be sent");
+    }
+}
+
+#[test]
 fn a_member_whose_process_ends_is_missed_at_once() {
     let [first, second] = pair([5, 5], 7);
     first.is_used_to(2);

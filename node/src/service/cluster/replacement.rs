@@ -28,10 +28,11 @@ impl From<Refusal> for Unreplaced {
 /// was done. `is_again` says that it may come again, so that nobody may be left at these URLs.
 ///
 /// # Errors
-/// `MemberNotFound` when nobody is at these URLs, `Invalid` while the member is connected, and what any change of the
-/// members may be refused for.
+/// `MemberNotFound` when nobody is at these URLs, `Invalid` while the member is connected or if it has another name, and what
+/// any change of the members may be refused for.
 pub(crate) async fn replace_member(
     node: Arc<Node>,
+    name: &str,
     peer_urls: &[String],
     is_again: bool,
 ) -> Result<MemberId, Unreplaced> {
@@ -41,8 +42,10 @@ pub(crate) async fn replace_member(
     let members = node.members.list();
     let known = members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
     let is_learner = match known {
-        Some(member) if !member.has_started() => return Ok(member.id),
+        // One that has just begun may have voted already, and not be known to have started.
+        Some(member) if is_again && !member.has_started() => return Ok(member.id),
         Some(member) => {
+            check_name(member, name).map_err(Unreplaced::Untouched)?;
             check(&node, &members, member).map_err(Unreplaced::Untouched)?;
             carry_out(&node, Change::Remove(member.id), |_| Ok(())).await?;
             member.is_learner
@@ -63,6 +66,18 @@ pub(crate) async fn replace_member(
     let change = Change::Add { id, peer_urls, is_learner, learners_max: node.rules.learners_max };
     carry_out(&node, change, |_| Ok(())).await?;
     Ok(id)
+}
+
+/// Refuses to take away a member in the place of another. Members whose addresses have changed hands keep their names. The
+/// name is empty if an earlier build asks.
+fn check_name(member: &Member, name: &str) -> Result<(), Refusal> {
+    if name.is_empty() || !member.has_started() || member.name == name {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "the cluster knows {}, member {}, at the peer URLs of {name}; correct them with `etcdctl member update` first",
+        member.name, member.id
+    )))
 }
 
 /// Refuses to take away a member that runs, and one without which the others are no quorum of all.
@@ -87,4 +102,19 @@ async fn forget_alarms(node: &Node) -> Result<(), Refusal> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_not_taken_away_in_the_place_of_another() {
+        let unstarted = Member::unstarted(MemberId(7), vec!["http://b:1".to_owned()], false);
+        let started = Member { name: "b".to_owned(), ..unstarted.clone() };
+        assert_eq!(check_name(&started, "b"), Ok(()));
+        assert_eq!(check_name(&started, ""), Ok(()), "asked by an earlier build");
+        assert_eq!(check_name(&unstarted, "a"), Ok(()));
+        assert!(matches!(check_name(&started, "a"), Err(Refusal::Invalid(_))));
+    }
 }

@@ -157,6 +157,20 @@ impl<'a> Bucket<'a> {
         Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.row(index).1)))
     }
 
+    /// The row with the greatest key. `None` for a bucket without rows.
+    pub(crate) fn last(&self) -> Result<Option<Row>, ReadError> {
+        let mut page = self.root.clone();
+        for _ in 0..LEVELS_MAX {
+            let Some(index) = page.count().checked_sub(1) else { return Ok(None) };
+            if page.kind == Kind::Leaf {
+                let (key, value) = page.row(index);
+                return Ok(Some(Row { key, value }));
+            }
+            page = self.reader.page(page.child(index), page.id)?;
+        }
+        Err(too_deep(page.id))
+    }
+
     /// The bucket with this name inside this one.
     pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket<'a>>, ReadError> {
         let Some((leaf, index)) = self.find(name)?.filter(|(leaf, index)| leaf.is_bucket(*index)) else {

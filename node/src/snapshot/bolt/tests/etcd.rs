@@ -115,14 +115,18 @@ struct Oracle {
     programs: PathBuf,
     directory: tempfile::TempDir,
     client_url: String,
+    peer_url: String,
 }
 
 impl Oracle {
     fn find() -> Option<Oracle> {
         let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/oracle");
         let programs = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
-        let client_url = format!("http://{}", free_address());
-        programs.join("etcd").exists().then(|| Oracle { programs, directory: tempfile::tempdir().unwrap(), client_url })
+        // Both are held until both are known, or they could be the same.
+        let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [client_url, peer_url] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
+        let directory = tempfile::tempdir().unwrap();
+        programs.join("etcd").exists().then_some(Oracle { programs, directory, client_url, peer_url })
     }
 
     fn path(&self, name: &str) -> String {
@@ -146,19 +150,18 @@ impl Oracle {
     }
 
     fn restore(&self, snapshot: &str) {
-        let peer_url = format!("http://{}", free_address());
+        let peer_url = &self.peer_url;
         let cluster = format!("default={peer_url}");
         let data = self.path("data");
-        let place = ["--data-dir", &data, "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer_url];
+        let place = ["--data-dir", &data, "--initial-cluster", &cluster, "--initial-advertise-peer-urls", peer_url];
         self.run("etcdutl", &[&["snapshot", "restore", snapshot][..], &place].concat()).unwrap();
     }
 
     fn start(&self) -> Server {
         let log = File::create(self.path("log")).unwrap();
-        let peers = format!("http://{}", free_address());
-        let clients = &self.client_url;
+        let (clients, peers) = (&self.client_url, &self.peer_url);
         let server = Command::new(self.programs.join("etcd"))
-            .args(["--data-dir", &self.path("data"), "--listen-peer-urls", &peers])
+            .args(["--data-dir", &self.path("data"), "--listen-peer-urls", peers])
             .args(["--listen-client-urls", clients, "--advertise-client-urls", clients])
             .env("ETCD_VERIFY", "all")
             .stderr(Stdio::from(log))
@@ -168,10 +171,6 @@ impl Oracle {
         assert!(healthy, "{}", std::fs::read_to_string(self.path("log")).unwrap());
         server
     }
-}
-
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
 /// A running etcd. It is stopped when the test ends.

@@ -345,8 +345,8 @@ impl Driver {
                 Event::Forwarded { from, entries } => {
                     offers.extend(entries.into_iter().map(|payload| Offer::There { from, payload }));
                 }
-                Event::Judged(verdict) => {
-                    self.proposals.judged(&verdict, self.handed_on, &mut self.effects);
+                Event::Placed(placement) => {
+                    self.proposals.judged(&placement, self.handed_on, &mut self.effects);
                 }
                 Event::Read { waiter } => self.reads.add(waiter, self.now_ticks + self.request_ticks()),
                 Event::Persisted { number } => self.persisted(number),

@@ -6,7 +6,7 @@ pub(crate) use raft::eraftpb::Message;
 use crate::cluster::MemberId;
 use crate::consensus::answers::{Answer, Waiter};
 use crate::consensus::older::Lacked;
-use crate::consensus::proposals::{Declined, Payload, Place, Verdict};
+use crate::consensus::proposals::{Declined, Payload, Place, Placement};
 use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};
 use crate::refusal::Refusal;
 
@@ -18,8 +18,8 @@ pub(crate) struct Effects {
     pub(crate) messages: Vec<Message>,
     /// Commands for the leader to propose.
     pub(crate) forwards: Vec<Forward>,
-    /// Verdicts on commands that other members sent, each with its receiver.
-    pub(crate) verdicts: Vec<(MemberId, Verdict)>,
+    /// Placements of commands that other members sent, each with its receiver.
+    pub(crate) placements: Vec<(MemberId, Placement)>,
     /// Appends to make durable, in this order; each is reported back by its number.
     pub(crate) appends: Vec<Append>,
     /// Entries to apply, in index order.
@@ -57,14 +57,14 @@ impl Effects {
 
     /// Adds what became of one command of another member's to what it is told.
     pub(super) fn judge(&mut self, to: MemberId, number: u64, outcome: Result<Place, Declined>) {
-        if let Some((last_to, last)) = self.verdicts.last_mut()
+        if let Some((last_to, last)) = self.placements.last_mut()
             && *last_to == to
             && last.is_followed_by(&outcome)
         {
             last.numbers.push(number);
             return;
         }
-        self.verdicts.push((to, Verdict { numbers: vec![number], outcome }));
+        self.placements.push((to, Placement { numbers: vec![number], outcome }));
     }
 }
 

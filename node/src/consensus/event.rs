@@ -5,7 +5,7 @@ use raft::eraftpb::Message;
 
 use crate::cluster::{MemberId, Reconfiguration};
 use crate::consensus::answers::{Answer, Waiter};
-use crate::consensus::proposals::{Payload, Proposal, Verdict};
+use crate::consensus::proposals::{Payload, Placement, Proposal};
 use crate::log::{Index, LogEntry, SnapshotMark, Term};
 
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub(crate) enum Event {
     Message(Box<Message>),
     /// Commands that another member's clients want proposed.
     Forwarded { from: MemberId, entries: Vec<Payload> },
-    /// The verdict of a leader on commands sent to it.
-    Judged(Verdict),
+    /// A leader says where it has placed commands that were sent to it.
+    Placed(Placement),
     /// Entries that a member lacks were read from the log. There are none if the log no longer has them.
     Reread(Vec<LogEntry>),
     /// The store's rows as of this entry can be sent to a member that needs them.

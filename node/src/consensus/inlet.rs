@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use crate::catch_up;
 use crate::cluster::MemberId;
 use crate::consensus::event::Event;
-use crate::consensus::proposals::{Declined, Verdict};
+use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
 use crate::inbox::Inbox;
 use crate::transport::hello::Reason;
@@ -65,7 +65,7 @@ impl transport::Inlet for Inlet {
                 let entries = wire::decode_forward(payload).map_err(named("commands"))?;
                 Event::Forwarded { from, entries }
             }
-            Kind::Placed => Event::Judged(wire::decode_verdict(payload).map_err(named("a verdict"))?),
+            Kind::Placed => Event::Placed(wire::decode_placement(payload).map_err(named("a verdict"))?),
             Kind::Ask | Kind::Answer => return self.questions.take(from, kind, payload),
             Kind::Ping
             | Kind::Hello
@@ -88,7 +88,7 @@ impl transport::Inlet for Inlet {
             && let Ok(entries) = wire::decode_forward(payload)
         {
             let numbers = entries.into_iter().map(|payload| payload.number).collect();
-            self.inbox.push(Event::Judged(Verdict { numbers, outcome: Err(Declined::NotLeader) }));
+            self.inbox.push(Event::Placed(Placement { numbers, outcome: Err(Declined::NotLeader) }));
         }
     }
 

@@ -80,15 +80,15 @@ struct Held {
     expires_ticks: u64,
 }
 
-/// The verdict of a leader on proposals that another member sent.
+/// A leader's answer to proposals that another member sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Verdict {
+pub(crate) struct Placement {
     /// In the order in which they were sent.
     pub(crate) numbers: Vec<u64>,
     pub(crate) outcome: Result<Place, Declined>,
 }
 
-impl Verdict {
+impl Placement {
     /// Whether the next proposal fared as these did, and so belongs to them.
     pub(super) fn is_followed_by(&self, outcome: &Result<Place, Declined>) -> bool {
         match (self.outcome, outcome) {
@@ -211,10 +211,10 @@ impl Proposals {
 
     /// A leader's word on what was sent to it.
     /// `handed_on` is the last entry that was looked for in [`Proposals::waiter_of`].
-    pub(super) fn judged(&mut self, verdict: &Verdict, handed_on: Index, effects: &mut Effects) {
-        match verdict.outcome {
+    pub(super) fn judged(&mut self, placement: &Placement, handed_on: Index, effects: &mut Effects) {
+        match placement.outcome {
             Ok(Place { index, .. }) => {
-                for (offset, number) in (0..).zip(&verdict.numbers) {
+                for (offset, number) in (0..).zip(&placement.numbers) {
                     let index = index + offset;
                     if index > handed_on {
                         if self.sent.contains_key(number) {
@@ -227,7 +227,7 @@ impl Proposals {
                 }
             }
             Err(declined) => {
-                for number in &verdict.numbers {
+                for number in &placement.numbers {
                     let Some(Sent { payload, waiter, expires_ticks, .. }) = self.take_sent(*number) else { continue };
                     match declined.refusal() {
                         Some(refusal) => effects.answers.push((waiter, Err(refusal))),

@@ -29,7 +29,7 @@ use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 use crate::consensus::log_writer::Job;
 use crate::consensus::older::Lacked;
-use crate::consensus::proposals::{Declined, Verdict};
+use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
 use crate::inbox::Inbox;
 use crate::log::Index;
@@ -205,7 +205,7 @@ impl<O: Outside> Round<O> {
         for (waiter, answer) in effects.answers {
             self.parts.delivery.add(waiter, answer);
         }
-        self.send(&effects.messages, effects.forwards, effects.verdicts);
+        self.send(&effects.messages, effects.forwards, effects.placements);
         let wrote = self.write(effects.appends);
         self.hand_on(effects.committed, effects.reads);
         if effects.snapshot_wanted {
@@ -228,7 +228,7 @@ impl<O: Outside> Round<O> {
 
     /// Sends to other members. Commands that can't be sent come back. Raft finds out itself that a message is lost, by the
     /// next one: the queue may still hold those before it, and would get them a second time.
-    fn send(&mut self, messages: &[Message], forwards: Vec<Forward>, verdicts: Vec<(MemberId, Verdict)>) {
+    fn send(&mut self, messages: &[Message], forwards: Vec<Forward>, placements: Vec<(MemberId, Placement)>) {
         let Parts { outside, inbox, .. } = &mut self.parts;
         for message in messages {
             outside.notice(message);
@@ -240,13 +240,13 @@ impl<O: Outside> Round<O> {
             let frame = Frame { to, stream: Stream::Requests, kind: Kind::Forward, is_urgent: false };
             if !outside.send(frame, |out| wire::encode_forward(&entries, out)) {
                 let numbers = entries.iter().map(|payload| payload.number).collect();
-                inbox.push(Event::Judged(Verdict { numbers, outcome: Err(Declined::NotLeader) }));
+                inbox.push(Event::Placed(Placement { numbers, outcome: Err(Declined::NotLeader) }));
             }
         }
-        for (to, verdict) in verdicts {
+        for (to, placement) in placements {
             let frame = Frame { to, stream: Stream::Requests, kind: Kind::Placed, is_urgent: true };
             // Lost: whoever waits finds the entry by its number, or runs out of time.
-            outside.send(frame, |out| wire::encode_verdict(&verdict, out));
+            outside.send(frame, |out| wire::encode_placement(&placement, out));
         }
     }
 

@@ -1,4 +1,4 @@
-//! How what members say to each other is written: messages of Raft, commands for the leader, its verdicts on them.
+//! How what members say to each other is written: messages of Raft, commands for the leader, where it has placed them.
 //!
 //! A format of our own. The crate `raft` could write protobuf, but through protobuf 2.x, whose reader must never see bytes
 //! from a network (RUSTSEC-2024-0437). All numbers are little-endian and of fixed width:
@@ -8,7 +8,7 @@
 //!          reject_hint, priority: u64 each, context: u16 and that many bytes, entries: u32 and that many
 //! entry    kind u8, term u64, index u64, data: u32 and that many bytes
 //! forward  for each command: number u64, kind u8 (0 command, 1 change of the members), data: u32 and that many bytes
-//! verdict  outcome u8 (0 placed, 1 not the leader, 2 too many requests, 3 another change of the members is under way),
+//! placement  outcome u8 (0 placed, 1 not the leader, 2 too many requests, 3 another change of the members is under way),
 //!          index u64, term u64, numbers: u64 each
 //! ```
 //!
@@ -19,10 +19,10 @@ use bytes::{Buf, BufMut, Bytes};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::cluster::Change;
-use crate::consensus::proposals::{Declined, Payload, Place, Verdict};
+use crate::consensus::proposals::{Declined, Payload, Place, Placement};
 use crate::log::{EntryKind, Index, Term};
 
-/// The place in a verdict on commands that are in no log.
+/// The place in a placement of commands that are in no log.
 const NOWHERE: Place = Place { index: Index::new(0), term: Term::new(0) };
 const REJECT: u8 = 1;
 /// Bytes of a message without context and entries.
@@ -244,9 +244,9 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<Payload>, &'static 
     Ok(entries)
 }
 
-/// Appends a leader's verdict to `out`.
-pub(crate) fn encode_verdict(verdict: &Verdict, out: &mut Vec<u8>) {
-    let (outcome, place) = match verdict.outcome {
+/// Appends a leader's placement to `out`.
+pub(crate) fn encode_placement(placement: &Placement, out: &mut Vec<u8>) {
+    let (outcome, place) = match placement.outcome {
         Ok(place) => (0, place),
         Err(Declined::NotLeader) => (1, NOWHERE),
         Err(Declined::TooManyRequests) => (2, NOWHERE),
@@ -255,14 +255,14 @@ pub(crate) fn encode_verdict(verdict: &Verdict, out: &mut Vec<u8>) {
     out.put_u8(outcome);
     out.put_u64_le(place.index.get());
     out.put_u64_le(place.term.get());
-    for number in &verdict.numbers {
+    for number in &placement.numbers {
         out.put_u64_le(*number);
     }
 }
 
 /// # Errors
 /// What is wrong with the bytes.
-pub(crate) fn decode_verdict(mut bytes: &[u8]) -> Result<Verdict, &'static str> {
+pub(crate) fn decode_placement(mut bytes: &[u8]) -> Result<Placement, &'static str> {
     if bytes.remaining() < 1 + 2 * 8 || !(bytes.remaining() - 1).is_multiple_of(8) {
         return Err("cut short");
     }
@@ -280,7 +280,7 @@ pub(crate) fn decode_verdict(mut bytes: &[u8]) -> Result<Verdict, &'static str> 
     while bytes.has_remaining() {
         numbers.push(bytes.get_u64_le());
     }
-    Ok(Verdict { numbers, outcome })
+    Ok(Placement { numbers, outcome })
 }
 
 #[cfg(test)]
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_verdicts_come_back_as_they_were() {
+    fn commands_and_placements_come_back_as_they_were() {
         let change = Change::Remove(MemberId(5)).encode(u64::MAX);
         let change_bytes = change.len();
         let payload = |number, kind, data| Payload { number, kind, data };
@@ -387,13 +387,13 @@ mod tests {
         let place = Place { index: Index::new(5), term: Term::new(2) };
         let declined = [Declined::NotLeader, Declined::TooManyRequests, Declined::ReconfigurationPending];
         for outcome in declined.into_iter().map(Err).chain([Ok(place)]) {
-            let verdict = Verdict { numbers: vec![1, u64::MAX], outcome };
+            let placement = Placement { numbers: vec![1, u64::MAX], outcome };
             let mut bytes = Vec::new();
-            encode_verdict(&verdict, &mut bytes);
-            assert_eq!(decode_verdict(&bytes), Ok(verdict));
-            assert_eq!(decode_verdict(&bytes[..bytes.len() - 1]), Err("cut short"));
+            encode_placement(&placement, &mut bytes);
+            assert_eq!(decode_placement(&bytes), Ok(placement));
+            assert_eq!(decode_placement(&bytes[..bytes.len() - 1]), Err("cut short"));
             bytes[0] = 4;
-            assert_eq!(decode_verdict(&bytes), Err("with an unknown outcome"));
+            assert_eq!(decode_placement(&bytes), Err("with an unknown outcome"));
         }
     }
 }

@@ -41,7 +41,7 @@ pub(crate) enum Told {
 
 /// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum Finding {
     /// All hashes are equal. `all` says whether every member could be compared.
     Agree { all: bool },
     /// These are wrong, sorted.
@@ -51,7 +51,7 @@ pub(crate) enum Verdict {
 }
 
 /// Finds out who is wrong among all members of a cluster.
-pub(crate) fn judge(told: &[(MemberId, Told)]) -> Verdict {
+pub(crate) fn judge(told: &[(MemberId, Told)]) -> Finding {
     let quorum = told.len() / 2 + 1;
     let mut wrong: Vec<MemberId> = Vec::new();
     // Hashes can be compared only where the compacted revision is the same.
@@ -69,12 +69,12 @@ pub(crate) fn judge(told: &[(MemberId, Told)]) -> Verdict {
         by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == told.len();
     for hashes in by_compacted.into_values().filter(|hashes| hashes.len() > 1) {
         if !hashes.values().any(|members| members.len() >= quorum) {
-            return Verdict::Unclear;
+            return Finding::Unclear;
         }
         wrong.extend(hashes.into_values().filter(|members| members.len() < quorum).flatten());
     }
     wrong.sort();
-    if wrong.is_empty() { Verdict::Agree { all } } else { Verdict::Wrong(wrong) }
+    if wrong.is_empty() { Finding::Agree { all } } else { Finding::Wrong(wrong) }
 }
 
 /// Leaves out members that can't read their own data. None of it was served, so nobody has to stop for it. Such a member ends
@@ -151,16 +151,16 @@ impl Comparison {
             told.push((self.parts.member, Told::Hash { hash: own.hash, compacted: own.compact_revision }));
             let told = without_unreadable(told);
             match judge(&told) {
-                Verdict::Agree { all: true } => {
+                Finding::Agree { all: true } => {
                     self.checked = revision;
                     break;
                 }
-                Verdict::Agree { all: false } => {}
-                verdict @ (Verdict::Wrong(_) | Verdict::Unclear) => {
+                Finding::Agree { all: false } => {}
+                finding @ (Finding::Wrong(_) | Finding::Unclear) => {
                     crate::error!(
                         "Detected compaction hash mismatch",
                         revision = revision.0,
-                        verdict = format!("{verdict:?}"),
+                        verdict = format!("{finding:?}"),
                         told = format!("{told:?}")
                     );
                     self.compare_all();
@@ -176,7 +176,7 @@ impl Comparison {
     /// Compares everything, and raises the alarm for what two looks find alike.
     fn compare_all(&self) {
         let first = self.look();
-        if let Verdict::Agree { all } = first {
+        if let Finding::Agree { all } = first {
             crate::info!("finished peer corruption check", "all-members-compared" = all);
             return;
         }
@@ -189,7 +189,7 @@ impl Comparison {
             );
             return;
         }
-        let wrong = if let Verdict::Wrong(members) = second { members } else { vec![NOBODY] };
+        let wrong = if let Finding::Wrong(members) = second { members } else { vec![NOBODY] };
         wrong.iter().for_each(|member| self.accuse(*member));
         if wrong.contains(&self.parts.member)
             && let Err(refusal) = self.parts.consensus.transfer_and_wait(None, HAND_OVER_PATIENCE)
@@ -198,7 +198,7 @@ impl Comparison {
         }
     }
 
-    fn look(&self) -> Verdict {
+    fn look(&self) -> Finding {
         let store = self.parts.store.get();
         let revision = store.revision();
         // Asked as the others are: where a compaction left a hash for this revision, it is the answer of all.
@@ -253,39 +253,39 @@ mod tests {
         Told::Hash { hash, compacted: 5 }
     }
 
-    fn verdict(told: &[Told]) -> Verdict {
+    fn finding(told: &[Told]) -> Finding {
         let members: Vec<_> = (1..).map(MemberId).zip(told.iter().cloned()).collect();
         judge(&members)
     }
 
     #[test]
     fn the_minority_is_wrong_whoever_asks() {
-        assert_eq!(verdict(&[hash(1), hash(1), hash(1)]), Verdict::Agree { all: true });
-        assert_eq!(verdict(&[hash(1), hash(2), hash(1)]), Verdict::Wrong(vec![MemberId(2)]));
-        assert_eq!(verdict(&[hash(2), hash(1), hash(1)]), Verdict::Wrong(vec![MemberId(1)]));
+        assert_eq!(finding(&[hash(1), hash(1), hash(1)]), Finding::Agree { all: true });
+        assert_eq!(finding(&[hash(1), hash(2), hash(1)]), Finding::Wrong(vec![MemberId(2)]));
+        assert_eq!(finding(&[hash(2), hash(1), hash(1)]), Finding::Wrong(vec![MemberId(1)]));
         let five = [hash(1), hash(2), hash(1), hash(3), hash(1)];
-        assert_eq!(verdict(&five), Verdict::Wrong(vec![MemberId(2), MemberId(4)]));
+        assert_eq!(finding(&five), Finding::Wrong(vec![MemberId(2), MemberId(4)]));
     }
 
     #[test]
     fn without_a_majority_nobody_is_named() {
-        assert_eq!(verdict(&[hash(1), hash(2)]), Verdict::Unclear);
-        assert_eq!(verdict(&[hash(1), hash(2), hash(3)]), Verdict::Unclear);
+        assert_eq!(finding(&[hash(1), hash(2)]), Finding::Unclear);
+        assert_eq!(finding(&[hash(1), hash(2), hash(3)]), Finding::Unclear);
         // One of three does not answer: two against each other.
-        assert_eq!(verdict(&[hash(1), hash(2), Told::Nothing]), Verdict::Unclear);
+        assert_eq!(finding(&[hash(1), hash(2), Told::Nothing]), Finding::Unclear);
     }
 
     #[test]
     fn who_cannot_be_compared_is_not_accused() {
-        assert_eq!(verdict(&[hash(1), hash(1), Told::Nothing]), Verdict::Agree { all: false });
+        assert_eq!(finding(&[hash(1), hash(1), Told::Nothing]), Finding::Agree { all: false });
         let elsewhere = Told::Hash { hash: 2, compacted: 4 };
-        assert_eq!(verdict(&[hash(1), hash(1), elsewhere]), Verdict::Agree { all: false });
+        assert_eq!(finding(&[hash(1), hash(1), elsewhere]), Finding::Agree { all: false });
     }
 
     #[test]
     fn who_cannot_read_its_data_is_wrong() {
         let damaged = Told::Damaged(String::new());
-        assert_eq!(verdict(&[hash(1), damaged.clone(), Told::Nothing]), Verdict::Wrong(vec![MemberId(2)]));
-        assert_eq!(verdict(&[damaged]), Verdict::Wrong(vec![MemberId(1)]));
+        assert_eq!(finding(&[hash(1), damaged.clone(), Told::Nothing]), Finding::Wrong(vec![MemberId(2)]));
+        assert_eq!(finding(&[damaged]), Finding::Wrong(vec![MemberId(1)]));
     }
 }

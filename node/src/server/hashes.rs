@@ -12,7 +12,7 @@ use super::{damage, join};
 use crate::cluster::{ClusterId, Member, MemberId, Members};
 use crate::config::{Config, Url};
 use crate::http::{CLUSTER_ID, HASH_KV};
-use crate::maintenance::corruption::{Others, Told, Verdict, judge, told_of};
+use crate::maintenance::corruption::{Finding, Others, Told, judge, told_of};
 use crate::mvcc::revision::Revision;
 use crate::tls::Credentials;
 
@@ -129,17 +129,17 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
     // The words are etcd's.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);
     match judge(&all) {
-        Verdict::Wrong(members) if members.contains(&own) => return Err(damage::Damage(found()).into()),
+        Finding::Wrong(members) if members.contains(&own) => return Err(damage::Damage(found()).into()),
         // This member's data may be the right one.
-        Verdict::Unclear if all.iter().any(|(_, told)| *told == Told::Nothing) => {
+        Finding::Unclear if all.iter().any(|(_, told)| *told == Told::Nothing) => {
             bail!("{}, and no majority has the same data: start the other members first", found())
         }
-        Verdict::Unclear => bail!(
+        Finding::Unclear => bail!(
             "{}, and no majority has the same data: decide which member is right, start it with --force-new-cluster, and add \
              the others anew",
             found()
         ),
-        Verdict::Agree { .. } | Verdict::Wrong(_) => {}
+        Finding::Agree { .. } | Finding::Wrong(_) => {}
     }
     crate::info!("initial corruption checking passed; no corruption", "local-member-id" = own.to_string());
     Ok(())

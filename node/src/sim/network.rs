@@ -1,7 +1,7 @@
 //! The network between members: what becomes of a frame.
 //!
 //! Raft's messages may be lost, delayed, overtaken and delivered twice: more than the node's own connections do to them.
-//! Commands for the leader and its verdicts travel as on a connection: in order, and never twice.
+//! Commands for the leader and its placements travel as on a connection: in order, and never twice.
 
 use std::collections::BTreeMap;
 

@@ -14,7 +14,7 @@ use crate::cluster::Change;
 const UNUSED_MAX: usize = 4;
 
 #[derive(Clone)]
-struct Revision {
+struct PluginRevision {
     number: u64,
     component: Bytes,
     mode: PluginMode,
@@ -31,9 +31,9 @@ pub(super) struct Policies {
     /// Oldest first.
     components: Vec<Bytes>,
     last_number: u64,
-    current: Option<Revision>,
-    candidate: Option<Revision>,
-    previous: Option<Revision>,
+    current: Option<PluginRevision>,
+    candidate: Option<PluginRevision>,
+    previous: Option<PluginRevision>,
     /// Limits that the plugin set.
     limits: Vec<PrefixLimit>,
 }
@@ -79,7 +79,7 @@ impl Policies {
 
     /// Whether a member is ready for what is enforced.
     fn has_prepared(&self, member: u64) -> bool {
-        let is_ready = |kept: &Revision| kept.acks.get(&member) == Some(&true);
+        let is_ready = |kept: &PluginRevision| kept.acks.get(&member) == Some(&true);
         self.current.as_ref().is_none_or(|current| current.mode != PluginMode::Enforce || is_ready(current))
     }
 
@@ -174,7 +174,7 @@ impl Policies {
     fn load(&mut self, component: &Bytes) -> Result<(), Refused> {
         // A member that was removed does not count any more.
         let is_ready = |(id, ready): (&u64, &bool)| *ready || !self.members.contains_key(id);
-        let is_same = |kept: &Revision| kept.component == *component && kept.acks.iter().all(is_ready);
+        let is_same = |kept: &PluginRevision| kept.component == *component && kept.acks.iter().all(is_ready);
         if !self.components.contains(component) {
             return Err(Refused);
         }
@@ -190,13 +190,13 @@ impl Policies {
         self.last_number += 1;
         let (number, component) = (self.last_number, component.clone());
         let before =
-            self.candidate.replace(Revision { number, component, mode: PluginMode::Off, acks: BTreeMap::new() });
+            self.candidate.replace(PluginRevision { number, component, mode: PluginMode::Off, acks: BTreeMap::new() });
         self.forget(before);
         Ok(())
     }
 
     /// A revision is kept no more; its component goes with it, unless another needs it.
-    fn forget(&mut self, revision: Option<Revision>) {
+    fn forget(&mut self, revision: Option<PluginRevision>) {
         if let Some(revision) = revision
             && !self.is_used(&revision.component)
         {
@@ -210,14 +210,14 @@ impl Policies {
             [&mut self.current, &mut self.candidate].into_iter().flatten().for_each(|kept| kept.mode = mode);
             return Ok(());
         }
-        let is_meant = |kept: &Option<Revision>| kept.as_ref().is_some_and(|k| number == 0 || k.number == number);
+        let is_meant = |kept: &Option<PluginRevision>| kept.as_ref().is_some_and(|k| number == 0 || k.number == number);
         let is_candidate = is_meant(&self.candidate);
         let meant = if is_candidate { &self.candidate } else { &self.current };
         let meant = meant.clone().filter(|kept| number == 0 || kept.number == number).ok_or(Refused)?;
         if mode != PluginMode::Off && !self.is_ready(&meant, allow_missing) {
             return Err(Refused);
         }
-        let now = Some(Revision { mode, ..meant });
+        let now = Some(PluginRevision { mode, ..meant });
         if is_candidate && mode == PluginMode::Enforce {
             let before = std::mem::replace(&mut self.previous, self.current.take());
             self.previous.iter_mut().for_each(|previous| previous.mode = PluginMode::Off);
@@ -239,12 +239,12 @@ impl Policies {
         if current.mode != PluginMode::Off && !self.is_ready(&previous, allow_missing) {
             return Err(Refused);
         }
-        self.current = Some(Revision { mode: current.mode, ..previous });
-        self.previous = Some(Revision { mode: PluginMode::Off, ..current });
+        self.current = Some(PluginRevision { mode: current.mode, ..previous });
+        self.previous = Some(PluginRevision { mode: PluginMode::Off, ..current });
         Ok(())
     }
 
-    fn is_ready(&self, revision: &Revision, allow_missing: bool) -> bool {
+    fn is_ready(&self, revision: &PluginRevision, allow_missing: bool) -> bool {
         let voters: Vec<_> = self.members.iter().filter(|(_, is_learner)| !**is_learner).collect();
         let ready = voters.iter().filter(|(id, _)| revision.acks.get(*id) == Some(&true)).count();
         ready == voters.len() || (allow_missing && ready > 0)

@@ -11,7 +11,7 @@ use crate::command::Command;
 use crate::consensus::answers::{Answer, Waiter};
 use crate::consensus::effects::{Forward, Release, SendSnapshot};
 use crate::consensus::older::Lacked;
-use crate::consensus::proposals::Verdict;
+use crate::consensus::proposals::Placement;
 use crate::log::EntryKind;
 
 const ME: u64 = 1;
@@ -67,7 +67,7 @@ struct Bench {
     released: Option<Release>,
     messages: Vec<Message>,
     forwards: Vec<Forward>,
-    verdicts: Vec<(MemberId, Verdict)>,
+    placements: Vec<(MemberId, Placement)>,
     marks: Vec<SnapshotMark>,
     snapshot_wanted: bool,
     snapshot: Option<SendSnapshot>,
@@ -103,7 +103,7 @@ impl Bench {
             released: None,
             messages: Vec::new(),
             forwards: Vec::new(),
-            verdicts: Vec::new(),
+            placements: Vec::new(),
             marks: Vec::new(),
             snapshot_wanted: false,
             snapshot: None,
@@ -158,7 +158,7 @@ impl Bench {
         self.released = effects.release.or(self.released.take());
         self.messages.extend(effects.messages);
         self.forwards.extend(effects.forwards);
-        self.verdicts.extend(effects.verdicts);
+        self.placements.extend(effects.placements);
     }
 
     /// The log writes all that it was given, and what comes of it.
@@ -387,7 +387,7 @@ fn a_proposal_goes_to_the_leader_and_is_answered_where_it_was_made() {
     let Forward { to, entries } = bench.forwards.pop().unwrap();
     assert_eq!((to, entries), (MemberId(2), vec![command(1)]));
     let place = place(2, 7);
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Ok(place) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place) }));
     let replicated = entry(2, 7, put(1));
     bench.follow(7, (1, 7), vec![replicated], 2);
     assert_eq!(refusal(&answer), None);
@@ -396,21 +396,21 @@ fn a_proposal_goes_to_the_leader_and_is_answered_where_it_was_made() {
 }
 
 #[test]
-fn a_verdict_that_comes_after_the_entry_changes_nothing() {
+fn a_placement_that_comes_after_the_entry_changes_nothing() {
     let mut bench = following();
     let (answer, lost) = (bench.propose(), bench.propose());
     bench.follow(7, (1, 7), vec![entry(2, 7, put(1))], 2);
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Ok(place(2, 7)) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place(2, 7)) }));
     bench.apply();
     assert!(answer.recv().unwrap().is_ok());
     // The leader put the other one where another leader's entry stands by now.
-    bench.handle(Event::Judged(Verdict { numbers: vec![2], outcome: Ok(place(1, 6)) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![2], outcome: Ok(place(1, 6)) }));
     assert_eq!(refusal(&lost), Some(Refusal::LeaderChanged));
 }
 
-/// A verdict in the same round as the append that commits the entry, before the disk has it.
+/// A placement in the same round as the append that commits the entry, before the disk has it.
 #[test]
-fn a_verdict_between_commit_and_disk_changes_nothing() {
+fn a_placement_between_commit_and_disk_changes_nothing() {
     let mut bench = following();
     let answer = bench.propose();
     bench.step(MessageType::MsgAppend, 2, |message| {
@@ -418,7 +418,7 @@ fn a_verdict_between_commit_and_disk_changes_nothing() {
         let replicated = entry(2, 7, put(1));
         message.entries = vec![Entry::from(replicated)].into();
     });
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Ok(place(2, 7)) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place(2, 7)) }));
     assert_eq!(refusal(&answer), None);
     bench.write();
     assert_eq!(bench.apply(), [2]);
@@ -429,7 +429,7 @@ fn a_verdict_between_commit_and_disk_changes_nothing() {
 fn a_forwarded_proposal_whose_place_was_taken_is_told() {
     let mut bench = following();
     let (lost, kept) = (bench.propose(), bench.propose());
-    bench.handle(Event::Judged(Verdict { numbers: vec![1, 2], outcome: Ok(place(2, 7)) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1, 2], outcome: Ok(place(2, 7)) }));
     // Another leader has the second of them, and something else in the first one's place.
     let theirs = |index, data| entry(index, 8, data);
     bench.follow(8, (1, 7), vec![theirs(2, Bytes::new()), theirs(3, put(2))], 3);
@@ -442,11 +442,11 @@ fn a_forwarded_proposal_whose_place_was_taken_is_told() {
 fn a_proposal_that_was_not_taken_goes_to_the_next_leader() {
     let mut bench = following();
     let answer = bench.propose();
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Err(Declined::NotLeader) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Err(Declined::NotLeader) }));
     bench.forwards.clear();
     bench.tick(1);
     assert_eq!(bench.forwards.pop().unwrap().to, MemberId(2), "which may lead by now");
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Err(Declined::TooManyRequests) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Err(Declined::TooManyRequests) }));
     assert_eq!(refusal(&answer), Some(Refusal::TooManyRequests));
 }
 
@@ -458,14 +458,14 @@ fn a_leader_says_what_became_of_what_others_sent() {
         entries: numbers.iter().map(|number| command(*number)).collect(),
     };
     bench.handle(forwarded(&[5, 6]));
-    let declined = Verdict { numbers: vec![5, 6], outcome: Err(Declined::NotLeader) };
-    assert_eq!(bench.verdicts, [(MemberId(3), declined)]);
-    bench.verdicts.clear();
+    let declined = Placement { numbers: vec![5, 6], outcome: Err(Declined::NotLeader) };
+    assert_eq!(bench.placements, [(MemberId(3), declined)]);
+    bench.placements.clear();
     bench.elect();
     bench.handle(forwarded(&[5, 6]));
     let term = bench.term();
-    let placed = Verdict { numbers: vec![5, 6], outcome: Ok(place(2, term)) };
-    assert_eq!(bench.verdicts, [(MemberId(3), placed)]);
+    let placed = Placement { numbers: vec![5, 6], outcome: Ok(place(2, term)) };
+    assert_eq!(bench.placements, [(MemberId(3), placed)]);
 }
 
 #[test]
@@ -1154,8 +1154,8 @@ fn one_change_of_the_members_at_a_time() {
     assert_eq!(refusal(&third), Some(Refusal::ReconfigurationPending));
     let forwarded = Payload { number: 99, kind: EntryKind::ConfChange, data: add(3).encode(99) };
     bench.handle(Event::Forwarded { from: MemberId(3), entries: vec![forwarded] });
-    let declined = Verdict { numbers: vec![99], outcome: Err(Declined::ReconfigurationPending) };
-    assert_eq!(bench.verdicts, [(MemberId(3), declined)]);
+    let declined = Placement { numbers: vec![99], outcome: Err(Declined::ReconfigurationPending) };
+    assert_eq!(bench.placements, [(MemberId(3), declined)]);
     let reconfiguration = Reconfiguration::Voter(MemberId(2));
     bench.handle(Event::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) });
     assert!(first.recv().unwrap().is_ok());
@@ -1489,7 +1489,7 @@ fn rows_of_a_leader_that_steps_down_in_the_same_round_are_not_sent() {
 fn rows_take_the_place_of_log_and_store_before_anything_vouches_for_them() {
     let mut bench = following();
     let lost = bench.propose();
-    bench.handle(Event::Judged(Verdict { numbers: vec![1], outcome: Ok(place(5, 7)) }));
+    bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place(5, 7)) }));
     bench.messages.clear();
     bench.handle(Event::SnapshotArrived { from: MemberId(2), term: Term::new(7), mark: mark(50, 7) });
     assert_eq!(bench.install, Some(Index::new(50)));

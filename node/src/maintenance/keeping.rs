@@ -16,12 +16,12 @@ use crate::mvcc::revision::Revision;
 
 /// How often the store is made durable. After a crash of the machine the next start replays the log from the last time on.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The key index is written to its file after this time, or after this many new revisions. A start goes through that many
+/// The key index is written to its file after this time, or after this many new changes. A start goes through that many
 /// in about a second.
 const DUMP_INTERVAL: Duration = Duration::from_secs(180);
-const DUMP_REVISIONS_MAX: i64 = 500_000;
-/// So few new revisions are no reason for a dump, however old the last one is. That of a large store has gigabytes.
-const DUMP_REVISIONS_MIN: i64 = 10_000;
+const DUMP_CHANGES_MAX: u64 = 500_000;
+/// So few new changes are no reason for a dump, however old the last one is. That of a large store has gigabytes.
+const DUMP_CHANGES_MIN: u64 = 10_000;
 /// Writing dumps takes at most one part in so many of the time.
 const DUMP_SHARE: u32 = 5;
 /// Free space that the storage engine needs to write its memory out. Without it the store is made durable later.
@@ -46,7 +46,7 @@ pub(super) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
 fn run(parts: &Parts) {
     let look = tick(PERSIST_INTERVAL);
     let mut persisted_index = Index::new(0);
-    let (mut dumped, mut dumped_at) = (Revision::INITIAL, Instant::now());
+    let mut dumped_at = Instant::now();
     let mut dumping: Option<JoinHandle<Duration>> = None;
     let mut pause = Duration::ZERO;
     loop {
@@ -65,23 +65,20 @@ fn run(parts: &Parts) {
                     persisted_index = persist_store(parts).unwrap_or(persisted_index);
                 }
                 if let Some(done) = dumping.take_if(|dumping| dumping.is_finished()) {
-                    pause = DUMP_SHARE * done.join().expect("a thread of the node ends the process rather than panic");
+                    pause = done.join().expect("a thread of the node ends the process rather than panic");
                 }
-                let revision = parts.store.get().revision();
-                let (age, last) = (dumped_at.elapsed(), parts.store.get().dumped());
-                let new = revision.0 - last.max(dumped).0;
-                let is_worth_it = revision.0 - last.0 >= DUMP_REVISIONS_MIN || last == Revision(0);
-                let is_due = new >= DUMP_REVISIONS_MAX || (age >= DUMP_INTERVAL && revision != last && is_worth_it);
+                let (age, new) = (dumped_at.elapsed(), parts.store.get().undumped_changes());
+                let is_worth_it = new >= DUMP_CHANGES_MIN || parts.store.get().dumped() == Revision(0);
+                let is_due = new >= DUMP_CHANGES_MAX || (age >= DUMP_INTERVAL && is_worth_it);
                 if is_due && age >= pause && dumping.is_none() {
                     // That of a large store takes seconds, in which the log must be released too.
                     let store = parts.store.clone();
                     let dump = move || {
                         let begun = Instant::now();
-                        dump_index(&store);
-                        begun.elapsed()
+                        if dump_index(&store) { DUMP_SHARE * begun.elapsed() } else { DUMP_INTERVAL }
                     };
                     dumping = std::thread::Builder::new().name("dump".into()).spawn(dump).ok();
-                    (dumped, dumped_at) = (revision, Instant::now());
+                    dumped_at = Instant::now();
                 }
             }
         }
@@ -111,8 +108,11 @@ fn persist_store(parts: &Parts) -> Option<Index> {
     Some(applied)
 }
 
-fn dump_index(store: &CurrentStore) {
-    if let Err(error) = store.get().dump_index() {
+/// Returns whether the dump was written.
+fn dump_index(store: &CurrentStore) -> bool {
+    let dumped = store.get().dump_index();
+    if let Err(error) = &dumped {
         crate::warn!("the key index can't be dumped; the next start reads the whole store", error = error.to_string());
     }
+    dumped.is_ok()
 }

@@ -38,6 +38,8 @@ const DUMP_ROOM_BYTES: u64 = 64 << 20;
 pub(super) struct Dump {
     path: PathBuf,
     revision: AtomicI64,
+    /// Changes since then. Each revision from before this start counts as one.
+    pub(super) changes: AtomicU64,
 }
 
 impl Dump {
@@ -78,7 +80,8 @@ pub(crate) fn open(
     drop(view);
     // What was carried out stays so; a compaction not carried out yet raises the floor when it is.
     floor.raise(done.revision.0);
-    let dump = Dump { path: options.index_dump.clone(), revision: AtomicI64::new(dumped.0) };
+    let changes = AtomicU64::new(state.revision.0.abs_diff(dumped.0));
+    let dump = Dump { path: options.index_dump.clone(), revision: AtomicI64::new(dumped.0), changes };
     let store = Store(Arc::new(Inner {
         storage,
         published: RwLock::new(Published {
@@ -196,12 +199,17 @@ impl Store {
         self.0.dump.revision()
     }
 
+    /// About how many changes a start would go through after it has read the dump.
+    pub(crate) fn undumped_changes(&self) -> u64 {
+        self.0.dump.changes.load(Ordering::Relaxed)
+    }
+
     /// Dumps the key index beside the store, while writes go on. One thread at a time.
     pub(crate) fn dump_index(&self) -> Result<(), StorageError> {
         let path = &self.0.dump.path;
         let failed = |source| StorageError::Io { path: path.clone(), source };
         let temporary = path.with_extension("tmp");
-        let revision = self.revision();
+        let (changes, revision) = (self.undumped_changes(), self.revision());
         // About as large as the last one, and the engine must never find the disk full.
         let room_bytes = DUMP_ROOM_BYTES.max(room::kept_bytes());
         self.check_room(fs::metadata(path).map_or(0, |last| last.len()) + room_bytes)?;
@@ -220,6 +228,7 @@ impl Store {
         // Changes that this dump covers may be dropped from now on, so an older one must not come back.
         path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(failed)?;
         self.0.dump.revision.store(revision.0, Ordering::Release);
+        self.0.dump.changes.fetch_sub(changes, Ordering::Relaxed);
         Ok(())
     }
 
@@ -330,5 +339,20 @@ mod tests {
             let (_, found) = load_index(&storage.view(), &path, Revision(9), Revision(5)).unwrap();
             assert_eq!((found, path.exists()), (used, used.0 != 0));
         }
+    }
+
+    #[test]
+    fn each_change_of_a_revision_counts_until_it_is_dumped() {
+        let (_dir, store, mut writer) = crate::mvcc::store::tests::filled(1);
+        store.dump_index().unwrap();
+        let mut txn = writer.txn();
+        for key in ["a", "b", "c"] {
+            txn.put(key.into(), Bytes::new(), 0);
+        }
+        txn.finish();
+        writer.commit(AppliedMark::default()).unwrap();
+        assert_eq!(store.undumped_changes(), 3);
+        store.dump_index().unwrap();
+        assert_eq!(store.undumped_changes(), 0);
     }
 }

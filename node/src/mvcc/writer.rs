@@ -58,6 +58,8 @@ pub(crate) struct Writer {
     is_cut: bool,
     /// `sys` rows written in this batch, the last write of each name.
     sys: HashMap<Vec<u8>, Option<Vec<u8>>>,
+    /// Changes of this batch, also those that watchers are not told.
+    written_changes: u64,
     /// Keys that this batch deleted.
     pub(super) deletions: usize,
     /// Whether a part of this batch is committed already, see [`Writer::settle`].
@@ -129,6 +131,7 @@ impl Writer {
             changes: Vec::new(),
             is_cut: false,
             sys: HashMap::new(),
+            written_changes: 0,
             deletions: 0,
             is_settled: false,
             moment: None,
@@ -214,6 +217,7 @@ impl Writer {
     pub(super) fn write(&mut self, version: (Vec<u8>, Vec<u8>), change: (Vec<u8>, Vec<u8>)) {
         let bytes = (version.0.len() + version.1.len()) as u64;
         self.written_bytes += bytes;
+        self.written_changes += 1;
         self.batch.put(Space::Kv, version.0, version.1);
         self.batch.put(Space::Rev, change.0, change.1);
         self.held_bytes += bytes + 2 * ROW_BYTES;
@@ -248,6 +252,7 @@ impl Writer {
     pub(crate) fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
         self.write_out(applied)?;
         self.is_settled = false;
+        self.store.0.dump.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
         let mut changes = std::mem::take(&mut self.changes);
         if let Some(last) = changes.last() {
             assert!(

@@ -22,6 +22,7 @@ mod file;
 mod flags;
 mod gates;
 mod number;
+mod rotation;
 mod security;
 mod settings;
 mod url;
@@ -41,7 +42,6 @@ pub use audit::{AuditConfig, AuditRule};
 pub(crate) use bootstrap::discovered_cluster;
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};
 pub use error::ConfigError;
-pub use flags::refused_flags;
 pub use gates::FeatureGates;
 pub(crate) use number::{duration, switch};
 pub use security::{CertificateFiles, SecurityConfig, SelfSigned, TlsConfig};
@@ -212,6 +212,8 @@ pub struct HttpConfig {
     pub host_whitelist: BTreeSet<String>,
     /// Whether `/v3/*` serves calls in JSON.
     pub gateway: bool,
+    /// Whether `/debug/pprof/` is served.
+    pub profiles: bool,
     pub metrics: MetricsDetail,
 }
 

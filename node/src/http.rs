@@ -6,6 +6,7 @@
 mod for_members;
 pub(crate) mod gateway;
 pub(crate) mod health;
+mod profile;
 mod scrape;
 mod variables;
 
@@ -43,19 +44,21 @@ const ALL: &str = "*";
 pub(crate) struct Access {
     origins: BTreeSet<String>,
     hosts: BTreeSet<String>,
+    profiles: bool,
 }
 
 impl From<&HttpConfig> for Access {
     fn from(config: &HttpConfig) -> Access {
-        Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone() }
+        Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone(), profiles: config.profiles }
     }
 }
 
 /// The pages of a client URL, beside gRPC. `gateway` makes calls for clients that speak JSON.
 pub(crate) fn client_pages(node: Arc<Node>, access: &Access, gateway: Router) -> Router {
     let members = node.members.clone();
-    let variables = Router::new().route("/debug/vars", any(variables::variables)).layer(middleware::from_fn(only_get));
-    for_clients(pages(Arc::clone(&node)).merge(variables.with_state(node)).merge(gateway), members, access)
+    let profiles = if access.profiles { profile::pages() } else { Router::new() };
+    let debug = profiles.route("/debug/vars", any(variables::variables)).layer(middleware::from_fn(only_get));
+    for_clients(pages(Arc::clone(&node)).merge(debug.with_state(node)).merge(gateway), members, access)
 }
 
 /// Adds what only clients are served, and the checks that only they need.
@@ -214,12 +217,12 @@ fn allowed_origin(access: &Access, headers: &HeaderMap) -> Option<HeaderValue> {
     access.origins.contains(origin.to_str().ok()?).then(|| origin.clone())
 }
 
-/// A page as Go's `http.Error` writes it.
 /// Refuses a page because too many requests are under way.
 pub(crate) fn busy() -> Response<Body> {
     error(StatusCode::SERVICE_UNAVAILABLE, "Too Many Requests Under Way")
 }
 
+/// A page as Go's `http.Error` writes it.
 fn error(code: StatusCode, text: &str) -> Response<Body> {
     let mut response = page(format!("{text}\n"));
     *response.status_mut() = code;
@@ -258,7 +261,7 @@ mod tests {
 
     fn access(origins: &[&str], hosts: &[&str]) -> Access {
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
-        Access { origins: set(origins), hosts: set(hosts) }
+        Access { origins: set(origins), hosts: set(hosts), profiles: false }
     }
 
     fn request(method: &str, path: &str) -> Request {

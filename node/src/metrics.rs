@@ -30,6 +30,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 pub(crate) use peer::{Peer, Transfers, Way};
 pub(crate) use plugin::{Calls, Plans, Plugin, Policies, UserKind, UserSeries, Verdicts};
+pub(crate) use process::threads::Threads;
 pub(crate) use window::{SLICE, Window};
 
 use self::registrar::Registrar;

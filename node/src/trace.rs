@@ -9,11 +9,14 @@
 //! can't be written is dropped, since there is no better place to say so.
 
 mod bridge;
+mod journal;
 mod line;
+mod rotation;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::SystemTime;
@@ -22,6 +25,8 @@ use parking_lot::Mutex;
 
 pub(crate) use line::time;
 pub use line::{Field, FieldValue, Shown};
+use rotation::Rotated;
+pub use rotation::Rotation;
 
 /// The level of a line, in zap's order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +80,10 @@ pub enum LogOutput {
     Stdout,
     /// A file that lines are appended to.
     File(PathBuf),
+    /// A file that gives way to a new one when it is full.
+    Rotated(PathBuf, Rotation),
+    /// The journal of systemd.
+    Journal,
 }
 
 /// The settings of the log. Without outputs nothing is logged.
@@ -99,21 +108,23 @@ enum Sink {
     Stderr,
     Stdout,
     File(File),
+    Rotated(Rotated),
+    Journal(UnixDatagram),
 }
 
 impl Sink {
     fn open(output: &LogOutput) -> Result<Sink, InitError> {
-        match output {
-            LogOutput::Stderr => Ok(Sink::Stderr),
-            LogOutput::Stdout => Ok(Sink::Stdout),
-            LogOutput::File(path) => match OpenOptions::new().create(true).append(true).open(path) {
-                Ok(file) => Ok(Sink::File(file)),
-                Err(error) => Err(InitError { path: path.clone(), error }),
-            },
-        }
+        let (path, opened) = match output {
+            LogOutput::Stderr => return Ok(Sink::Stderr),
+            LogOutput::Stdout => return Ok(Sink::Stdout),
+            LogOutput::File(path) => (path.as_path(), append_to(path).map(Sink::File)),
+            LogOutput::Rotated(path, rotation) => (path.as_path(), Rotated::open(path, *rotation).map(Sink::Rotated)),
+            LogOutput::Journal => (Path::new(journal::SOCKET), journal::open().map(Sink::Journal)),
+        };
+        opened.map_err(|error| InitError { path: path.to_owned(), error })
     }
 
-    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+    fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
         match self {
             Sink::Stderr => io::stderr().write_all(line),
             Sink::Stdout => {
@@ -122,11 +133,17 @@ impl Sink {
                 stdout.flush()
             }
             Sink::File(file) => file.write_all(line),
+            Sink::Rotated(file) => file.write(line),
+            Sink::Journal(socket) => journal::write(socket, level, line).or_else(|_| io::stderr().write_all(line)),
         }
     }
 }
 
-/// A log file that cannot be opened.
+fn append_to(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).open(path)
+}
+
+/// An output that cannot be opened.
 #[derive(Debug)]
 pub struct InitError {
     path: PathBuf,
@@ -135,7 +152,7 @@ pub struct InitError {
 
 impl std::fmt::Display for InitError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "log file {} cannot be opened", self.path.display())
+        write!(f, "{} cannot be opened for --log-outputs", self.path.display())
     }
 }
 
@@ -173,7 +190,7 @@ pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) 
     line::build(&mut buffer, format, &line::Event { level, at: now(), caller, message, fields });
     // A failed write is dropped on purpose, since the log is the place where it would be reported.
     match LOG.get() {
-        Some(log) => log.sinks.lock().iter_mut().for_each(|sink| drop(sink.write(&buffer))),
+        Some(log) => log.sinks.lock().iter_mut().for_each(|sink| drop(sink.write(level, &buffer))),
         None => drop(io::stderr().write_all(&buffer)),
     }
 }

@@ -203,3 +203,18 @@ fn what_etcds_metrics_show_is_shown_here_as_well() {
         assert!(missing.is_empty(), "{missing:#?}");
     });
 }
+
+#[test]
+fn a_member_shows_its_threads_only_if_a_flag_says_so() {
+    block_on(async {
+        let get = |member: &Member, path| Answer::ask(member.client_port, "GET", path, "", b"");
+        assert_eq!(get(&Member::started(&Subject::kuorum(), &[]).await, "/debug/pprof/").status, 404);
+        let member = Member::started(&Subject::kuorum(), &["--enable-pprof"]).await;
+        let table = get(&member, "/debug/pprof/?seconds=2").text();
+        // The raft thread wakes up for each tick.
+        let raft = table.lines().find(|line| line.starts_with("raft ")).unwrap_or_else(|| panic!("{table}"));
+        assert!(raft.split_whitespace().nth(3).unwrap().parse::<u32>().unwrap() > 0, "{table}");
+        assert_eq!(get(&member, "/debug/pprof/?seconds=99999").status, 400);
+        assert!(get(&member, "/debug/pprof/heap").text().contains("no profiles of Go"));
+    });
+}

@@ -1,6 +1,6 @@
 //! The one table of flags: what etcd 3.7.3 takes, what becomes of it here, and what is ours alone.
 //!
-//! The command line, the `ETCD_*` variables, the config file, the usage text and the list of refusals all come from
+//! The command line, the `ETCD_*` variables, the config file and the usage text all come from
 //! these rows. A row's tier is a promise: `Works` is honoured, and `NoEffect` is accepted with a warning because it asks for
 //! something this server does not need.
 //!
@@ -82,23 +82,10 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }
 
-/// Lists the values that etcd's flags may have and this release refuses, each with the missing feature, for the documentation.
-pub fn refused_flags() -> Vec<(&'static str, &'static str)> {
-    REFUSED_VALUES.to_vec()
-}
-
-pub(super) const NO_JOURNAL: &str = "logging to the journal is not available in this release";
-const NO_PROFILES: &str =
-    "a profiler within the server could stop it; `perf record -g -p PID` takes a profile from outside";
-
-/// Single values of flags that work otherwise; `validate` holds the checks.
-const REFUSED_VALUES: [(&str, &str); 1] = [("log-outputs=systemd/journal", NO_JOURNAL)];
-
 const NO_BBOLT: &str = "the storage engine has no bbolt backend";
 const NO_SNAPSHOT_FILES: &str = "old snapshot and log files are removed as soon as they are not needed";
 const NO_PEERS: &str = "a connection to another member ends once it was silent for five seconds";
-const NO_TRACING: &str = "tracing over OpenTelemetry is not available in this release";
-const NO_ROTATION: &str = "log files are not rotated in this release";
+const NO_TRACING: &str = "no traces are sent; --audit-log and --warning-unary-request-duration tell of single calls";
 const NO_SOCKET_OPTIONS: &str = "listeners always set SO_REUSEADDR and never SO_REUSEPORT";
 
 const fn works(name: &'static str, kind: Kind, default: &'static str, about: &'static str) -> Flag {
@@ -215,7 +202,7 @@ const AUTH: &[Flag] = &[
 
 #[rustfmt::skip]
 const MONITORING: &[Flag] = &[
-    idle("enable-pprof", Bool, "false", NO_PROFILES),
+    works("enable-pprof", Bool, "false", "Show what each thread does, at /debug/pprof/ on the client URLs."),
     works("metrics", Text, "basic", "Detail of the metrics: basic, or extensive for histograms of gRPC handling time."),
     works("listen-metrics-urls", Urls, "", "URLs to listen on for /metrics and health endpoints."),
 ];
@@ -223,11 +210,11 @@ const MONITORING: &[Flag] = &[
 #[rustfmt::skip]
 const LOGGING: &[Flag] = &[
     works("logger", Text, "zap", "Form of the log lines; zap is the only one."),
-    works("log-outputs", List, "default", "Where the log goes: default, stderr, stdout or file paths, comma separated."),
+    works("log-outputs", List, "default", "Where the log goes: default, stderr, stdout, systemd/journal or file paths, comma separated."),
     works("log-level", Text, "info", "Least level to log: debug, info, warn, error, panic or fatal."),
     works("log-format", Text, "json", "json or console."),
-    idle("enable-log-rotation", Bool, "false", NO_ROTATION),
-    idle("log-rotation-config-json", Text, r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, NO_ROTATION),
+    works("enable-log-rotation", Bool, "false", "Begin a new log file when the one of --log-outputs is full."),
+    works("log-rotation-config-json", Text, r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#, "MiB of a log file; days and number of old files that are kept (0 for all); whether they are compressed."),
     works("warning-unary-request-duration", Duration, "300ms", "Requests that take longer are logged."),
 ];
 

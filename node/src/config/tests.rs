@@ -287,11 +287,7 @@ fn values_that_make_no_sense_are_refused_in_etcds_words() {
 fn single_values_this_release_lacks_are_refused() {
     for (arguments, words) in [
         (
-            &["--log-outputs=systemd/journal"][..],
-            "--log-outputs is \"systemd/journal\", but logging to the journal is not available in this release; use stderr",
-        ),
-        (
-            &["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"],
+            &["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"][..],
             "error parsing CompactionRetention: \"1h\" is not a number of revisions",
         ),
         (&["gateway"], "etcd's gateway is not available in this release; run the one that comes with etcd"),
@@ -603,12 +599,14 @@ fn every_flag_is_once_in_the_table_and_in_the_usage() {
 }
 
 #[test]
-fn the_list_of_refusals_names_each_with_what_is_missing() {
-    let refusals = refused_flags();
-    assert!(
-        refusals.contains(&("log-outputs=systemd/journal", "logging to the journal is not available in this release"))
-    );
-    assert!(refusals.iter().all(|(name, missing)| !name.is_empty() && !missing.is_empty()));
+fn the_log_goes_to_the_journal_and_to_files_that_are_rotated() {
+    use crate::trace::{LogOutput, Rotation};
+    let flags =
+        |rules| ["--log-outputs=systemd/journal,a.log", "--enable-log-rotation", "--log-rotation-config-json", rules];
+    let rotation = Rotation { bytes_max: 100 << 20, age_ms_max: Some(172_800_000), files_max: None, compresses: true };
+    let outputs = config(&flags(r#"{"MaxAge": 2, "compress": true}"#)).log.outputs;
+    assert_eq!(outputs, [LogOutput::Rotated("a.log".into(), rotation), LogOutput::Journal]);
+    assert!(refused(&flags(r#"{"maxsize": true}"#), &[]).1.starts_with("invalid log rotation config"));
 }
 
 const SECURE: [&str; 4] = [

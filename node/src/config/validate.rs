@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::bootstrap::Initial;
-use super::flags::{self, Tier};
+use super::flags::Tier;
 use super::gates::FeatureGates;
 use super::number;
 use super::security;
@@ -20,10 +20,10 @@ use super::{
     GrpcConfig, HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, RaftConfig,
     RestoreConfig, RestoreMoment, UpkeepConfig,
 };
-use super::{audit, auth, bootstrap, discovery};
+use super::{audit, auth, bootstrap, discovery, rotation};
 use crate::age::Recipient;
 use crate::clock::{self, date};
-use crate::trace::{Level, LogConfig, LogFormat, LogOutput};
+use crate::trace::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 
 /// etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
@@ -129,7 +129,7 @@ fn warn_of_no_effect(settings: &mut Settings) {
     }
 }
 
-fn log(settings: &Settings) -> Result<LogConfig, ConfigError> {
+fn log(settings: &mut Settings) -> Result<LogConfig, ConfigError> {
     match settings.text("logger") {
         "zap" => {}
         "capnslog" => return Err(refused("--logger=capnslog is removed in v3.5")),
@@ -148,7 +148,7 @@ fn log(settings: &Settings) -> Result<LogConfig, ConfigError> {
     Ok(LogConfig { level, format, outputs })
 }
 
-fn log_outputs(settings: &Settings) -> Result<Vec<LogOutput>, ConfigError> {
+fn log_outputs(settings: &mut Settings) -> Result<Vec<LogOutput>, ConfigError> {
     let mut names = settings.list("log-outputs");
     if names.is_empty() {
         names.push("default".to_owned());
@@ -158,12 +158,10 @@ fn log_outputs(settings: &Settings) -> Result<Vec<LogOutput>, ConfigError> {
     if names.len() > 1 && names.iter().any(|name| name == "default") {
         return Err(refused("multi logoutput for \"default\" is not supported yet"));
     }
-    if names.iter().any(|name| name == "systemd/journal") {
-        return Err(refused(format!("--log-outputs is \"systemd/journal\", but {}; use stderr", flags::NO_JOURNAL)));
-    }
-    let outputs: Vec<LogOutput> = names.iter().map(|name| log_output(name)).collect();
-    let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
-    if settings.bool("enable-log-rotation") && ((outputs.len() == 1 && files == 0) || files > 1) {
+    let rotation = rotation::rotation(settings)?;
+    let outputs: Vec<LogOutput> = names.iter().map(|name| log_output(name, rotation)).collect();
+    let files = outputs.iter().filter(|output| matches!(output, LogOutput::Rotated(..))).count();
+    if rotation.is_some() && ((outputs.len() == 1 && files == 0) || files > 1) {
         return Err(refused("--log-outputs requires a single file path when --log-rotate-config-json is defined"));
     }
     // zap's rule: one /dev/null among the outputs silences them all.
@@ -173,11 +171,14 @@ fn log_outputs(settings: &Settings) -> Result<Vec<LogOutput>, ConfigError> {
     }
 }
 
-fn log_output(name: &str) -> LogOutput {
-    match name {
-        "default" | "stderr" => LogOutput::Stderr,
-        "stdout" => LogOutput::Stdout,
-        path => LogOutput::File(PathBuf::from(path.strip_prefix("file://").unwrap_or(path))),
+fn log_output(name: &str, rotation: Option<Rotation>) -> LogOutput {
+    let path = PathBuf::from(name.strip_prefix("file://").unwrap_or(name));
+    match (name, rotation) {
+        ("default" | "stderr", _) => LogOutput::Stderr,
+        ("stdout", _) => LogOutput::Stdout,
+        ("systemd/journal", _) => LogOutput::Journal,
+        (_, Some(rotation)) => LogOutput::Rotated(path, rotation),
+        (_, None) => LogOutput::File(path),
     }
 }
 
@@ -536,6 +537,7 @@ fn http(settings: &mut Settings) -> HttpConfig {
         cors: settings.list("cors").into_iter().collect(),
         host_whitelist: settings.list("host-whitelist").into_iter().collect(),
         gateway: settings.bool("enable-grpc-gateway"),
+        profiles: settings.bool("enable-pprof"),
         metrics,
     }
 }

@@ -3,6 +3,8 @@
 //! They are written as text beside the recorder's output. CPU seconds are a counter with fractions, and the recorder
 //! has none. Values that the system does not offer are left out, never shown as zero.
 
+pub(super) mod threads;
+
 use std::fmt::Write as _;
 use std::fs;
 

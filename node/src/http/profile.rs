@@ -1,0 +1,54 @@
+//! `/debug/pprof/`: which threads work, which wait for a core, and which use the disk.
+//!
+//! Each part of a member has a thread of its own. So this table says which part is busy or stuck. etcd serves profiles of Go here.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{Response, StatusCode, Uri};
+use axum::routing::any;
+use axum::{Extension, Router};
+use tokio::sync::Semaphore;
+
+use super::{busy, error, page, query_values};
+use crate::metrics::Threads;
+use crate::service::Node;
+use crate::service::caller::Caller;
+
+/// How long the threads may be watched. The shortest time is the default.
+const SECONDS: RangeInclusive<u64> = 1..=60;
+/// Profiles that are taken at the same time.
+const PROFILES_MAX: usize = 4;
+const NOT_GO: &str = "there are no profiles of Go here; /debug/pprof/ shows what each thread does";
+
+static PLACES: Semaphore = Semaphore::const_new(PROFILES_MAX);
+
+pub(super) fn pages() -> Router<Arc<Node>> {
+    let not_go = any(async || error(StatusCode::NOT_FOUND, NOT_GO));
+    let pages = Router::new().route("/debug/pprof", any(threads)).route("/debug/pprof/", any(threads));
+    pages.route("/debug/pprof/{*name}", not_go)
+}
+
+async fn threads(
+    State(node): State<Arc<Node>>,
+    Extension(caller): Extension<Arc<Caller>>,
+    uri: Uri,
+) -> Result<Response<Body>, Response<Body>> {
+    let (least, most) = SECONDS.into_inner();
+    let seconds = query_values(uri.query(), "seconds").next().map_or(Some(least), |text| text.parse().ok());
+    let Some(seconds) = seconds.filter(|seconds| SECONDS.contains(seconds)) else {
+        return Err(error(StatusCode::BAD_REQUEST, &format!("seconds must be a number from {least} to {most}")));
+    };
+    let _place = PLACES.try_acquire().map_err(|_| busy())?;
+    let earlier = count(&node, &caller).await?;
+    tokio::time::sleep(Duration::from_secs(seconds)).await;
+    Ok(page(count(&node, &caller).await?.since(&earlier)))
+}
+
+async fn count(node: &Node, caller: &Caller) -> Result<Threads, Response<Body>> {
+    let counted = node.lanes.medium.run(caller.peer, Threads::now).await.map_err(|_| busy())?;
+    counted.map_err(|cause| error(StatusCode::NOT_IMPLEMENTED, &format!("/proc does not tell of threads: {cause}")))
+}

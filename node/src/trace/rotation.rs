@@ -1,0 +1,199 @@
+//! A log file that gives way to a new one when it is full.
+//!
+//! The full file gets the time in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. Whoever logs only
+//! renames it. A thread of its own compresses and deletes old files, since that takes seconds.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+
+use crossbeam_channel::Sender;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use crate::clock::{rest, unix_ms};
+
+/// The form of the time in a name. Each 0 stands for a digit.
+const STAMP: &str = "0000-00-00T00-00-00.000";
+const COMPRESSED: &str = "gz";
+
+/// The rules of `--log-rotation-config-json`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rotation {
+    pub bytes_max: u64,
+    /// How long old files are kept. `None` keeps them for ever.
+    pub age_ms_max: Option<u64>,
+    /// How many old files are kept. `None` keeps all.
+    pub files_max: Option<usize>,
+    pub compresses: bool,
+}
+
+pub(super) struct Rotated {
+    path: PathBuf,
+    file: File,
+    bytes: u64,
+    bytes_max: u64,
+    /// The time in the name of the last full file. The next one gets a later time, whatever the clock says.
+    rotated_ms: u64,
+    /// Wakes the thread that looks after old files.
+    rotated: Sender<()>,
+}
+
+impl Rotated {
+    pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotated> {
+        fs::create_dir_all(dir_of(path))?;
+        let file = super::append_to(path)?;
+        let found = file.metadata()?;
+        if !found.is_file() {
+            return Err(io::Error::other("only a regular file can be rotated"));
+        }
+        let (rotated, rotations) = crossbeam_channel::bounded(1);
+        let log = path.to_owned();
+        std::thread::Builder::new().name("old-logs".into()).spawn(move || {
+            rest::be_nice(rest::NICENESS);
+            for () in std::iter::once(()).chain(rotations) {
+                if let Err(error) = tidy(&log, rotation, unix_ms()) {
+                    crate::warn!("old log files can't be compressed or deleted", error = error.to_string());
+                }
+            }
+        })?;
+        let (path, bytes, bytes_max) = (path.to_owned(), found.len(), rotation.bytes_max);
+        Ok(Rotated { path, file, bytes, bytes_max, rotated_ms: 0, rotated })
+    }
+
+    pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
+        let line_bytes = line.len() as u64;
+        if self.bytes > 0 && self.bytes + line_bytes > self.bytes_max {
+            // A file that is too long is better than a line that is lost. The next line tries again.
+            self.rotate().ok();
+        }
+        self.file.write_all(line)?;
+        self.bytes += line_bytes;
+        Ok(())
+    }
+
+    fn rotate(&mut self) -> io::Result<()> {
+        self.rotated_ms = unix_ms().max(self.rotated_ms + 1);
+        let (before, behind) = around_stamp(&self.path);
+        let full = self.path.with_file_name(format!("{before}{}{behind}", stamp(self.rotated_ms)));
+        match fs::rename(&self.path, full) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let file = super::append_to(&self.path)?;
+        file.set_permissions(self.file.metadata()?.permissions())?;
+        (self.file, self.bytes) = (file, 0);
+        // If the queue is full, the thread is about to look anyway.
+        self.rotated.try_send(()).ok();
+        Ok(())
+    }
+}
+
+/// Deletes the old files of a log that are too many or too old. Then compresses the others.
+fn tidy(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
+    let old = old_files(log)?;
+    let oldest = stamp(rotation.age_ms_max.map_or(0, |age_ms| now_ms.saturating_sub(age_ms)));
+    let mut kept = Vec::new();
+    // A compression that was cut short leaves two files of one time.
+    for (newer, files) in old.chunk_by(|one, other| one.0 == other.0).rev().enumerate() {
+        let (time, first) = &files[0];
+        if *time < oldest || rotation.files_max.is_some_and(|files_max| newer >= files_max) {
+            files.iter().try_for_each(|(_, path)| fs::remove_file(path))?;
+        } else {
+            kept.push(first.as_path());
+        }
+    }
+    kept.retain(|path| rotation.compresses && path.extension().is_none_or(|ending| ending != COMPRESSED));
+    kept.into_iter().try_for_each(compress)
+}
+
+/// The old files of a log with their times, the oldest first.
+fn old_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let (before, behind) = around_stamp(log);
+    let endings = [format!("{behind}.{COMPRESSED}"), behind];
+    let fits = |(found, form): (u8, u8)| if form == b'0' { found.is_ascii_digit() } else { found == form };
+    let mut old = Vec::new();
+    for entry in fs::read_dir(dir_of(log))? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let parts = name.to_str().and_then(|name| name.strip_prefix(&before)?.split_at_checked(STAMP.len()));
+        if let Some((time, ending)) = parts
+            && time.bytes().zip(STAMP.bytes()).all(fits)
+            && endings.iter().any(|known| known == ending)
+            && entry.file_type()?.is_file()
+        {
+            old.push((time.to_owned(), entry.path()));
+        }
+    }
+    old.sort();
+    Ok(old)
+}
+
+fn compress(path: &Path) -> io::Result<()> {
+    let (mut plain, compressed) = (File::open(path)?, path.with_added_extension(COMPRESSED));
+    // Usually there is none. What is there may be a link to a file of others.
+    fs::remove_file(&compressed).ok();
+    let out = File::create_new(compressed)?;
+    out.set_permissions(plain.metadata()?.permissions())?;
+    let mut out = GzEncoder::new(out, Compression::default());
+    io::copy(&mut plain, &mut out)?;
+    out.finish()?.sync_all()?;
+    fs::remove_file(path)
+}
+
+fn dir_of(log: &Path) -> &Path {
+    log.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// The parts of an old file's name before and behind its time.
+fn around_stamp(log: &Path) -> (String, String) {
+    let behind = log.extension().map_or_else(String::new, |ending| format!(".{}", ending.display()));
+    (format!("{}-", log.file_stem().unwrap_or_default().display()), behind)
+}
+
+fn stamp(unix_ms: u64) -> String {
+    super::time(unix_ms)[..STAMP.len()].replace(':', "-")
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::read::GzDecoder;
+
+    use super::*;
+
+    const KEEP_ALL: Rotation = Rotation { bytes_max: 10, age_ms_max: None, files_max: None, compresses: false };
+
+    #[test]
+    fn no_line_is_lost_or_split() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/k.log");
+        let mut log = Rotated::open(&path, KEEP_ALL).unwrap();
+        for line in ["longer than a file\n", "1234\n", "5678\n", "9\n"] {
+            log.write(line.as_bytes()).unwrap();
+        }
+        let files = old_files(&path).unwrap().into_iter().map(|(_, old)| old).chain([path]);
+        let texts: Vec<String> = files.map(|path| fs::read_to_string(path).unwrap()).collect();
+        assert_eq!(texts, ["longer than a file\n", "1234\n5678\n", "9\n"]);
+    }
+
+    #[test]
+    fn old_files_go_by_number_and_by_age_and_those_of_others_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("k.log");
+        let old = |second: u64, ending: &str| dir.path().join(format!("k-1970-01-01T00-00-0{second}.000.{ending}"));
+        let others = [log.clone(), old(1, "txt"), dir.path().join("k-of-somebody-else-123456.log")];
+        for path in [old(1, "log.gz"), old(2, "log"), old(3, "log"), old(3, "log.gz")].iter().chain(&others) {
+            fs::write(path, "lines").unwrap();
+        }
+        let left = |rotation| -> Vec<PathBuf> {
+            tidy(&log, rotation, 4_000).unwrap();
+            old_files(&log).unwrap().into_iter().map(|(_, path)| path).collect()
+        };
+        assert_eq!(left(KEEP_ALL).len(), 4);
+        let two = Rotation { files_max: Some(2), compresses: true, ..KEEP_ALL };
+        assert_eq!(left(two), [old(2, "log.gz"), old(3, "log.gz")]);
+        assert_eq!(left(Rotation { age_ms_max: Some(1_500), ..two }), [old(3, "log.gz")]);
+        assert_eq!(io::read_to_string(GzDecoder::new(File::open(old(3, "log.gz")).unwrap())).unwrap(), "lines");
+        assert!(others.iter().all(|path| path.exists()));
+    }
+}

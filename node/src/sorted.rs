@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering as AtomicOrdering};
 
+use crate::clock::rest;
 use crate::files::unsynced::Unsynced;
 use crate::files::{removal, room};
 
@@ -26,7 +27,7 @@ const READ_BYTES: usize = 64 << 10;
 /// The size of a row's head in a run. It has the lengths of key and value.
 const ROW_HEAD_BYTES: usize = 8;
 /// The start of the file's name, which the file has only for a moment.
-const FILE_PREFIX: &str = "sorting.";
+pub(crate) const FILE_PREFIX: &str = "sorting.";
 
 /// Takes rows in any order. No two rows may have the same key.
 pub(crate) struct Sorter {
@@ -126,6 +127,7 @@ impl Sorter {
                 self.unsynced.add(out.len(), file)?;
                 end += out.len() as u64;
                 out.clear();
+                rest::if_due();
             }
         }
         file.write_all_at(&out, end)?;

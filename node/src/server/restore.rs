@@ -30,7 +30,7 @@ use crate::lease;
 use crate::log::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
 use crate::mvcc::{AppliedMark, MvccOptions};
 use crate::snapshot::{Incoming, Owner, Restored};
-use crate::storage;
+use crate::{sorted, storage};
 
 pub(super) const MARK: &str = "restoring";
 /// How many entries are written to a new log at once.
@@ -84,7 +84,7 @@ pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Res
     make_new_dir(config, || open_snapshot(from))
 }
 
-/// Refuses directories that hold something, and flags with which no cluster can begin.
+/// Refuses directories that hold something, and flags with which no cluster can begin. A restore that was cut short does not count.
 ///
 /// # Errors
 /// A sentence that names the directory.
@@ -92,6 +92,9 @@ pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
     data_dir::check_is_fit(config)?;
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
+    if has_entries && is_cut_short(data_dir) {
+        return Ok(());
+    }
     if has_entries {
         bail!("data-dir {data_dir:?} not empty or could not be read: name one that is new or empty");
     }
@@ -99,6 +102,17 @@ pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
         bail!("wal-dir {wal_dir:?} exists: name one that is new");
     }
     Ok(())
+}
+
+/// Whether a data directory has nothing but what a restore left that did not end.
+fn is_cut_short(data_dir: &Path) -> bool {
+    let member_dir = data_dir.join("member");
+    has_only(data_dir, "member") && (member_dir.join(MARK).exists() || has_only(&member_dir, "lock"))
+}
+
+/// Whether a directory can be read and has no entry with another name.
+fn has_only(dir: &Path, name: &str) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == name)))
 }
 
 /// Makes a new data directory as `config` has it, of what `open` returns.
@@ -116,11 +130,13 @@ pub(crate) fn make_new_dir<'a>(
     let member_dir = data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
     let lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
-    // To open a large snapshot takes minutes, and somebody else may have begun here meanwhile.
     let wal_dir = config.member.wal_dir();
-    let has_others = fs::read_dir(&member_dir)?.flatten().any(|entry| entry.file_name() != "lock");
-    if has_others || storage::has_entries(&wal_dir)? {
-        bail!("data-dir {data_dir:?} was filled meanwhile: name one that is new or empty");
+    if member_dir.join(MARK).exists() {
+        clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
+    }
+    // To open a large snapshot takes minutes, and somebody else may have begun here meanwhile.
+    if !has_only(&member_dir, "lock") || storage::has_entries(&wal_dir)? {
+        bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other files: name ones that are new or empty");
     }
     let restored = make(config, source, Beginning::of_new_cluster(config), &member_dir);
     if restored.is_err() {
@@ -139,10 +155,7 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     let mark = member_dir.join(MARK);
     if config.restore.is_none() && config.predecessor.is_none() {
         if mark.exists() {
-            bail!(
-                "{}: a restore into this directory was cut short: remove the directory and restore again",
-                config.member.data_dir.display()
-            );
+            bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
         }
         return Ok(());
     }
@@ -294,8 +307,10 @@ fn mark(member_dir: &Path, wal_dir: &Path) -> std::io::Result<()> {
 pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Result<()> {
     for entry in fs::read_dir(member_dir)? {
         let entry = entry?;
-        let is_meant =
-            |name| current::is_known(name) || [STORE_HALF_MADE, backups::DIR].contains(&name) || others.contains(&name);
+        let is_meant = |name: &str| {
+            let is_scrap = name == STORE_HALF_MADE || name.starts_with(sorted::FILE_PREFIX);
+            current::is_known(name) || is_scrap || name == backups::DIR || others.contains(&name)
+        };
         if entry.file_name().to_str().is_some_and(is_meant) {
             match entry.file_type()?.is_dir() {
                 true => fs::remove_dir_all(entry.path())?,
@@ -346,5 +361,18 @@ mod tests {
         mark(&member_dir, &wal_dir).unwrap();
         clear(&member_dir, &wal_dir).unwrap();
         assert!(!wal_dir.exists());
+    }
+
+    #[test]
+    fn only_a_restore_that_was_cut_short_gives_way_to_another() {
+        let is_taken = |entries: &[&str]| {
+            let dir = tempfile::tempdir().unwrap();
+            entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());
+            check_is_new(&crate::config::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
+        };
+        assert!(is_taken(&["member"]) && is_taken(&["member/lock"]) && is_taken(&["member/restoring", "member/store"]));
+        assert!(
+            !is_taken(&["member/store"]) && !is_taken(&["member/snap"]) && !is_taken(&["member/restoring", "kuorum"])
+        );
     }
 }

@@ -79,7 +79,7 @@ blackbox:
 
 blackbox-full: oracle
 	$(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
-		KUORUM_BACKUP_MOMENTS=100
+		KUORUM_BACKUP_MOMENTS=100 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000
 
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes. Never part of `make
 # test`. Shorter: make soak SOAK='--minutes 5'

@@ -235,7 +235,7 @@ async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], p
 
 #[test]
 fn a_flipped_byte_is_found_or_harmless() {
-    let rounds = std::env::var(ROUNDS_VARIABLE).map_or(ROUNDS, |text| text.parse().expect("a number"));
+    let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut random = Random::new(random::seed("damage"));
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--snapshot-count=200"]).await;

@@ -114,8 +114,7 @@ impl Stage {
 
 /// Runs rounds of one kind on one cluster.
 fn run_rounds(kind: &str, prepare: impl FnOnce(&mut Stage), fault: impl AsyncFn(&mut Stage)) {
-    let rounds = std::env::var(ROUNDS_VARIABLE)
-        .map_or(ROUNDS, |text| text.parse().unwrap_or_else(|_| panic!("{ROUNDS_VARIABLE}={text} is not a number")));
+    let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let seed = seed(kind);
     block_on(async {
         let mut stage = started(seed, prepare).await;

@@ -128,7 +128,7 @@ fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
         let mut client = member.client();
         // The first backup has to be there, since nothing before it can come back.
         done(kuorum(&["backup", "now", "--endpoints", &member.endpoint()]));
-        let moments = std::env::var(MOMENTS_VARIABLE).map_or(MOMENTS, |text| text.parse().unwrap());
+        let moments = kuorum_tests::random::count(MOMENTS_VARIABLE, MOMENTS);
         let times = moments.div_ceil(5);
         let (mut seen, deadline) = (Vec::new(), Deadline::after(DONE_WITHIN));
         loop {

@@ -169,8 +169,7 @@ async fn run_round(member: &mut Member, client: &mut Client, promises: &Promises
 
 #[test]
 fn acknowledged_writes_survive_kill_9_under_load() {
-    let rounds = std::env::var(ROUNDS_VARIABLE)
-        .map_or(ROUNDS, |text| text.parse().unwrap_or_else(|_| panic!("{ROUNDS_VARIABLE}={text} is not a number")));
+    let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     let mut random = Random::new(seed("acknowledged_writes_survive_kill_9_under_load"));
     block_on(async {
         let mut member = Member::started(&Subject::kuorum(), &[]).await;

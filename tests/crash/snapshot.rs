@@ -69,7 +69,7 @@ fn told(endpoint: &str, leases: &[String]) -> Vec<String> {
     told
 }
 
-fn save(endpoint: &str, home: &Path, name: &str) -> PathBuf {
+pub(crate) fn save(endpoint: &str, home: &Path, name: &str) -> PathBuf {
     let file = home.join(name);
     done(etcdctl(endpoint, &["snapshot", "save", file.to_str().unwrap()]));
     file

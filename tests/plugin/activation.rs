@@ -154,7 +154,7 @@ async fn long_between(cluster: &Cluster, asked: usize, above: i64, to: i64) -> u
 
 #[test]
 fn nothing_follows_an_activation_that_the_policy_refuses_whoever_leads() {
-    let rounds = std::env::var(ROUNDS_VARIABLE).map_or(ROUNDS, |text| text.parse().expect("a number of rounds"));
+    let rounds = kuorum_tests::random::count(ROUNDS_VARIABLE, ROUNDS);
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
         let manifest = json!({

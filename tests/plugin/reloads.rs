@@ -56,7 +56,7 @@ async fn write(client: Client, number: usize, stop: Arc<AtomicBool>, written: Ar
 
 #[test]
 fn plugins_replaced_under_load_leave_nothing_behind() {
-    let reloads = std::env::var(RELOADS_VARIABLE).map_or(RELOADS, |text| text.parse().expect("a number"));
+    let reloads = kuorum_tests::random::count(RELOADS_VARIABLE, RELOADS);
     block_on(async {
         let cluster = Arc::new(Cluster::started(&Subject::kuorum(), 1, &[]).await);
         let (stop, puts) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));

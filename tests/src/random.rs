@@ -53,3 +53,9 @@ pub fn seed(test: &str) -> u64 {
     eprintln!("{test}: {SEED_VARIABLE}={seed}");
     seed
 }
+
+/// The size of a random test, such as its rounds. A variable of the environment may name another than the usual one.
+pub fn count<T: std::str::FromStr>(variable: &str, usual: T) -> T {
+    let Ok(text) = std::env::var(variable) else { return usual };
+    text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
+}

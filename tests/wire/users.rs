@@ -390,7 +390,7 @@ fn random_histories_of_users_are_judged_as_by_etcd() {
             pair.done(&call, "nobody").await;
         }
         pair.log_in("root").await;
-        for step in 0..2_000 {
+        for step in 0..kuorum_tests::random::count("KUORUM_USER_REQUESTS", 2_000) {
             let (call, asker) = match random.below(4) {
                 0 => (random_change(&mut random), if random.one_in(8) { *random.pick(&NAMES) } else { "root" }),
                 _ => (random_request(&mut random), *random.pick(&NAMES)),

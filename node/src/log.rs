@@ -48,7 +48,7 @@ use segment::SegmentName;
 /// etcd's segments have 64 MB too.
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// The name of a segment until its head is synced. The next segment overwrites one that a crash left behind.
-const TMP_NAME: &str = "0.tmp";
+pub(crate) const TMP_NAME: &str = "0.tmp";
 /// Bytes behind the last record that are filled with zeros at a time, for batches up to a certain size. Larger ones take so long to
 /// write that their sync gains little.
 const FILLED_AHEAD_BYTES: u64 = 512 << 10;

@@ -140,7 +140,12 @@ impl fmt::Display for StorageError {
             StorageError::Foreign { path } => {
                 write!(f, "{}: not a part of the store; move it to another place", path.display())
             }
-            StorageError::Engine { what, source } => write!(f, "{what}: {source:?}"),
+            StorageError::Engine { what, source } => match source.as_ref() {
+                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
+                    write!(f, "{what}: {error}")
+                }
+                error => write!(f, "{what}: {error:?}"),
+            },
             StorageError::NoRoom { needed_bytes, free_bytes } => write!(
                 f,
                 "this takes up to {} MiB on the store's disk, and {} MiB are free; make room first",

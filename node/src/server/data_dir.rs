@@ -75,7 +75,7 @@ pub(super) fn has_log(wal_dir: &Path) -> anyhow::Result<bool> {
 pub(super) fn remove_log(wal_dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(wal_dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "wal" || extension == "tmp") {
+        if path.extension().is_some_and(|extension| extension == "wal") || path.ends_with(crate::log::TMP_NAME) {
             fs::remove_file(path)?;
         }
     }

@@ -141,7 +141,10 @@ fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
         false => HardState { commit, ..hard_state },
     };
     let identity = Identity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
-    Ok((database, Beginning { identity, is_new_cluster: false, members, applied, before, entries, hard_state }))
+    Ok((
+        database,
+        Beginning { identity, is_new_cluster: false, others: None, members, applied, before, entries, hard_state },
+    ))
 }
 
 /// Notes in which state etcd's database is read.

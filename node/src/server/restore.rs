@@ -1,7 +1,7 @@
 //! Makes a data directory of a snapshot.
 //!
 //! ```text
-//! member/restoring     stands there from the first step to the last, and names the log's directory
+//! member/restoring     stands there from the first step to the last, and has the number that the new log gets
 //! member/store.new     the store, which becomes member/store when it is whole
 //! member/wal           a log that begins behind the entry that the store stands for
 //! ```
@@ -13,7 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use super::data_dir::{self, STORE_HALF_MADE};
 use super::{backups, current, join, predecessor};
 use crate::age::Keys;
 use crate::backup::{self, Moment, Wanted};
-use crate::cluster::{Identity, Members, RESTORED_TERM};
+use crate::cluster::{ClusterId, Identity, Members, RESTORED_TERM};
 use crate::config::{Config, RestoreConfig};
 use crate::lease;
 use crate::log::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
@@ -49,6 +49,8 @@ pub(super) struct Beginning {
     pub(super) identity: Identity,
     /// Whether its cluster is a new one. The cluster's id then tells the snapshot.
     pub(super) is_new_cluster: bool,
+    /// The id that the cluster has for other members, if they run already.
+    pub(super) others: Option<ClusterId>,
     pub(super) members: Members,
     /// The entry that the store stands for.
     pub(super) applied: AppliedMark,
@@ -67,6 +69,7 @@ impl Beginning {
         Beginning {
             identity: data_dir::identity_from_flags(config),
             is_new_cluster: true,
+            others: None,
             members,
             applied,
             before: applied,
@@ -104,10 +107,14 @@ pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a data directory has nothing but what a restore left that did not end.
+/// Whether a data directory has no data but what a restore left that did not end.
 fn is_cut_short(data_dir: &Path) -> bool {
     let member_dir = data_dir.join("member");
-    has_only(data_dir, "member") && (member_dir.join(MARK).exists() || has_only(&member_dir, "lock"))
+    if member_dir.join(MARK).exists() {
+        // An etcd knows nothing of the mark, and may have been started there since.
+        return !member_dir.join("snap").exists() && !data_dir.join(predecessor::DIR).exists();
+    }
+    has_only(data_dir, "member") && has_only(&member_dir, "lock")
 }
 
 /// Whether a directory can be read and has no entry with another name.
@@ -135,8 +142,8 @@ pub(crate) fn make_new_dir<'a>(
         clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
     }
     // To open a large snapshot takes minutes, and somebody else may have begun here meanwhile.
-    if !has_only(&member_dir, "lock") || storage::has_entries(&wal_dir)? {
-        bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other files: name ones that are new or empty");
+    if !has_only(&member_dir, "lock") || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?) {
+        bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other data: name ones that are new or empty");
     }
     let restored = make(config, source, Beginning::of_new_cluster(config), &member_dir);
     if restored.is_err() {
@@ -196,16 +203,11 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
 fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyhow::Result<()> {
     data_dir::check_is_fit(config)?;
     let others = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
-    let restored =
-        make(config, open_snapshot(from)?, Beginning::of_new_cluster(config), member_dir).and_then(|restored| {
-            join::check_same_beginning(others, restored.cluster_id)?;
-            Ok(restored)
-        });
-    let Restored { revision, compacted, keys, hash, .. } = restored.inspect_err(|_| {
-        // Best effort: the next start finds the mark. It is gone where the others refuse what was made.
-        let wal_dir = config.member.wal_dir();
-        mark(member_dir, &wal_dir).and_then(|()| clear(member_dir, &wal_dir)).ok();
-    })?;
+    let beginning = Beginning { others, ..Beginning::of_new_cluster(config) };
+    let restored = make(config, open_snapshot(from)?, beginning, member_dir);
+    // Best effort: the next start finds the mark.
+    let restored = restored.inspect_err(|_| drop(clear(member_dir, &config.member.wal_dir())))?;
+    let Restored { revision, compacted, keys, hash, .. } = restored;
     crate::info!(
         "restored snapshot",
         path = from.file.display().to_string(),
@@ -232,6 +234,9 @@ pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> 
             successor.display()
         );
     }
+    if current::has_stores(&from.file.join("member")).unwrap_or(false) {
+        bail!("{}: this is a data directory of Kuorum: start a member with it, and save a snapshot of that", place());
+    }
     let is_backups = from.file.is_dir() && !from.file.join("member").exists();
     let wanted = Wanted { moment: from.moment.into(), cluster: from.cluster };
     let keys = Keys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
@@ -253,7 +258,8 @@ pub(super) fn make(
 ) -> anyhow::Result<Restored> {
     let wal_dir = config.member.wal_dir();
     let place = || member_dir.display().to_string();
-    mark(member_dir, &wal_dir).with_context(place)?;
+    let number = rand::random::<u64>().max(1);
+    mark(member_dir, number).with_context(place)?;
     // Left of a store that was removed by hand. It would be taken for the new one's.
     remove_stores(member_dir, &[]).with_context(place)?;
     let Beginning { identity, is_new_cluster, applied, ref members, .. } = beginning;
@@ -266,16 +272,13 @@ pub(super) fn make(
         .incoming
         .restore(&owner, source.bump_revision, (member_dir, &half_made), options)
         .with_context(|| source.name.display().to_string())?;
+    join::check_same_beginning(beginning.others, restored.cluster_id)?;
     fs::rename(&half_made, member_dir.join(current::FIRST)).with_context(place)?;
 
     let log_place = || wal_dir.display().to_string();
     data_dir::make_dir(&wal_dir)?;
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(log_place)?);
-    let metadata = Metadata {
-        node_id: identity.member_id.0,
-        cluster_id: restored.cluster_id.0,
-        data_dir: rand::random::<u64>().max(1),
-    };
+    let metadata = Metadata { node_id: identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: number };
     let log = Log::create(disk, metadata, LogOptions::default()).with_context(log_place)?;
     begin_log(log, &beginning).with_context(log_place)?;
     File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(place)?;
@@ -295,10 +298,10 @@ fn begin_log(mut log: Log, beginning: &Beginning) -> Result<(), LogError> {
     log.append(&[], Some(hard_state), true).map(drop)
 }
 
-/// Says that a restore is under way, and where its log will be.
-fn mark(member_dir: &Path, wal_dir: &Path) -> std::io::Result<()> {
+/// Says that a restore is under way, and by which number its log is known.
+fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
     let mut file = File::create(member_dir.join(MARK))?;
-    file.write_all(wal_dir.as_os_str().as_encoded_bytes())?;
+    file.write_all(number.to_string().as_bytes())?;
     file.sync_all()?;
     File::open(member_dir)?.sync_all()
 }
@@ -321,22 +324,24 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
     Ok(())
 }
 
-/// Removes what a restore has made, the mark last. A log stays unless it is in `wal_dir`: a wrong flag may have named another
-/// member's.
-fn clear(member_dir: &Path, wal_dir: &Path) -> std::io::Result<()> {
+/// Removes what a restore has made, the mark last. The log of another member stays. That one may have come there meanwhile.
+fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
     let mark = member_dir.join(MARK);
-    let marked = PathBuf::from(String::from_utf8_lossy(&fs::read(&mark)?).into_owned());
+    let marked = fs::read(&mark)?;
     remove_stores(member_dir, &[])?;
-    // The directory may have been moved. An empty name comes from a mark that a crash cut short, before there was a log.
-    let is_own = wal_dir.starts_with(member_dir) || fs::canonicalize(wal_dir).ok() == fs::canonicalize(marked).ok();
-    if is_own && wal_dir.exists() {
-        // Fails if another member has come there meanwhile.
-        let _lock = FileDisk::open(wal_dir)?;
-        data_dir::remove_log(wal_dir)?;
-        // It may have been there before, with files of others.
-        fs::remove_dir(wal_dir).ok();
+    if wal_dir.exists() {
+        let disk = FileDisk::open(wal_dir)?;
+        let is_own = match Log::read(&disk) {
+            Ok(log) => log.metadata.data_dir.to_string().as_bytes() == marked,
+            Err(_) => wal_dir.starts_with(member_dir) || !Log::exists(&disk)?,
+        };
+        if is_own {
+            data_dir::remove_log(wal_dir)?;
+            // It may have been there before, with files of others.
+            fs::remove_dir(wal_dir).ok();
+        }
     }
-    fs::remove_file(mark)
+    Ok(fs::remove_file(mark)?)
 }
 
 #[cfg(test)]
@@ -350,16 +355,22 @@ mod tests {
         for made in [&member_dir.join(current::FIRST), &wal_dir] {
             fs::create_dir_all(made).unwrap();
         }
-        for file in ["0000000000000000-0000000000000000.wal", "0.tmp", "of-others"] {
+        let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 7 };
+        drop(Log::create(Arc::new(FileDisk::open(&wal_dir).unwrap()), metadata, LogOptions::default()).unwrap());
+        for file in ["0.tmp", "of-others.tmp"] {
             fs::write(wal_dir.join(file), "").unwrap();
         }
-        mark(&member_dir, &wal_dir).unwrap();
-        clear(&member_dir, &wal_dir).unwrap();
+        let clear_after = |number| {
+            mark(&member_dir, number).unwrap();
+            clear(&member_dir, &wal_dir).unwrap();
+        };
         let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
-        assert_eq!((left(&wal_dir), left(&member_dir).len()), (vec!["of-others".into()], 0));
-        fs::remove_file(wal_dir.join("of-others")).unwrap();
-        mark(&member_dir, &wal_dir).unwrap();
-        clear(&member_dir, &wal_dir).unwrap();
+        clear_after(8);
+        assert_eq!(left(&wal_dir).len(), 3, "the log is another member's");
+        clear_after(7);
+        assert_eq!((left(&wal_dir), left(&member_dir).len()), (vec!["of-others.tmp".into()], 0));
+        fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();
+        clear_after(7);
         assert!(!wal_dir.exists());
     }
 
@@ -370,9 +381,15 @@ mod tests {
             entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());
             check_is_new(&crate::config::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
         };
-        assert!(is_taken(&["member"]) && is_taken(&["member/lock"]) && is_taken(&["member/restoring", "member/store"]));
         assert!(
-            !is_taken(&["member/store"]) && !is_taken(&["member/snap"]) && !is_taken(&["member/restoring", "kuorum"])
+            is_taken(&["member"])
+                && is_taken(&["member/lock"])
+                && is_taken(&["member/restoring", "member/store", "wal"])
+        );
+        assert!(
+            !is_taken(&["member/store"])
+                && !is_taken(&["member/restoring", "member/snap"])
+                && !is_taken(&["member/restoring", "kuorum"])
         );
     }
 }

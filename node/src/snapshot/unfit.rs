@@ -152,7 +152,9 @@ impl fmt::Display for Unfit {
             ),
             Unfit::Differs => write!(f, "the store made of it does not hold the same; look at the disk, and try again"),
             Unfit::Disk(error) => write!(f, "the disk does not take the store made of it ({error})"),
-            Unfit::Storage(error) => write!(f, "no store can be made of it: {error}"),
+            Unfit::Storage(error) => {
+                write!(f, "no store can be made of it: {error}; look at the disk for the new store")
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 //! They are read from the request's bytes. Each message in it that has some becomes an object, with the name of the field that it
 //! stands in: a transaction shows the keys of all its parts.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{Kind, MessageDescriptor};
@@ -52,6 +52,8 @@ pub(super) struct Request {
     objects: Vec<Map<String, Value>>,
     ranges: Vec<Range>,
     is_cut: bool,
+    /// Whether a message came in several parts. The server joins them, and so gets a range that none of them has.
+    is_split: bool,
 }
 
 /// Keys that are asked for: one, or all from it to the end.
@@ -88,6 +90,7 @@ impl Request {
     /// Takes the facts of one message. Those within wait for their turn.
     fn take<'a>(&mut self, part: &Part<'a>, parts: &mut VecDeque<Part<'a>>, left: &mut usize) {
         let (mut object, mut range, mut rest) = (Map::new(), Range::default(), part.bytes);
+        let mut single_messages = BTreeSet::new();
         while let Some((number, value)) = next_field(&mut rest) {
             let Some(field) = part.message.get_field(number) else { continue };
             let is_shown = SHOWN.contains(&field.name());
@@ -100,7 +103,11 @@ impl Request {
                 }
             }
             match (field.kind(), value) {
+                // The server passes over a field of another type than its own.
+                (Kind::Bytes | Kind::String, Field::Number(_)) | (_, Field::Other) => continue,
+                (kind, Field::Bytes(_)) if kind.wire_type() != WireType::LengthDelimited => continue,
                 (Kind::Message(message), Field::Bytes(bytes)) => {
+                    self.is_split |= !field.is_list() && !single_messages.insert(number);
                     parts.push_back(Part { place: field.name().to_owned(), message, bytes });
                 }
                 (kind, value) if is_shown => put(&mut object, field.name(), shown(&kind, value), field.is_list()),
@@ -129,14 +136,14 @@ impl Request {
         }
     }
 
-    /// Whether keys are asked for that begin with this. True where not all of the request was looked at.
+    /// Whether keys are asked for that begin with this. True where that is not known.
     pub(super) fn touches(&self, prefix: &[u8]) -> bool {
         let touches = |Range { key, end }: &Range| match &end[..] {
             [] => key.starts_with(prefix),
             [0] => key.starts_with(prefix) || key[..] < *prefix,
             end => key.starts_with(prefix) || (key[..] < *prefix && *prefix < *end),
         };
-        self.is_cut || self.ranges.iter().any(touches)
+        self.is_cut || self.is_split || self.ranges.iter().any(touches)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -286,5 +293,16 @@ mod tests {
     fn every_method_has_a_request_that_can_be_shown() {
         let missing = Method::ALL.into_iter().filter(|method| request_of(*method).is_none());
         assert!(missing.into_iter().all(|method| method.service() == "grpc.health.v1.Health"));
+    }
+
+    #[test]
+    fn odd_messages_hide_no_keys() {
+        // The range from "x" to "z", and a second part that makes it begin at "a".
+        let split = b"\x12\x0d\x0a\x06\x0a\x01x\x12\x01z\x0a\x03\x0a\x01a";
+        assert!(Request::read(Method::Txn, split, false).touches(b"secret"));
+        // The key once more, as a number.
+        let request = Request::read(Method::Range, b"\x0a\x06secret\x08\x01", false);
+        assert!(request.touches(b"secret"));
+        assert_eq!(serde_json::to_string(&request).unwrap(), r#"[{"key":"secret"}]"#);
     }
 }

@@ -129,6 +129,8 @@ impl Directory {
         let file = files::named::open(&dir.join(META));
         match file.and_then(|file| file.take(META_BYTES_MAX).read_to_end(&mut text)) {
             Ok(_) => {}
+            // The disk has lost the facts of a backup.
+            Err(error) if is_missing(&error) && Name::parse(id).is_some() && dir.is_dir() => {}
             // Another directory, or a backup that somebody removes at this moment.
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(failed(&dir)(error)),
@@ -418,5 +420,17 @@ mod tests {
     fn a_directory_that_is_gone_is_named() {
         let error = Directory::new(Path::new("/nowhere/at/all")).list().unwrap_err();
         assert!(error.to_string().starts_with("/nowhere/at/all: "), "{error}");
+    }
+
+    #[test]
+    fn a_backup_that_lost_its_facts_is_listed_as_damaged() {
+        use crate::backup::name::Kind;
+        use crate::mvcc::revision::Revision;
+        let dir = tempfile::tempdir().unwrap();
+        let id = Name { taken_ms: 1_000, revision: Revision(4), kind: Kind::Full }.to_string();
+        let mut target = Directory::new(dir.path());
+        target.begin(&meta(&id)).unwrap().finish([1; 32]).unwrap();
+        fs::remove_file(dir.path().join(&id).join(META)).unwrap();
+        assert!(matches!(&target.list().unwrap()[..], [only] if !only.is_complete) && target.was_whole(&id));
     }
 }

@@ -32,6 +32,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 const HEADERS_MAX: usize = 32;
+/// Headers that end with a secret.
+const SECRET_HEADERS: [&str; 2] = ["authorization", "x-amz-security-token"];
 
 /// A server that a plugin may send requests to.
 pub(in crate::plugin) struct Server {
@@ -106,10 +108,18 @@ impl Server {
         for (name, value) in headers.iter().chain(added.iter().flatten()) {
             built = built.header(name, value);
         }
-        match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method.as_str()) {
+        let mut response = match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method.as_str()) {
             true => ask(&client.agent, built.body(())),
             false => ask(&client.agent, built.body(body.as_slice())),
+        }?;
+        // A backup that comes back must stay as it is, even if a client has stored the secret in it.
+        if response.status >= 300 {
+            let secrets = added.iter().flatten().filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()));
+            secrets
+                .filter_map(|(_, value)| value.split_whitespace().last())
+                .for_each(|secret| hide(secret, &mut response));
         }
+        Ok(response)
     }
 
     fn check(&self, request: &Request) -> Result<Target, Trouble> {
@@ -145,6 +155,14 @@ impl Server {
         let agent = agent(self.place.scheme() == "https", credential.as_deref())?;
         Ok(kept.insert(Client { agent, credential, authorities_of }).clone())
     }
+}
+
+/// Takes a secret out of a refusal. S3 repeats the request there, as text and as hexadecimal bytes.
+fn hide(secret: &str, response: &mut Response) {
+    let bytes = secret.bytes().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
+    let hidden = |text: &str| text.replace(&bytes, "*").replace(secret, "*");
+    response.body = hidden(&String::from_utf8_lossy(&response.body)).into_bytes();
+    response.headers.iter_mut().for_each(|(_, value)| *value = hidden(value));
 }
 
 fn agent(is_https: bool, credential: Option<&Credential>) -> Result<Agent, String> {
@@ -318,5 +336,15 @@ mod tests {
         assert_eq!(server.send(&request("GET", "/a", &[])).unwrap_err().error, HttpError::Connect);
         let open = Place::parse("http://example.com").unwrap();
         assert!(Server::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone"));
+    }
+
+    #[test]
+    fn a_refusal_does_not_show_the_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let answer = "HTTP/1.1 403 No\r\nWhy: s3cret\r\nContent-Length: 31\r\n\r\nBearer s3cret 73 33 63 72 65 74";
+        let (port, _served) = serve(vec![answer.to_owned()]);
+        let response = server(&dir, port, 60).send(&request("GET", "/a", &[])).unwrap();
+        assert_eq!(response.body, b"Bearer * *");
+        assert!(response.headers.contains(&("why".to_owned(), "*".to_owned())));
     }
 }

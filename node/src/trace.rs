@@ -117,7 +117,9 @@ impl Sink {
         let (path, opened) = match output {
             LogOutput::Stderr => return Ok(Sink::Stderr),
             LogOutput::Stdout => return Ok(Sink::Stdout),
-            LogOutput::File(path) => (path.as_path(), append_to(path).map(Sink::File)),
+            LogOutput::File(path) => {
+                (path.as_path(), OpenOptions::new().create(true).append(true).open(path).map(Sink::File))
+            }
             LogOutput::Rotated(path, rotation) => (path.as_path(), Rotated::open(path, *rotation).map(Sink::Rotated)),
             LogOutput::Journal => (Path::new(journal::SOCKET), journal::open().map(Sink::Journal)),
         };
@@ -137,10 +139,6 @@ impl Sink {
             Sink::Journal(socket) => journal::write(socket, level, line).or_else(|_| io::stderr().write_all(line)),
         }
     }
-}
-
-fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
 }
 
 /// An output that cannot be opened.

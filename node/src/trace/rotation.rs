@@ -3,8 +3,9 @@
 //! The full file gets the time in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. Whoever logs only
 //! renames it. A thread of its own compresses and deletes old files, since that takes seconds.
 
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use crossbeam_channel::Sender;
@@ -42,7 +43,7 @@ pub(super) struct Rotated {
 impl Rotated {
     pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotated> {
         fs::create_dir_all(dir_of(path))?;
-        let file = super::append_to(path)?;
+        let file = private().create(true).open(path)?;
         let found = file.metadata()?;
         if !found.is_file() {
             return Err(io::Error::other("only a regular file can be rotated"));
@@ -80,8 +81,7 @@ impl Rotated {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        let file = super::append_to(&self.path)?;
-        file.set_permissions(self.file.metadata()?.permissions())?;
+        let file = make_like(&self.file, &self.path)?;
         (self.file, self.bytes) = (file, 0);
         // If the queue is full, the thread is about to look anyway.
         self.rotated.try_send(()).ok();
@@ -133,12 +133,24 @@ fn compress(path: &Path) -> io::Result<()> {
     let (mut plain, compressed) = (File::open(path)?, path.with_added_extension(COMPRESSED));
     // Usually there is none. What is there may be a link to a file of others.
     fs::remove_file(&compressed).ok();
-    let out = File::create_new(compressed)?;
-    out.set_permissions(plain.metadata()?.permissions())?;
-    let mut out = GzEncoder::new(out, Compression::default());
-    io::copy(&mut plain, &mut out)?;
-    out.finish()?.sync_all()?;
-    fs::remove_file(path)
+    let mut out = GzEncoder::new(make_like(&plain, &compressed)?, Compression::default());
+    let written = io::copy(&mut plain, &mut out).and_then(|_| out.finish()?.sync_all());
+    fs::remove_file(if written.is_ok() { path } else { &compressed })?;
+    written
+}
+
+/// Only the member's user may read a new log, as in etcd.
+fn private() -> OpenOptions {
+    File::options().append(true).mode(0o600).clone()
+}
+
+/// Makes a file with the owner and the permissions of another.
+fn make_like(other: &File, path: &Path) -> io::Result<File> {
+    let (other, file) = (other.metadata()?, private().create_new(true).open(path)?);
+    // Only root may give a file away, and some disks know no permissions.
+    fchown(&file, Some(other.uid()), Some(other.gid())).ok();
+    file.set_permissions(other.permissions()).ok();
+    Ok(file)
 }
 
 fn dir_of(log: &Path) -> &Path {

@@ -8,7 +8,7 @@
 //!          reject_hint, priority: u64 each, context: u16 and that many bytes, entries: u32 and that many
 //! entry    kind u8, term u64, index u64, data: u32 and that many bytes
 //! forward  for each command: number u64, kind u8 (0 command, 1 change of the members), data: u32 and that many bytes
-//! placement  outcome u8 (0 placed, 1 not the leader, 2 too many requests, 3 another change of the members is under way),
+//! placed   outcome u8 (0 placed, 1 not the leader, 2 too many requests, 3 another change of the members is under way),
 //!          index u64, term u64, numbers: u64 each
 //! ```
 //!

@@ -10,6 +10,7 @@
 
 mod closing;
 mod damage;
+mod filters;
 mod flusher;
 mod journal;
 #[cfg(any(test, feature = "sim"))]
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use self::filters::Filters;
 use self::flusher::Flusher;
 use self::memtables::Memtables;
 use self::tables::Tables;
@@ -35,10 +37,11 @@ use self::write_back::WriteBack;
 use crate::clock::Stopwatch;
 use crate::files::{self, Shares};
 use bytes::Bytes;
-use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use fjall::compaction::filter::Factory;
 use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable as _, Snapshot};
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _};
+use parking_lot::Mutex;
 
 /// Memory for blocks read from disk.
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 64 << 20;
@@ -277,6 +280,8 @@ struct Inner {
     _write_back: WriteBack,
     /// Whether a read met damage since this was asked last.
     is_suspect: AtomicBool,
+    /// Held while a tree is rewritten. A lock, since commits may have to wait for the end of that.
+    rewriting: Mutex<()>,
 }
 
 impl Storage {
@@ -390,6 +395,7 @@ impl Storage {
             ended,
             memtables,
             tables,
+            rewriting: Mutex::new(()),
             _write_back,
             is_suspect,
         }))
@@ -604,6 +610,7 @@ impl Inner {
     }
 
     fn commit(&self, rows: fjall::OwnedWriteBatch) -> Result<(), StorageError> {
+        self.wait_for_rewrite();
         self.begun.fetch_add(1, Ordering::AcqRel);
         let result = rows.commit();
         self.memtables.note(self.trees());
@@ -772,27 +779,6 @@ impl<I: DoubleEndedIterator<Item = Result<Row, StorageError>>> DoubleEndedIterat
             #[cfg(any(test, feature = "sim"))]
             Scan::Memory(rows) => rows.next_back().map(Ok),
         }
-    }
-}
-
-struct Filters(MakeRowFilter);
-
-impl Factory for Filters {
-    fn name(&self) -> &'static str {
-        "kuorum-versions"
-    }
-
-    fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter((self.0)()))
-    }
-}
-
-struct Filter(Box<dyn RowFilter>);
-
-impl CompactionFilter for Filter {
-    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        // A row is written once under its key, so nothing older can show through where it is taken away.
-        Ok(if self.0.drops(item.key(), &item.value()?) { Verdict::Destroy } else { Verdict::Keep })
     }
 }
 

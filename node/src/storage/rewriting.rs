@@ -1,7 +1,7 @@
 //! Rewriting all tables of the store, while it serves.
 //!
 //! The engine rewrites a whole tree at once. Until it is done, its only worker waits. Tables of new rows are not merged, and rows in
-//! memory are flushed by [`super::flusher`] alone.
+//! memory are flushed by [`super::flusher`] alone. When that can flush no more and memory fills up, commits wait.
 //!
 //! The tables are written beside the old ones, so the disk needs as much room again as the rows that are left take. Where it
 //! has less, nothing is begun.
@@ -20,6 +20,8 @@ pub(super) const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 const FLUSH_POLL: Duration = Duration::from_millis(10);
 /// Room for rows that are written meanwhile, as one part in so many of what is rewritten.
 const NEW_ROWS_DIVISOR: u64 = 8;
+/// Rows that wait in memory for the end of a rewrite, beside the closed memtables. Tests have a smaller bound, to reach it soon.
+const WAITING_BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 256 << 20 };
 
 /// A key that no row of any space has.
 const NO_ROW: &[u8] = &[0xff];
@@ -44,6 +46,7 @@ impl Inner {
         self.tables.look(self.trees(), tables::LOOKS);
         for space in self.spaces() {
             self.flush(space)?;
+            let _rewriting = self.rewriting.lock();
             space.major_compact().map_err(engine("tables can't be rewritten"))?;
         }
         // Another turn, so that the journal with the rewritten rows can go, and the tables they were in: the engine keeps
@@ -60,6 +63,15 @@ impl Inner {
         Ok(())
     }
 
+    /// Waits for the end of a rewrite if no more rows may pile up in memory meanwhile.
+    pub(super) fn wait_for_rewrite(&self) {
+        let waiting_bytes = || self.trees().map(|tree| tree.active_memtable().size()).sum::<u64>();
+        if self.rewriting.is_locked() && waiting_bytes() > WAITING_BYTES_MAX {
+            crate::warn!("writes wait for the end of the defragmentation; next time, choose an hour with fewer writes");
+            drop(self.rewriting.lock());
+        }
+    }
+
     /// Writes the rows in memory to tables and waits for it.
     fn flush(&self, space: &Keyspace) -> Result<(), StorageError> {
         let is_closed = self.close(space).map_err(engine("rows in memory can't be flushed"))?;
@@ -72,5 +84,32 @@ impl Inner {
             std::thread::sleep(FLUSH_POLL);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::filter::Floor;
+    use crate::storage::{Engine, Space, Storage};
+
+    #[test]
+    fn commits_wait_for_a_rewrite_only_when_memory_fills_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
+        let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
+        let commit = |bytes| {
+            let mut batch = storage.batch();
+            batch.put(Space::Kv, "k", vec![0; usize::try_from(bytes).unwrap()]);
+            batch.commit().unwrap();
+        };
+        std::thread::scope(|threads| {
+            let _rewriting = inner.rewriting.lock();
+            commit(WAITING_BYTES_MAX);
+            let next = threads.spawn(|| commit(1));
+            // Time enough for a commit that does not wait.
+            std::thread::sleep(Duration::from_millis(200));
+            assert!(!next.is_finished() && storage.commit_under_way().is_none());
+        });
     }
 }

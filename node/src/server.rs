@@ -66,7 +66,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let of_peers = security.peers.clone();
     let listeners = rpc::bind(&config.listen, &security)?;
     let audit = config.audit.as_ref().map(Audit::start).transpose().map_err(anyhow::Error::msg)?;
-    let starting = signals::watch(audit.clone())?;
+    let signals = signals::watch(audit.clone())?;
     say_what_starts(config);
     let (config, _etcd) = &predecessor::find(config)?;
     let data = damage::open(config)?;
@@ -78,7 +78,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let member = Running::start(config, &base, data, plugins)?;
     let front = front::start(config, &base, &member.node, front::Parts { listeners, audit, data_dir })?;
     damage::watch_for(config, &member.node, of_peers)?;
-    if let Some(signal) = front.wait_for_signal(&member.departed, || starting.end())? {
+    if let Some(signal) = signals.wait(&member.departed) {
         crate::info!("received signal; shutting down", signal = signal);
         raft::hand_over(&member.node);
     } else {

@@ -224,6 +224,21 @@ fn sigterm_stops_cleanly() {
 }
 
 #[test]
+fn a_member_stops_that_is_told_so_as_soon_as_it_is_ready() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    for starts in 1..=10 {
+        member.start();
+        let deadline = Deadline::after(Duration::from_secs(60));
+        while member.log().matches("ready to serve client requests").count() < starts {
+            assert!(!deadline.has_passed());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        member.signal("TERM");
+        assert!(member.exited_within(Duration::from_secs(60)).expect("it stops").success());
+    }
+}
+
+#[test]
 fn signals_that_etcd_lives_on_at_end_no_member() {
     block_on(async {
         for subject in [Subject::etcd(), Subject::kuorum()] {

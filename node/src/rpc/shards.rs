@@ -14,11 +14,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
@@ -146,32 +144,6 @@ impl Opener {
 }
 
 impl Serving {
-    /// Waits until the process is asked to stop, and returns the signal's name as Go writes it; `None` when the member was
-    /// removed from the cluster. Calls `caught` once signals are caught.
-    ///
-    /// # Errors
-    /// When the system lets no signal be caught.
-    pub(crate) fn wait_for_signal(&self, departed: &Notify, caught: impl FnOnce()) -> io::Result<Option<&'static str>> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            let mut terminate = signal(SignalKind::terminate())?;
-            let mut interrupt = signal(SignalKind::interrupt())?;
-            // Without an audit log the signal ends the process, as it does etcd.
-            let mut hangup = self.audit.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
-            caught();
-            loop {
-                tokio::select! {
-                    _ = terminate.recv() => return Ok(Some("terminated")),
-                    _ = interrupt.recv() => return Ok(Some("interrupt")),
-                    () = departed.notified() => return Ok(None),
-                    Some(_) = OptionFuture::from(hangup.as_mut().map(|hangup| hangup.recv())) => {
-                        self.audit.iter().for_each(Audit::reopen);
-                    }
-                }
-            }
-        })
-    }
-
     /// Ends open streams, gives calls under way a moment, and closes every connection.
     pub(crate) fn stop(self) {
         self.stopping.send_replace(true);

@@ -1,7 +1,8 @@
-//! What the member and whoever started it tell each other: signals that come before it serves, and that it serves.
+//! What the member and whoever started it tell each other: signals, and that it serves.
 //!
 //! A start may take minutes, as when it restores. The kernel drops signals for process 1 of a container if nobody catches them,
-//! and the container would be killed later.
+//! and the container would be killed later. One thread listens from the start to the end. A signal could get lost while one
+//! listener takes over from another.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -14,15 +15,15 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Notify, mpsc};
 
 use crate::audit::Audit;
 
-/// Ends the process at a signal that asks for it.
+/// Begins to listen. Until [`Signals::wait`] is called, a signal to stop ends the process at once.
 ///
 /// # Errors
 /// When the system lets no signal be caught.
-pub(super) fn watch(audit: Option<Audit>) -> io::Result<Starting> {
-    let starting = Starting(Arc::new(AtomicBool::new(true)));
+pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let context = runtime.enter();
     let [mut terminate, mut interrupt] = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
@@ -33,37 +34,53 @@ pub(super) fn watch(audit: Option<Audit>) -> io::Result<Starting> {
         drop(signal(harmless)?);
     }
     drop(context);
-    let seen = starting.clone();
-    std::thread::Builder::new().name("signals".into()).spawn(move || {
-        runtime.block_on(async {
-            let mut time_passes = tokio::time::interval(MORE_TIME_INTERVAL);
-            while seen.goes_on() {
-                tokio::select! {
-                    _ = time_passes.tick() => tell_systemd(MORE_TIME),
-                    _ = terminate.recv() => end_if(&seen),
-                    _ = interrupt.recv() => end_if(&seen),
-                    Some(_) = OptionFuture::from(hangup.as_mut().map(|hangup| hangup.recv())) => {
-                        audit.iter().filter(|_| seen.goes_on()).for_each(Audit::reopen);
-                    }
+    let (stop, stops) = mpsc::channel(1);
+    let has_started = Arc::new(AtomicBool::new(false));
+    let signals = Signals { has_started: Arc::clone(&has_started), stops };
+    let listen = async move {
+        let is_starting = || !has_started.load(Ordering::Acquire);
+        let ask_to_stop = |name| {
+            if is_starting() {
+                crate::info!(
+                    "received a signal while starting; the process ends, and the next start goes on from here"
+                );
+                std::process::exit(0);
+            }
+            // The member may be stopping already.
+            stop.try_send(name).ok();
+        };
+        let mut time_passes = tokio::time::interval(MORE_TIME_INTERVAL);
+        loop {
+            tokio::select! {
+                _ = time_passes.tick(), if is_starting() => tell_systemd(MORE_TIME),
+                _ = terminate.recv() => ask_to_stop("terminated"),
+                _ = interrupt.recv() => ask_to_stop("interrupt"),
+                Some(_) = OptionFuture::from(hangup.as_mut().map(|hangup| hangup.recv())) => {
+                    audit.iter().for_each(Audit::reopen);
                 }
             }
-        });
-    })?;
-    Ok(starting)
+        }
+    };
+    std::thread::Builder::new().name("signals".into()).spawn(move || runtime.block_on(listen))?;
+    Ok(signals)
 }
 
-/// Whether the member is still starting. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct Starting(Arc<AtomicBool>);
+/// The signals that ask the member to stop.
+pub(super) struct Signals {
+    has_started: Arc<AtomicBool>,
+    stops: mpsc::Receiver<&'static str>,
+}
 
-impl Starting {
-    fn goes_on(&self) -> bool {
-        self.0.load(Ordering::Acquire)
-    }
-
-    /// Somebody else catches signals from now on.
-    pub(super) fn end(&self) {
-        self.0.store(false, Ordering::Release);
+impl Signals {
+    /// Waits for a signal, and returns its name as Go writes it. `None` when the member was removed from the cluster.
+    pub(super) fn wait(mut self, departed: &Notify) -> Option<&'static str> {
+        self.has_started.store(true, Ordering::Release);
+        futures::executor::block_on(async {
+            tokio::select! {
+                Some(name) = self.stops.recv() => Some(name),
+                () = departed.notified() => None,
+            }
+        })
     }
 }
 
@@ -81,12 +98,5 @@ pub(super) fn tell_systemd(state: &str) {
     let said = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = said {
         crate::warn!("systemd can't be told how the start goes", error = error.to_string());
-    }
-}
-
-fn end_if(starting: &Starting) {
-    if starting.goes_on() {
-        crate::info!("received a signal while starting; the process ends, and the next start goes on from here");
-        std::process::exit(0);
     }
 }

@@ -29,10 +29,12 @@ use kuorum_tests::subject::{Subject, target_dir};
 
 use report::Report;
 use stages::Plan;
+use workloads::TXN_BYTES_MAX;
 
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME] [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
-             [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--tls] [--kuorum-alone] [--profile]";
+             [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
+             [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -68,6 +70,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         old_revisions: 1_000_000,
         missed_entries: 100_000,
         upkeep_keys: 200_000,
+        upkeep_value_bytes: 1_024,
         seed: 1,
         only: None,
         kuorum_alone: false,
@@ -91,14 +94,18 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--large-keys" => plan.large_keys = number(&value()?)?,
             "--missed-entries" => plan.missed_entries = number(&value()?)?,
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
+            "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),
         }
     }
+    if !(1..=TXN_BYTES_MAX).contains(&plan.upkeep_value_bytes) {
+        return Err(format!("--upkeep-value-bytes must be from 1 to {TXN_BYTES_MAX}"));
+    }
     Ok(plan)
 }
 
-fn number(text: &str) -> Result<u64, String> {
+fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| format!("{text} is not a number; {USAGE}"))
 }
 

@@ -42,6 +42,7 @@ pub(crate) struct Plan {
     pub(crate) missed_entries: u64,
     /// The number of keys for the rows of upkeep.
     pub(crate) upkeep_keys: u64,
+    pub(crate) upkeep_value_bytes: usize,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains this text.
     pub(crate) only: Option<String>,
@@ -115,7 +116,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     }
     clusters::run(plan, report)?;
     plugins::run(plan, report)?;
-    upkeep::run(plan, report)
+    upkeep::run(plan, report)?;
+    upkeep::run_backup(plan, report)
 }
 
 fn writes() -> Vec<Row> {

@@ -9,18 +9,24 @@ use std::time::Duration;
 use kuorum_proto::etcdserverpb::{CompactionRequest, DefragmentRequest, RangeRequest, SnapshotRequest};
 use kuorum_tests::client::Client;
 use kuorum_tests::clock::Stopwatch;
+use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::process::resident_bytes;
+use kuorum_tests::subject::Subject;
 
 use super::load::{Length, Run, Workload, block_on};
 use super::report::{Measure, Report};
 use super::stages::{End, FILLING_CLIENTS, Plan, in_row, process, restart_member, run_load, thousands};
-use super::workloads::{Fill, Keys, Puts, Source};
+use super::workloads::{BulkFill, Fill, Keys, Puts, Source};
 
-const VALUE_BYTES: usize = 1_024;
 const CLIENTS: usize = 100;
+/// Clients beside a backup. More would write many times as much as the store holds meanwhile.
+const BACKUP_CLIENTS: usize = 10;
+const BACKUP_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// One in so many keys has a second version when the history is compacted.
 const OVERWRITTEN_ONE_IN: u64 = 2;
+/// The most that is written for that. Each value counts as 1 KiB at least.
+const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
 /// Room for the store and its history in either server.
 const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -32,6 +38,8 @@ enum Upkeep {
     Compaction,
     Defragmentation,
     Snapshot,
+    /// The first backup of a member, until its metrics show it in this state.
+    Backup(&'static str),
 }
 
 /// Runs the rows on each server in turn.
@@ -39,9 +47,9 @@ enum Upkeep {
 /// # Errors
 /// A sentence naming the row and what went wrong in it.
 pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
-    let count = plan.upkeep_keys;
+    let (count, value_bytes) = (plan.upkeep_keys, plan.upkeep_value_bytes);
     let keys = Keys { prefix: "/bench/u/", count };
-    let name = |what: &str| format!("upkeep of {} keys of 1 KiB: {what}", thousands(count));
+    let name = |what: &str| format!("upkeep of {} keys of {value_bytes} bytes: {what}", thousands(count));
     let beside = [
         ("nothing", Upkeep::Nothing),
         ("compaction", Upkeep::Compaction),
@@ -55,12 +63,13 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     }
     for subject in plan.subjects() {
         let mut member = block_on(async { Ok(Member::started(&subject, &[QUOTA]).await) })?;
-        let source = || Source::with_values_of(VALUE_BYTES, keys, plan.seed);
-        run_load(&member, FILLING_CLIENTS, &mut Fill::new(source()), Length::Whole)?;
-        let mut overwrites = Puts { source: source(), left: count / OVERWRITTEN_ONE_IN };
+        let source = || Source::with_values_of(value_bytes, keys, plan.seed);
+        run_load(&member, CLIENTS, &mut BulkFill(Fill::new(source())), Length::Whole)?;
+        let left = (count / OVERWRITTEN_ONE_IN).min(OVERWRITTEN_KIB_MAX / value_bytes.div_ceil(1_024) as u64);
+        let mut overwrites = Puts { source: source(), left };
         run_load(&member, FILLING_CLIENTS, &mut overwrites, Length::Whole)?;
         for (puts, alone, upkeep) in &beside {
-            let (run, took) = run_beside(&member, source(), *upkeep, plan).map_err(in_row(puts, &member))?;
+            let (run, took) = run_beside(&member, (CLIENTS, source()), *upkeep, plan).map_err(in_row(puts, &member))?;
             report.add(puts, subject.name, Measure::of(&run));
             if !matches!(upkeep, Upkeep::Nothing) {
                 report.add(alone, subject.name, Measure::of_wait(took, run.resident_bytes));
@@ -75,16 +84,55 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     Ok(())
 }
 
+/// Runs the rows of a full backup to the disk of the data, and of its trial. etcd takes no backups.
+///
+/// # Errors
+/// A sentence naming the row and what went wrong in it.
+pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String> {
+    let keys = Keys { prefix: "/bench/u/", count: plan.upkeep_keys };
+    let name = |what| format!("backup of {} keys of {} bytes: {what}", thousands(keys.count), plan.upkeep_value_bytes);
+    let rows = [
+        (name("puts before it"), Upkeep::Nothing),
+        (name("puts beside it"), Upkeep::Backup("whole")),
+        (name("puts beside its trial"), Upkeep::Backup("verified")),
+        (name("puts after it"), Upkeep::Nothing),
+    ];
+    if !rows.iter().any(|(row, _)| plan.wants(row)) {
+        return Ok(());
+    }
+    let mut member = block_on(async { Ok(Member::started(&Subject::kuorum(), &[QUOTA]).await) })?;
+    let stored = Source::with_values_of(plan.upkeep_value_bytes, keys, plan.seed);
+    run_load(&member, CLIENTS, &mut BulkFill(Fill::new(stored)), Length::Whole)?;
+    let place = tempfile::tempdir().map_err(|error| format!("no room for backups: {error}"))?;
+    for (row, upkeep) in &rows {
+        if matches!(upkeep, Upkeep::Backup("whole")) {
+            member.flags.push(format!("--backup-dir={}", place.path().display()));
+            restart_member(&mut member, End::Terminated, keys, plan.seed)?;
+        }
+        let source = Source::new(Keys { prefix: "/bench/w/", count: 10_000 }, plan.seed);
+        let (run, took) = run_beside(&member, (BACKUP_CLIENTS, source), *upkeep, plan).map_err(in_row(row, &member))?;
+        let row = format!("{row}, for {} s", took.as_secs());
+        report.add(&row, member.subject.name, Measure::of(&run));
+        report.print_row(&row);
+    }
+    Ok(())
+}
+
 /// Puts for as long as the upkeep takes. Returns that time too.
-fn run_beside(member: &Member, source: Source, upkeep: Upkeep, plan: &Plan) -> Result<(Run, Duration), String> {
-    let (endpoint, process, measured) = (member.endpoint(), process(member), plan.measured);
+fn run_beside(
+    member: &Member,
+    (clients, source): (usize, Source),
+    upkeep: Upkeep,
+    plan: &Plan,
+) -> Result<(Run, Duration), String> {
+    let (port, process, measured) = (member.client_port, process(member), plan.measured);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let upkeep = scope.spawn(|| {
             let begun = Stopwatch::start();
             let mut peak_bytes = 0;
             let outcome = block_on(async {
-                let mut done = std::pin::pin!(carry_out(&endpoint, upkeep, measured));
+                let mut done = std::pin::pin!(carry_out(port, upkeep, measured));
                 loop {
                     tokio::select! {
                         outcome = &mut done => return outcome,
@@ -96,14 +144,14 @@ fn run_beside(member: &Member, source: Source, upkeep: Upkeep, plan: &Plan) -> R
             outcome.map(|()| (Duration::from_micros(begun.elapsed_us()), peak_bytes))
         });
         let mut puts = Until { puts: Puts { source, left: u64::MAX }, is_over: &is_over };
-        let run = run_load(member, CLIENTS, &mut puts, Length::Whole);
+        let run = run_load(member, clients, &mut puts, Length::Whole);
         let (took, peak_bytes) = upkeep.join().expect("waiting for upkeep does not panic")?;
         Ok((Run { resident_bytes: peak_bytes, ..run? }, took))
     })
 }
 
-async fn carry_out(endpoint: &str, upkeep: Upkeep, measured: Duration) -> Result<(), String> {
-    let mut client = Client::new(endpoint);
+async fn carry_out(port: u16, upkeep: Upkeep, measured: Duration) -> Result<(), String> {
+    let mut client = Client::new(&format!("127.0.0.1:{port}"));
     let failed = |status: tonic::Status| status.to_string();
     match upkeep {
         Upkeep::Nothing => tokio::time::sleep(measured).await,
@@ -119,6 +167,17 @@ async fn carry_out(endpoint: &str, upkeep: Upkeep, measured: Duration) -> Result
             let mut parts = client.maintenance.snapshot(SnapshotRequest {}).await.map_err(failed)?.into_inner();
             while parts.message().await.map_err(failed)?.is_some() {}
         }
+        Upkeep::Backup(state) => loop {
+            tokio::time::sleep(BACKUP_LOOK_EVERY).await;
+            let metrics = Answer::ask(port, "GET", "/metrics", "", b"").text();
+            let is_set = |name: &str| metrics.lines().any(|line| line.starts_with(name) && !line.ends_with(" 0"));
+            if is_set("kuorum_backup_failures_total") {
+                return Err("the backup failed".to_owned());
+            }
+            if is_set(&format!("kuorum_backup_revision{{state=\"{state}\"}}")) {
+                break;
+            }
+        },
     }
     Ok(())
 }

@@ -16,6 +16,9 @@ pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 
 /// The size of a value in bytes, where a row does not say otherwise.
 const VALUE_BYTES: usize = 256;
+/// Values and puts in one transaction of a [`BulkFill`].
+pub(crate) const TXN_BYTES_MAX: usize = 10 << 10;
+const TXN_PUTS_MAX: usize = 128;
 /// The number of objects on a page when a Kubernetes API server lists.
 const PAGE_KEYS: i64 = 500;
 
@@ -111,6 +114,25 @@ impl Workload for Fill {
         self.next += 1;
         encode(&self.source.put(key), message);
         Some(PUT)
+    }
+}
+
+/// Puts every key once, in transactions. That fills a large store several times as fast.
+pub(crate) struct BulkFill(pub(crate) Fill);
+
+impl Workload for BulkFill {
+    fn next(&mut self, _client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
+        let Fill { source, next } = &mut self.0;
+        let puts = (TXN_BYTES_MAX / source.values.value_bytes).min(TXN_PUTS_MAX);
+        let numbers = (*next..source.keys.count).take(puts);
+        let put = |number| RequestOp { request: Some(Request::RequestPut(source.put(source.keys.key(number)))) };
+        let success: Vec<RequestOp> = numbers.map(put).collect();
+        if success.is_empty() {
+            return None;
+        }
+        *next += success.len() as u64;
+        encode(&TxnRequest { success, ..TxnRequest::default() }, message);
+        Some(TXN)
     }
 }
 

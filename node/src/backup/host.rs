@@ -70,9 +70,9 @@ const OVERDUE_MS: u64 = 1_800_000;
 const COLLECT_POLL: Duration = Duration::from_millis(20);
 const COLLECT_POLLS_MAX: u32 = 250;
 /// The time that a member gets for a backup before another one takes over. For a full one it gets more, the larger the store is. A
-/// machine with little else to do makes twice as many bytes in this time.
+/// member whose clients write all the time makes twice as many bytes in this time.
 const TURN_MS_MAX: u64 = 600_000;
-const FULL_BYTES_PER_MS: u64 = 10_000;
+const FULL_BYTES_PER_MS: u64 = 3_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
 

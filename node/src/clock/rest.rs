@@ -5,6 +5,7 @@
 //! took. If somebody does, it only lets others go first.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::Stopwatch;
@@ -15,6 +16,8 @@ pub(crate) const NICENESS: i32 = 10;
 const TURN: Duration = Duration::from_millis(1);
 /// Rests are so many times as long as the turn before.
 const REST_PER_TURN: u32 = 4;
+/// The same after a turn in which clients wrote. Their writes all but stand still during a turn, and are to lose less than a tenth.
+const REST_PER_BUSY_TURN: u32 = 14;
 /// The longest turn that is rested for. A thread that waited for something did not work all the time.
 const TURN_MAX: Duration = Duration::from_millis(50);
 /// The length of a turn before others go first. By itself the system lets them wait for milliseconds.
@@ -27,6 +30,9 @@ enum Pause {
     Yield,
 }
 
+/// Whether the log was written since the last rest. A process has one thread that rests.
+static IS_BUSY: AtomicBool = AtomicBool::new(false);
+
 thread_local! {
     static TURN_UNDER_WAY: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
 }
@@ -35,6 +41,11 @@ thread_local! {
 /// works, but requests get slower meanwhile.
 pub(crate) fn be_nice(niceness: i32) {
     rustix::process::setpriority_process(None, niceness).ok();
+}
+
+/// Notes that the log is written, so that clients wait for the disk.
+pub(crate) fn note_write() {
+    IS_BUSY.store(true, Ordering::Relaxed);
 }
 
 /// Makes this thread one that rests.
@@ -52,7 +63,11 @@ pub(crate) fn if_due() {
     let Some((pause, began)) = TURN_UNDER_WAY.get() else { return };
     let turn = began.elapsed();
     match pause {
-        Pause::Rest if turn >= TURN => std::thread::sleep(turn.min(TURN_MAX) * REST_PER_TURN),
+        Pause::Rest if turn >= TURN => {
+            let times = if IS_BUSY.load(Ordering::Relaxed) { REST_PER_BUSY_TURN } else { REST_PER_TURN };
+            std::thread::sleep(turn.min(TURN_MAX) * times);
+            IS_BUSY.store(false, Ordering::Relaxed);
+        }
         Pause::Yield if turn >= YIELDING_TURN => std::thread::yield_now(),
         Pause::Rest | Pause::Yield => return,
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::admission::space::Room;
-use crate::clock::Stopwatch;
+use crate::clock::{Stopwatch, rest};
 use crate::consensus::effects::{Append, Release};
 use crate::log::{AppendStats, Log, LogError};
 use crate::metrics;
@@ -70,6 +70,7 @@ impl LogWriter {
     /// The disk does not hold what the member believes. The member must stop, and only a restart finds out the truth.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
     pub(crate) fn write(&self, append: &Append) -> Result<bool, LogError> {
+        rest::note_write();
         let begun = Stopwatch::start();
         match self.append(append) {
             Ok(appended) => {

@@ -37,6 +37,10 @@ pub(crate) trait Workload {
     fn answered(&mut self, _client: usize, _message: &[u8]) -> Result<(), String> {
         Ok(())
     }
+    /// Whether the run goes on after a refused call. Such a call counts as no answer.
+    fn bears_refusals(&self) -> bool {
+        false
+    }
 }
 
 /// Where clients connect, and with which certificate if the server demands one.
@@ -250,6 +254,7 @@ async fn drive(endpoint: &Endpoint, clients: Range<usize>, shared: &RefCell<Shar
                 }
             }
             Said::End { stream, messages } => match calls.remove(&stream) {
+                Some((client, _)) if messages == 0 && shared.workload.bears_refusals() => done.push(client),
                 Some(_) if messages == 0 => refused = Err(format!("call {stream} was refused")),
                 Some((client, begun)) => {
                     shared.answered(begun, now);

@@ -34,7 +34,7 @@ use workloads::TXN_BYTES_MAX;
 const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME] [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
-             [--tls] [--kuorum-alone] [--profile]";
+             [--upkeep-clients NUMBER] [--tls] [--kuorum-alone] [--profile]";
 
 fn main() -> ExitCode {
     match bench() {
@@ -71,6 +71,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
         missed_entries: 100_000,
         upkeep_keys: 200_000,
         upkeep_value_bytes: 1_024,
+        upkeep_clients: 100,
         seed: 1,
         only: None,
         kuorum_alone: false,
@@ -93,6 +94,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--seed" => plan.seed = number(&value()?)?,
             "--large-keys" => plan.large_keys = number(&value()?)?,
             "--missed-entries" => plan.missed_entries = number(&value()?)?,
+            "--upkeep-clients" => plan.upkeep_clients = number::<std::num::NonZeroUsize>(&value()?)?.get(),
             "--upkeep-keys" => plan.upkeep_keys = number(&value()?)?,
             "--upkeep-value-bytes" => plan.upkeep_value_bytes = number(&value()?)?,
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),

@@ -43,6 +43,8 @@ pub(crate) struct Plan {
     /// The number of keys for the rows of upkeep.
     pub(crate) upkeep_keys: u64,
     pub(crate) upkeep_value_bytes: usize,
+    /// The clients that put beside the upkeep.
+    pub(crate) upkeep_clients: usize,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains this text.
     pub(crate) only: Option<String>,

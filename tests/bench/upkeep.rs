@@ -19,7 +19,10 @@ use super::report::{Measure, Report};
 use super::stages::{End, FILLING_CLIENTS, Plan, in_row, process, restart_member, run_load, thousands};
 use super::workloads::{BulkFill, Fill, Keys, Puts, Source};
 
+/// Clients that fill the store.
 const CLIENTS: usize = 100;
+/// The largest value of a put beside the upkeep. Larger ones would fill the disk meanwhile.
+const PUT_BYTES_MAX: usize = 1_024;
 /// Clients beside a backup. More would write many times as much as the store holds meanwhile.
 const BACKUP_CLIENTS: usize = 10;
 const BACKUP_LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -47,7 +50,7 @@ enum Upkeep {
 /// # Errors
 /// A sentence naming the row and what went wrong in it.
 pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
-    let (count, value_bytes) = (plan.upkeep_keys, plan.upkeep_value_bytes);
+    let (count, value_bytes, clients) = (plan.upkeep_keys, plan.upkeep_value_bytes, plan.upkeep_clients);
     let keys = Keys { prefix: "/bench/u/", count };
     let name = |what: &str| format!("upkeep of {} keys of {value_bytes} bytes: {what}", thousands(count));
     let beside = [
@@ -56,7 +59,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         ("defragmentation", Upkeep::Defragmentation),
         ("snapshot", Upkeep::Snapshot),
     ]
-    .map(|(what, upkeep)| (name(&format!("put, {CLIENTS} clients, beside {what}")), name(what), upkeep));
+    .map(|(what, upkeep)| (name(&format!("put, {clients} clients, beside {what}")), name(what), upkeep));
     let restart = name("restart after kill -9 beside puts until the first get");
     if !beside.iter().flat_map(|(puts, alone, _)| [puts, alone]).chain([&restart]).any(|row| plan.wants(row)) {
         return Ok(());
@@ -68,18 +71,23 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         let left = (count / OVERWRITTEN_ONE_IN).min(OVERWRITTEN_KIB_MAX / value_bytes.div_ceil(1_024) as u64);
         let mut overwrites = Puts { source: source(), left };
         run_load(&member, FILLING_CLIENTS, &mut overwrites, Length::Whole)?;
+        let source = || Source::with_values_of(value_bytes.min(PUT_BYTES_MAX), keys, plan.seed);
         for (puts, alone, upkeep) in &beside {
-            let (run, took) = run_beside(&member, (CLIENTS, source()), *upkeep, plan).map_err(in_row(puts, &member))?;
+            let (run, took) = run_beside(&member, (clients, source()), *upkeep, plan).map_err(in_row(puts, &member))?;
             report.add(puts, subject.name, Measure::of(&run));
             if !matches!(upkeep, Upkeep::Nothing) {
                 report.add(alone, subject.name, Measure::of_wait(took, run.resident_bytes));
             }
+            // Kuorum comes last, so the rows are whole now.
+            if !subject.is_etcd {
+                report.print_row(puts);
+                report.print_row(alone);
+            }
         }
-        run_load(&member, CLIENTS, &mut Puts { source: source(), left: u64::MAX }, plan.length())?;
+        run_load(&member, clients, &mut Puts { source: source(), left: u64::MAX }, plan.length())?;
         let took = restart_member(&mut member, End::Killed, keys, plan.seed).map_err(in_row(&restart, &member))?;
         report.add(&restart, subject.name, Measure::of_wait(took, resident_bytes(&[process(&member)])));
     }
-    beside.iter().for_each(|(puts, alone, _)| [puts, alone].into_iter().for_each(|row| report.print_row(row)));
     report.print_row(&restart);
     Ok(())
 }
@@ -143,7 +151,8 @@ fn run_beside(
             is_over.store(true, Ordering::Release);
             outcome.map(|()| (Duration::from_micros(begun.elapsed_us()), peak_bytes))
         });
-        let mut puts = Until { puts: Puts { source, left: u64::MAX }, is_over: &is_over };
+        let mut puts =
+            Until { puts: Puts { source, left: u64::MAX }, is_over: &is_over, bears_refusals: member.subject.is_etcd };
         let run = run_load(member, clients, &mut puts, Length::Whole);
         let (took, peak_bytes) = upkeep.join().expect("waiting for upkeep does not panic")?;
         Ok((Run { resident_bytes: peak_bytes, ..run? }, took))
@@ -186,10 +195,16 @@ async fn carry_out(port: u16, upkeep: Upkeep, measured: Duration) -> Result<(), 
 struct Until<'a> {
     puts: Puts,
     is_over: &'a AtomicBool,
+    /// etcd lets puts time out while it defragments a large store. Kuorum must not.
+    bears_refusals: bool,
 }
 
 impl Workload for Until<'_> {
     fn next(&mut self, client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
         if self.is_over.load(Ordering::Acquire) { None } else { self.puts.next(client, message) }
+    }
+
+    fn bears_refusals(&self) -> bool {
+        self.bears_refusals
     }
 }

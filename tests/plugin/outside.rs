@@ -1,7 +1,7 @@
 //! The servers and directories that plugins of backups are granted.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -177,4 +177,47 @@ fn a_server_that_hangs_or_sends_its_callers_elsewhere_fails_the_backup() {
         assert_eq!(failed.code, 1, "{failed:?}");
         assert!(failed.err.contains(why) && !failed.err.contains("s3cret"), "{failed:?}");
     }
+}
+
+/// Answers the requests of a connection as a bucket would that takes everything and stays empty.
+fn forget_all(stream: &TcpStream) -> std::io::Result<()> {
+    let mut requests = BufReader::new(stream);
+    let (mut line, mut length) = (String::new(), 0);
+    while requests.read_line(&mut line)? > 0 {
+        if let Some(number) = line.to_lowercase().strip_prefix("content-length:") {
+            length = number.trim().parse().unwrap();
+        } else if line == "\r\n" {
+            requests.read_exact(&mut vec![0; std::mem::take(&mut length)])?;
+            let body = "<ListBucketResult></ListBucketResult>";
+            let head = "HTTP/1.1 200 OK\r\nDate: Fri, 25 Dec 2026 05:00:00 GMT";
+            write!(requests.get_mut(), "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+        }
+        line.clear();
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            std::thread::spawn(move || forget_all(&stream));
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let credentials = dir.path().join("credentials.toml");
+    write_private(&credentials, &format!("[s3]\nserver = \"{url}\"\nbearer = \"s3cret\"\n"));
+    let (flag, grant) = (format!("--plugin-credentials={}", credentials.display()), format!("store={url}"));
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flag]).await;
+        let known = ["--config-json", r#"{"bucket": "backups"}"#, "--http", &grant, "--credentials", "store=s3"];
+        load(&cluster, 0, &golden_path("backup-s3"), &known).json();
+        ask(&cluster.members[0], &["activate", "backup-s3"]).json();
+        let words = ["backup", "now", "--endpoints", &cluster.members[0].endpoint()];
+        let output = Command::new(Subject::kuorum().binary).args(words).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.contains("but does not list it"), "{output:?}");
+    });
 }

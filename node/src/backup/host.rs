@@ -212,7 +212,7 @@ impl Host {
             };
             return (request.done)(Err(reason.to_owned()));
         };
-        let outcome = self.take_now(&mut place, request.is_full);
+        let outcome = self.take_now(&mut place, request.is_full).and_then(|taken| self.check_listed(&mut place, taken));
         let told = outcome.clone().map_err(|failure| failure.to_string());
         self.settle(outcome.map(drop));
         (request.done)(told);
@@ -233,6 +233,17 @@ impl Host {
             return Ok(Taken { location: id.clone(), id, kind, revision, bytes });
         }
         self.take(&mut *place.target, Some(&newest.id))
+    }
+
+    /// Checks that the target has a backup that it has taken. An operator may count on it before its proof.
+    fn check_listed(&mut self, place: &mut Place, taken: Taken) -> Result<Taken, Failure> {
+        let unsure =
+            |failure| Failure::new(format!("the target took {}, but gives no list: {failure}", taken.location));
+        self.list(&mut *place.target).map_err(unsure)?;
+        if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
+            return Ok(taken);
+        }
+        Err(Failure::new(format!("the target took {}, but does not list it: check the target", taken.location)))
     }
 
     /// Notes the outcome of a step, and when to take the next one.

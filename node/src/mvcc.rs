@@ -29,6 +29,7 @@ mod loader;
 mod long_scan;
 pub(crate) mod meter;
 pub(crate) mod moment;
+mod older;
 mod overlay;
 mod past;
 mod pin;

@@ -1,7 +1,7 @@
 //! Reading the store, from any thread.
 //!
 //! A read of the current revision takes its keys from the key index under a short lock, and their values from the value
-//! cache or the engine; a very large one, and a read of an older revision, is one scan of the engine. Either way the answer
+//! cache or the engine; a very large one is one scan of the engine. For older revisions see [`super::older`]. The answer always
 //! is that of one revision: rows of newer ones are passed over, and if a compaction overtook the read meanwhile, it
 //! starts over or is refused.
 
@@ -21,10 +21,11 @@ use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::limits::{self, Counted, Limits, Outline, OverLimit};
 use crate::mvcc::loader::Loader;
 use crate::mvcc::meter::Meter;
+use crate::mvcc::older::Older;
 use crate::mvcc::pin::{Pin, Pins};
 use crate::mvcc::query::{BadRevision, RangeAnswer, RangeQuery};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, RevRow};
+use crate::mvcc::row;
 use crate::mvcc::selection::Selection;
 use crate::mvcc::startup::Dump;
 use crate::mvcc::usage::Usage;
@@ -37,7 +38,7 @@ use crate::storage::{Space, Storage, StorageError, View};
 const FIXED_ROWS_BYTES: u64 = 4_096;
 /// Keys taken from the index in one go, under its lock: about half a millisecond. Larger reads scan the engine instead,
 /// without a lock.
-const INDEX_KEYS_MAX: usize = 16_384;
+pub(super) const INDEX_KEYS_MAX: usize = 16_384;
 /// The error for a live key whose row holds no value.
 pub(super) const NO_VALUE: StorageError = StorageError::Damaged { what: "a live key's row holds no value" };
 /// Versions of one key that a scan passes over before it looks for the next key. That costs as much as some ten rows. A value
@@ -339,20 +340,14 @@ impl Store {
             }
             count
         } else {
-            let usage = published.index.usage(keys);
-            drop(published);
             if !meter.scans && !matches!(keys, KeyRange::One(_)) {
                 return Err(ReadError::Large);
             }
             let limit = if query.count_only { Some(0) } else { reach.limit };
-            self.read_at(
-                keys,
-                at,
-                Now::of(current, usage),
-                Wanted { limit, values, is_counted: reach.is_counted },
-                meter,
-                sink,
-            )?
+            let older = Older { keys, at, limit, values, is_counted: reach.is_counted };
+            let now = older.look_at(&published);
+            drop(published);
+            older.read(&self.0, &now, meter, sink)?
         };
         // Looked at after the rows were read: below the compacted revision rows may have been missing already.
         if self.is_compacted(at) && !reach.is_pinned {
@@ -392,30 +387,6 @@ impl Store {
             }
         }
         Ok(true)
-    }
-
-    /// Shows the keys alive at an older revision, up to the limit, and says how many there are.
-    fn read_at(
-        &self,
-        keys: KeyRange<'_>,
-        at: ChangeId,
-        now: Now,
-        wanted: Wanted,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
-    ) -> Result<usize, ReadError> {
-        let view = self.0.storage.view();
-        let (extent, count) = match (wanted.limit, keys) {
-            (None, _) => (Extent::All, None),
-            (Some(limit), KeyRange::One(_)) => (Extent::FirstAndCount(limit), None),
-            (Some(limit), _) if !wanted.is_counted => (Extent::First(limit), None),
-            (Some(limit), _) => match count_back(&view, keys, at, now, meter)? {
-                Some(count) => (Extent::First(limit.min(count)), Some(count)),
-                None => (Extent::FirstAndCount(limit), None),
-            },
-        };
-        let scanned = scan(&view, keys, at, extent, wanted.values, meter, sink)?;
-        Ok(count.unwrap_or(scanned))
     }
 
     /// The version of a key in force at a revision; `None` when it did not exist then.
@@ -570,14 +541,14 @@ struct Read {
 }
 
 /// Keys of a range with their states, as the index had them. One buffer holds all the keys.
-struct States {
+pub(super) struct States {
     keys: Vec<u8>,
     /// Where each key ends in the buffer.
     states: Vec<(usize, KeyState)>,
 }
 
 impl States {
-    fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> States {
+    pub(super) fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> States {
         let mut found = States { keys: Vec::new(), states: Vec::with_capacity(limit) };
         if limit > 0 {
             index.visit(keys, |key, state| {
@@ -589,7 +560,7 @@ impl States {
         found
     }
 
-    fn iter(&self) -> impl Iterator<Item = (&[u8], &KeyState)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &KeyState)> {
         let mut start = 0;
         self.states.iter().map(move |(end, state)| {
             let key = &self.keys[start..*end];
@@ -611,73 +582,6 @@ pub(super) fn key_only(key: Bytes, state: &KeyState) -> KeyValue {
 
 pub(super) fn key_value(key: Bytes, state: &KeyState, value: Bytes) -> KeyValue {
     KeyValue { value, lease: state.lease, ..key_only(key, state) }
-}
-
-/// The keys that a read at an older revision is to show.
-#[derive(Clone, Copy)]
-struct Wanted {
-    /// Keys; `None` for all.
-    limit: Option<usize>,
-    values: bool,
-    is_counted: bool,
-}
-
-/// The current revision, and how many keys a range holds at it.
-#[derive(Clone, Copy)]
-struct Now {
-    revision: Revision,
-    count: usize,
-    /// Changes that cost as much to read as the keys.
-    worth_changes: usize,
-}
-
-impl Now {
-    fn of(revision: Revision, usage: Usage) -> Now {
-        let [count, worth] =
-            [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
-        Now { revision, count, worth_changes: count.max(worth) }
-    }
-}
-
-/// The row of a change takes about as much.
-const CHANGE_BYTES: u64 = 128;
-
-/// How many keys the range held as of an older change, by what was created and deleted since; `None` when so much changed since
-/// that a scan of the range costs less.
-fn count_back(
-    view: &View,
-    keys: KeyRange<'_>,
-    at: ChangeId,
-    now: Now,
-    meter: &mut Meter,
-) -> Result<Option<usize>, ReadError> {
-    let first = row::rev_key(at);
-    let last = row::rev_key(ChangeId::end_of(now.revision));
-    // Each revision has a change at least.
-    let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
-    if revisions > now.worth_changes {
-        return Ok(None);
-    }
-    let (mut count, mut rows) = (now.count, 0);
-    for found in view.scan(Space::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
-        let (_, value) = found?;
-        meter.look(value.len())?;
-        let rev_row = RevRow::decode(&value).ok_or(StorageError::Damaged { what: "a change's row can't be read" })?;
-        rows += 1;
-        if rows > now.worth_changes {
-            return Ok(None);
-        }
-        if !keys.contains(&rev_row.key) {
-            continue;
-        }
-        // Backwards, so that no count on the way is below zero.
-        match (rev_row.superseded_bytes > 0, rev_row.tombstone) {
-            (false, false) => count -= 1,
-            (true, true) => count += 1,
-            (true, false) | (false, true) => {}
-        }
-    }
-    Ok(Some(count))
 }
 
 /// How far a scan goes.
@@ -764,7 +668,7 @@ pub(super) fn scan(
     Ok(count)
 }
 
-fn show(found: Found<'_>, sink: &mut dyn Sink) -> ControlFlow<()> {
+pub(super) fn show(found: Found<'_>, sink: &mut dyn Sink) -> ControlFlow<()> {
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
@@ -775,7 +679,7 @@ fn version_at(view: &View, key: &[u8], at: Revision) -> Result<Option<KeyValue>,
 }
 
 /// The row of one key in force as of a change, unless the key did not exist then.
-fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
+pub(super) fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
     let from = row::kv_key(key, at);
     let prefix = row::kv_prefix(key);
     let Some(found) = view.scan(Space::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else { return Ok(None) };
@@ -786,7 +690,7 @@ fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Byt
     })
 }
 
-fn found<'a>(key: &'a [u8], id: ChangeId, row: &'a [u8], values: bool) -> Result<Found<'a>, StorageError> {
+pub(super) fn found<'a>(key: &'a [u8], id: ChangeId, row: &'a [u8], values: bool) -> Result<Found<'a>, StorageError> {
     let row = row::value_row(row).ok_or(StorageError::Damaged { what: "a version's row can't be read" })?;
     let (value, lease) = if values { (row.value, row.lease) } else { (&[][..], 0) };
     Ok(Found { key, created: row.created, modified: id.main, version: row.version, lease, value })

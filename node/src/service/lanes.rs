@@ -146,6 +146,8 @@ impl Queue {
                 return work;
             }
             self.added.wait(&mut waiting);
+            // Others had their turn meanwhile.
+            rest::begin_yielding();
         }
     }
 }

@@ -1,0 +1,216 @@
+//! Reads of a range at an older revision.
+//!
+//! Such a read scans the engine, and passes over all other versions of each key. Most of them are further pages of a list, a moment
+//! after the first one. Few keys have changed since, so a page takes as many as it can from the key index and the value cache.
+
+use std::ops::{Bound, ControlFlow};
+
+use bytes::Bytes;
+
+use crate::mvcc::ReadError;
+use crate::mvcc::found::{Found, Sink};
+use crate::mvcc::key_index::KeyState;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::loader::Loader;
+use crate::mvcc::meter::Meter;
+use crate::mvcc::revision::{ChangeId, Revision};
+use crate::mvcc::row::{self, RevRow};
+use crate::mvcc::store::{Extent, INDEX_KEYS_MAX, Inner, Published, States, found, row_at, scan, show};
+use crate::storage::{Space, StorageError, View};
+
+/// The row of a change takes about as much.
+const CHANGE_BYTES: u64 = 128;
+/// One in so many keys of a page may have changed since. Each is looked up in the engine. With more, a scan costs less.
+const CHANGED_ONE_IN: usize = 8;
+
+/// A read at an older revision.
+pub(super) struct Older<'a> {
+    pub(super) keys: KeyRange<'a>,
+    pub(super) at: ChangeId,
+    /// Keys wanted; `None` for all.
+    pub(super) limit: Option<usize>,
+    pub(super) values: bool,
+    /// Whether the keys past the limit count.
+    pub(super) is_counted: bool,
+}
+
+/// The range at the current revision.
+pub(super) struct Now {
+    revision: Revision,
+    count: usize,
+    /// Changes that cost as much to read as the keys.
+    worth_changes: usize,
+    /// The first keys, if the read is that of a page.
+    first: States,
+}
+
+/// The outcome of a look at the changes since the older revision.
+struct Since {
+    /// The number of keys that the range held then.
+    count: usize,
+    /// The least key of the range that was deleted since. Below it, the key index has all keys of that time.
+    first_deleted: Option<Bytes>,
+}
+
+impl Older<'_> {
+    /// The limit, if the read is that of a page with a count of the whole range.
+    fn page(&self) -> Option<usize> {
+        self.limit.filter(|_| self.is_counted && !matches!(self.keys, KeyRange::One(_)))
+    }
+
+    /// Takes from the key index what the read needs.
+    pub(super) fn look_at(&self, published: &Published) -> Now {
+        let usage = published.index.usage(self.keys);
+        let [count, worth] =
+            [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
+        let first =
+            States::collect(&published.index, self.keys, self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX));
+        Now { revision: published.revision, count, worth_changes: count.max(worth), first }
+    }
+
+    /// Shows the keys up to the limit, and says how many there are.
+    pub(super) fn read(
+        &self,
+        inner: &Inner,
+        now: &Now,
+        meter: &mut Meter,
+        sink: &mut dyn Sink,
+    ) -> Result<usize, ReadError> {
+        let view = inner.storage.view();
+        if let Some(limit) = self.page()
+            && let Some(Since { count, first_deleted }) = count_back(&view, self.keys, self.at, now, meter)?
+        {
+            let known = now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|gone| *key < gone));
+            self.read_page((inner, &view), known, limit.min(count), meter, sink)?;
+            return Ok(count);
+        }
+        let extent = if self.is_counted { Extent::FirstAndCount } else { Extent::First };
+        scan(&view, self.keys, self.at, self.limit.map_or(Extent::All, extent), self.values, meter, sink)
+    }
+
+    /// Shows so many keys. `known` are keys of the index, among which none of that time is missing. A scan finds the rest.
+    fn read_page<'k>(
+        &self,
+        (inner, view): (&Inner, &View),
+        known: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
+        mut left: usize,
+        meter: &mut Meter,
+        sink: &mut dyn Sink,
+    ) -> Result<(), ReadError> {
+        let (mut loader, mut lookups, mut last) = (Loader::new(inner), left.div_ceil(CHANGED_ONE_IN), None);
+        for (key, state) in known.take(left) {
+            let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
+            let mut show = |found: Found<'_>| {
+                (left, bytes) = (left - 1, bytes + found.value.len());
+                flow = show(found, sink);
+            };
+            if state.modified > self.at {
+                let Some(fewer) = lookups.checked_sub(1) else { break };
+                lookups = fewer;
+                if let Some((id, row)) = row_at(view, key, self.at)? {
+                    show(found(key, id, &row, self.values)?);
+                }
+            } else if !self.values {
+                show(Found::key_only(key, state));
+            } else if !loader.load(key, state, |value| show(Found::new(key, state, value)))? {
+                break;
+            }
+            meter.look(bytes)?;
+            if flow.is_break() {
+                return Ok(());
+            }
+            last = Some(key);
+        }
+        let from = last.map_or_else(|| self.keys.start().to_vec(), |last| [last, &[0]].concat());
+        let rest = match self.keys {
+            KeyRange::Span(_, end) => KeyRange::Span(&from, end),
+            KeyRange::One(_) | KeyRange::From(_) => KeyRange::From(&from),
+        };
+        scan(view, rest, self.at, Extent::First(left), self.values, meter, sink).map(drop)
+    }
+}
+
+/// How many keys the range held as of an older change, by what was created and deleted since; `None` when so much changed since
+/// that a scan of the range costs less.
+fn count_back(
+    view: &View,
+    keys: KeyRange<'_>,
+    at: ChangeId,
+    now: &Now,
+    meter: &mut Meter,
+) -> Result<Option<Since>, ReadError> {
+    let first = row::rev_key(at);
+    let last = row::rev_key(ChangeId::end_of(now.revision));
+    // Each revision has a change at least.
+    let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
+    if revisions > now.worth_changes {
+        return Ok(None);
+    }
+    let (mut since, mut rows) = (Since { count: now.count, first_deleted: None }, 0);
+    for found in view.scan(Space::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
+        let (_, value) = found?;
+        meter.look(value.len())?;
+        let rev_row = RevRow::decode(&value).ok_or(StorageError::Damaged { what: "a change's row can't be read" })?;
+        rows += 1;
+        if rows > now.worth_changes {
+            return Ok(None);
+        }
+        if !keys.contains(&rev_row.key) {
+            continue;
+        }
+        // Backwards, so that no count on the way is below zero.
+        match (rev_row.superseded_bytes > 0, rev_row.tombstone) {
+            (false, false) => since.count -= 1,
+            (true, true) => {
+                since.count += 1;
+                since.first_deleted = since.first_deleted.into_iter().chain([rev_row.key]).min();
+            }
+            (true, false) | (false, true) => {}
+        }
+    }
+    Ok(Some(since))
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::prelude::*;
+
+    use super::*;
+    use crate::mvcc::AppliedMark;
+    use crate::mvcc::query::RangeQuery;
+    use crate::mvcc::store::tests::filled;
+
+    fn page(from: usize, limit: i64) -> RangeQuery {
+        RangeQuery { key: format!("{from:05}").into(), range_end: "00090".into(), limit, ..RangeQuery::default() }
+    }
+
+    #[test]
+    fn a_page_stays_the_same_whatever_changes_afterwards() {
+        let (_dir, store, mut writer) = filled(100);
+        let mut random = StdRng::seed_from_u64(1);
+        for _ in 0..300 {
+            let query = page(random.random_range(0..40), random.random_range(1..70));
+            let query = RangeQuery { revision: store.revision().0, keys_only: random.random_bool(0.3), ..query };
+            let then = store.range(&query).unwrap();
+            for _ in 0..12 {
+                let (mut txn, key) = (writer.txn(), format!("{:05}", random.random_range(0..100)));
+                match random.random_range(0..6) {
+                    0 => drop(txn.delete_range(key.as_bytes(), b"")),
+                    lease => drop(txn.put(key.into(), lease.to_string().into(), lease)),
+                }
+                txn.finish();
+                writer.commit(AppliedMark::default()).unwrap();
+                let now = store.range(&query).unwrap();
+                assert_eq!((&now.kvs, now.count, now.more), (&then.kvs, then.count, then.more));
+            }
+        }
+    }
+
+    #[test]
+    fn a_page_of_a_moment_ago_does_not_look_at_other_versions() {
+        let (_dir, store, _writer) = filled(100);
+        let query = RangeQuery { revision: store.revision().0 - 1, ..page(0, 50) };
+        let answer = store.range_within(&query, &mut Meter { keys: 55, ..Meter::UNBOUNDED });
+        assert_eq!(answer.unwrap().kvs.len(), 50);
+    }
+}

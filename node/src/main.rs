@@ -14,6 +14,12 @@ use kuorum::{plugin, trace};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    let code = run();
+    trace::flush();
+    code
+}
+
+fn run() -> ExitCode {
     match std::env::args_os().nth(1).as_deref().and_then(|word| word.to_str()) {
         Some("plugin") => return kuorum::cli::plugin::run(std::env::args_os().skip(2)),
         Some("quota") => return kuorum::cli::plugin::quota::run(std::env::args_os().skip(2)),
@@ -29,6 +35,8 @@ fn main() -> ExitCode {
         Ok(Command::Serve(config, warnings)) => match serve(*config, &warnings) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
+                // The reason is the last line.
+                trace::flush();
                 say(&format!("kuorum: {error:#}"));
                 ExitCode::FAILURE
             }

@@ -87,6 +87,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     front.stop();
     member.stop()?;
     crate::info!("stopped");
+    crate::trace::flush();
     // Everything is on disk; taking the engine down part by part would only keep whoever waits for this process
     // waiting.
     std::process::exit(0)
@@ -130,6 +131,7 @@ fn end_on_panic() {
         let what = panic.payload_as_str().unwrap_or("no message");
         damage::end_if_opening(what);
         crate::error!("a fault in the server; the process ends", what = what, place = place);
+        crate::trace::flush();
         std::process::abort();
     }));
 }

@@ -11,20 +11,22 @@
 mod bridge;
 mod journal;
 mod line;
+mod outlet;
 mod rotation;
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
-use parking_lot::Mutex;
+use anyhow::Context as _;
 
 pub(crate) use line::time;
 pub use line::{Field, FieldValue, Shown};
+use outlet::Outlet;
 use rotation::Rotated;
 pub use rotation::Rotation;
 
@@ -100,8 +102,7 @@ static LOG: OnceLock<Log> = OnceLock::new();
 
 struct Log {
     format: LogFormat,
-    /// A lock, since any thread may log at any time. It is held for one `write` an output.
-    sinks: Mutex<Vec<Sink>>,
+    outlet: Arc<Outlet>,
 }
 
 enum Sink {
@@ -113,7 +114,7 @@ enum Sink {
 }
 
 impl Sink {
-    fn open(output: &LogOutput) -> Result<Sink, InitError> {
+    fn open(output: &LogOutput) -> anyhow::Result<Sink> {
         let (path, opened) = match output {
             LogOutput::Stderr => return Ok(Sink::Stderr),
             LogOutput::Stdout => return Ok(Sink::Stdout),
@@ -123,7 +124,7 @@ impl Sink {
             LogOutput::Rotated(path, rotation) => (path.as_path(), Rotated::open(path, *rotation).map(Sink::Rotated)),
             LogOutput::Journal => (Path::new(journal::SOCKET), journal::open().map(Sink::Journal)),
         };
-        opened.map_err(|error| InitError { path: path.to_owned(), error })
+        opened.with_context(|| format!("{} cannot be opened for --log-outputs", path.display()))
     }
 
     fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
@@ -141,29 +142,21 @@ impl Sink {
     }
 }
 
-/// An output that cannot be opened.
-#[derive(Debug)]
-pub struct InitError {
-    path: PathBuf,
-    error: io::Error,
-}
-
-impl std::fmt::Display for InitError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} cannot be opened for --log-outputs", self.path.display())
-    }
-}
-
-impl std::error::Error for InitError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.error)
-    }
-}
-
 /// Opens the outputs and catches the `log` facade. Only the first call counts. Lines before it go to stderr.
-pub fn init(config: &LogConfig) -> Result<(), InitError> {
-    let sinks = config.outputs.iter().map(Sink::open).collect::<Result<Vec<Sink>, InitError>>()?;
-    LOG.get_or_init(|| Log { format: config.format, sinks: Mutex::new(sinks) });
+pub fn init(config: &LogConfig) -> anyhow::Result<()> {
+    let mut sinks = config.outputs.iter().map(Sink::open).collect::<anyhow::Result<Vec<Sink>>>()?;
+    // A failed write is dropped on purpose, since the log is the place where it would be reported.
+    let mut write = move |level, line: &[u8]| sinks.iter_mut().for_each(|sink| drop(sink.write(level, line)));
+    let outlet = Outlet::start(move |dropped, level, line| {
+        if dropped > 0 {
+            let caller = Caller { file: file!(), line: line!() };
+            let message = "lines are missing here, because one of --log-outputs did not take them in time";
+            write(Level::Warn, &build(Level::Warn, caller, message, &[Field::new("lines", &dropped)]));
+        }
+        write(level, line);
+    });
+    let outlet = outlet.context("the system gives no thread for the log")?;
+    LOG.get_or_init(|| Log { format: config.format, outlet });
     set_level(config.level);
     bridge::install(config.level);
     Ok(())
@@ -183,14 +176,25 @@ pub fn is_enabled(level: Level) -> bool {
 /// Writes one line. The macros call it after [`is_enabled`].
 #[cold]
 pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) {
+    let line = build(level, caller, message, fields);
+    match LOG.get() {
+        Some(log) => log.outlet.add(level, line),
+        None => drop(io::stderr().write_all(&line)),
+    }
+}
+
+/// Waits for the last lines of a process that ends.
+pub fn flush() {
+    if let Some(log) = LOG.get() {
+        log.outlet.flush();
+    }
+}
+
+fn build(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) -> Vec<u8> {
     let format = LOG.get().map_or(LogFormat::Json, |log| log.format);
     let mut buffer = Vec::with_capacity(256);
     line::build(&mut buffer, format, &line::Event { level, at: now(), caller, message, fields });
-    // A failed write is dropped on purpose, since the log is the place where it would be reported.
-    match LOG.get() {
-        Some(log) => log.sinks.lock().iter_mut().for_each(|sink| drop(sink.write(level, &buffer))),
-        None => drop(io::stderr().write_all(&buffer)),
-    }
+    buffer
 }
 
 #[expect(clippy::disallowed_methods, reason = "the log's own clock: nothing but the text of a line depends on it")]
@@ -246,6 +250,7 @@ macro_rules! error {
 macro_rules! fatal {
     ($($line:tt)+) => {{
         $crate::log_at!($crate::trace::Level::Fatal, $($line)+);
+        $crate::trace::flush();
         ::std::process::exit(1)
     }};
 }

@@ -1,7 +1,12 @@
 //! Input that keeps a member from starting.
 
 use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write as _;
 use std::net::TcpListener;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::process::Command;
+use std::time::Duration;
 
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -185,4 +190,19 @@ fn an_unknown_feature_gate_is_refused() {
     let mut member = member();
     member.flags = vec!["--feature-gates=NoSuchGate=true".to_owned()];
     refused(&member, &member.arguments()).says(&["NoSuchGate"]);
+}
+
+#[test]
+fn a_member_serves_and_stops_although_nobody_reads_its_log() {
+    let mut member = member();
+    let path = member.home().join("pipe");
+    assert!(Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let without_waits = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+    let mut pipe = File::options().read(true).write(true).custom_flags(without_waits).open(&path).unwrap();
+    while pipe.write(b"x").is_ok() {}
+    member.flags.push(format!("--log-outputs={}", path.display()));
+    member.start();
+    block_on(async { drop(member.ready().await) });
+    member.signal("TERM");
+    assert!(member.exited_within(Duration::from_secs(60)).unwrap().success());
 }

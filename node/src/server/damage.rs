@@ -200,6 +200,7 @@ pub(super) fn end_if_opening(panic: &str) {
         }
         false => "--initial-cluster names no other member that may have the data: name them, or restore a backup",
     };
+    crate::trace::flush();
     writeln!(io::stderr(), "kuorum: {}: {found}; {advice}", opening.data_dir.display()).ok();
     std::process::exit(1);
 }

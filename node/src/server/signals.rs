@@ -44,6 +44,7 @@ pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
                 crate::info!(
                     "received a signal while starting; the process ends, and the next start goes on from here"
                 );
+                crate::trace::flush();
                 std::process::exit(0);
             }
             // The member may be stopping already.

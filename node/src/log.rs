@@ -51,7 +51,7 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 pub(crate) const TMP_NAME: &str = "0.tmp";
 /// Bytes behind the last record that are filled with zeros at a time, for batches up to a certain size. Larger ones take so long to
 /// write that their sync gains little.
-const FILLED_AHEAD_BYTES: u64 = 512 << 10;
+const FILLED_AHEAD_BYTES: u64 = 192 << 10;
 const FILLED_FOR_BYTES_MAX: usize = 64 << 10;
 /// Bytes of a log that is kept for members that lack entries. Each start of this member reads all of it.
 const KEPT_BYTES_MAX: u64 = 8 << 30;

@@ -16,11 +16,11 @@ use std::time::{Duration, SystemTime};
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 use crate::files::removal;
 
-/// How often the thread looks while files grow, and while none does.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
-const IDLE_INTERVAL: Duration = Duration::from_millis(100);
-/// A file is synced when it has grown by this. The disk takes a few milliseconds for it.
-const GROWN_BYTES: u64 = 1 << 20;
+/// The pause after a sync. It doubles with each look that finds nothing to do, up to the second one.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// A file is synced when it has grown by this. A sync of the log may wait for it, for about a millisecond.
+const GROWN_BYTES: u64 = 256 << 10;
 /// How many of the newest files in a directory are looked at. Of the tables, that of a compaction and those of flushes beside it
 /// may grow. Of the journals, the engine has some sixteen at most.
 const TABLES_MAX: usize = 4;
@@ -46,13 +46,15 @@ impl WriteBack {
 }
 
 fn run(folders: &mut [Folder], is_wanted: &Weak<()>) {
+    let mut pause = PAUSE_MAX;
     while is_wanted.strong_count() > 0 {
         let mut synced = false;
         for folder in &mut *folders {
             // The engine syncs the same files, and says what is wrong with them.
             synced |= folder.sync().unwrap_or(false);
         }
-        std::thread::sleep(if synced { LOOK_INTERVAL } else { IDLE_INTERVAL });
+        pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
+        std::thread::sleep(pause);
     }
 }
 

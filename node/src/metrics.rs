@@ -125,6 +125,12 @@ pub(crate) fn get() -> &'static Metrics {
     METRICS.get_or_init(|| Metrics::new(false))
 }
 
+/// Has the library of the metrics measure its clock beside other work. It does that once, and it may take 0.2 s.
+pub(crate) fn prepare() {
+    // Without a thread, `start` does it.
+    std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
+}
+
 /// Registers everything and sets the facts of this process. `extensive` adds a latency histogram for each method,
 /// like etcd's `--metrics=extensive`. Call it once, before anything counts.
 pub(crate) fn start(extensive: bool, identity: &Identity<'_>) {

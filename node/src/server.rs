@@ -60,6 +60,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     end_on_panic();
     let started = Instant::now();
     files::raise_limit();
+    metrics::prepare();
     let plugins = plugins::Rules::read(&config.plugins)?;
     let logins = logins::of(&config.auth.tokens)?;
     let security = Security::load(&config.tls).map_err(anyhow::Error::msg)?;

@@ -45,8 +45,9 @@ use parking_lot::Mutex;
 
 /// Memory for blocks read from disk.
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 64 << 20;
-/// Journal on disk before the engine flushes what is in it.
-const JOURNAL_BYTES_MAX: u64 = 256 << 20;
+/// Journal on disk before the engine flushes what is in it. The least that it allows: a start reads all journals, which takes
+/// a third of a second for each.
+const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Threads for flushes and compactions. One: of two, the engine keeps the first for flushes by having it pass each
 /// compaction on to itself, over and over, while the second compacts, which cost a put a tenth of its CPU and one put in
 /// a hundred a tenth of its wait. Flushes behind a compaction made no writer wait in a load of 4 million keys.
@@ -295,7 +296,8 @@ impl Storage {
         }
         refuse_foreign(path)?;
         damage::check_before_open(path)?;
-        Ok(Storage(Engine::Fjall(Storage::open_made(path, make_filter, BLOCK_CACHE_BYTES)?)))
+        let inner = tables::free_later(path, || Storage::open_made(path, make_filter, BLOCK_CACHE_BYTES))?;
+        Ok(Storage(Engine::Fjall(inner)))
     }
 
     /// Makes a store in a directory of its own from rows that come in the order of [`Space::ALL`] and, within a space, of

@@ -6,18 +6,22 @@
 //! room then becomes free little by little.
 
 use std::collections::{HashSet, VecDeque};
-use std::fs::File;
-use std::path::PathBuf;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lsm_tree::{AbstractTree as _, AnyTree};
 use parking_lot::Mutex;
 
-use crate::files::removal;
+use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
+use crate::files::{Shares, removal, room};
 
 /// How many looks long tables are kept that are not in use any more, if the disk has room for them. The engine lets go of them at
 /// its next flush, which many writes bring about within a second or two.
 pub(super) const LOOKS: u64 = 100;
+/// With less room on the disk, a start waits until old tables are gone.
+const START_ROOM_BYTES: u64 = 2 << 30;
 
 /// The tables of one or more trees, as they were at the last looks.
 // A lock, since the clock thread looks and the disk thread frees all; held for pointers only.
@@ -71,6 +75,27 @@ impl Tables {
         drop(seen);
         free(versions, trees, removal::let_go_in_turn);
     }
+}
+
+/// Opens a store, without waiting for the room of the tables that the engine deletes on the way. A process that was killed may
+/// leave gigabytes of them.
+pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
+    if room::left_bytes(store) < START_ROOM_BYTES {
+        return open();
+    }
+    let dirs = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR));
+    let entries = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
+    // No client is connected yet, so the files that are set aside for clients are free.
+    let files = entries
+        .take(Shares::of_this_process().clients)
+        .flat_map(|entry| File::options().write(true).open(entry.path()));
+    let mut files: Vec<File> = files.collect();
+    let opened = open();
+    files.retain(|file| file.metadata().is_ok_and(|facts| facts.nlink() == 0));
+    let free = move || files.into_iter().map(Arc::new).for_each(removal::let_go_in_turn);
+    // Without a thread, the room becomes free here.
+    std::thread::Builder::new().name("removal".into()).spawn(free).ok();
+    opened
 }
 
 pub(super) struct Held<'a>(&'a Tables);

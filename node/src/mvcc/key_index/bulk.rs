@@ -59,6 +59,20 @@ impl KeyIndexBuilder {
         Ok(())
     }
 
+    /// Adds the keys of another builder. Both must have keys, and the other one's must be above all keys so far.
+    pub(super) fn append(&mut self, other: KeyIndexBuilder) -> Result<(), OutOfOrder> {
+        let first_key = other.leaves[0].key(0);
+        if first_key <= self.last_key {
+            return Err(OutOfOrder { key_number: self.len });
+        }
+        self.separators.push(Box::from(shortest_separator(&self.last_key, &first_key)));
+        self.separators.extend(other.separators);
+        self.leaves.extend(other.leaves);
+        self.last_key = other.last_key;
+        self.len += other.len;
+        Ok(())
+    }
+
     pub(crate) fn finish(self) -> KeyIndex {
         let (mut nodes, mut separators) = group(self.leaves, self.separators, Inner::of_leaves);
         while nodes.len() > 1 {

@@ -14,6 +14,7 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::num::NonZero;
 #[cfg(test)]
 use std::ops::ControlFlow;
 
@@ -38,6 +39,10 @@ const BLOCK_BYTES: usize = 64 << 10;
 
 /// The largest block. This is far above [`BLOCK_BYTES`] and the largest key in the store (60 KiB) together.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
+
+/// Threads that load a dump, and the blocks that each gets at a time. Tests have fewer blocks, to need several threads.
+const THREADS_MAX: usize = 16;
+const BLOCKS_PER_THREAD: usize = if cfg!(test) { 2 } else { 32 };
 
 /// The facts of the store from which a dump was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,22 +75,26 @@ impl KeyIndex {
         read_whole(r, &mut bytes)?;
         let (header, keys) = decode_header(&bytes)?;
         let mut builder = KeyIndexBuilder::new();
-        let mut block = Vec::new();
-        let mut loaded = 0;
-        for number in 0.. {
-            read_block(r, number, &mut block)?;
-            if block.is_empty() {
+        let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
+        let mut numbers = 0..;
+        let blocks = std::iter::from_fn(|| read_block(r, numbers.next()?).transpose());
+        let mut blocks = blocks.fuse();
+        loop {
+            let some: Vec<Block> = blocks.by_ref().take(threads * BLOCKS_PER_THREAD).collect::<Result<_, _>>()?;
+            if some.is_empty() {
                 break;
             }
-            loaded += load_block(&block, number, &mut builder)?;
+            load_side_by_side(&some, &mut builder)?;
         }
+        let index = builder.finish();
+        let loaded = index.len as u64;
         if loaded != keys {
             return Err(DumpError::Count { announced: keys, found: loaded });
         }
-        if r.take(1).read_to_end(&mut block)? > 0 {
+        if r.take(1).read_to_end(&mut Vec::new())? > 0 {
             return Err(DumpError::Trailing);
         }
-        Ok((header, builder.finish()))
+        Ok((header, index))
     }
 }
 
@@ -189,35 +198,58 @@ impl<W: Write + Seek> DumpWriter<W> {
     }
 }
 
-/// Reads block `number` into `block` and checks its checksum.
-fn read_block(r: &mut impl Read, number: u64, block: &mut Vec<u8>) -> Result<(), DumpError> {
+struct Block {
+    number: u64,
+    entries: Vec<u8>,
+}
+
+/// Reads block `number` and checks its checksum. `None` for the empty one at the end.
+fn read_block(r: &mut impl Read, number: u64) -> Result<Option<Block>, DumpError> {
     let mut header = [0; BLOCK_HEADER_BYTES];
     read_whole(r, &mut header)?;
     let len = u32::from_le_bytes(field(&header, 0));
     if len as usize > BLOCK_BYTES_MAX {
         return Err(DumpError::BlockTooLong { block: number, len });
     }
-    block.resize(len as usize, 0);
-    read_whole(r, block)?;
-    if block_checksum(number, len, block) != u32::from_le_bytes(field(&header, 4)) {
+    let mut entries = vec![0; len as usize];
+    read_whole(r, &mut entries)?;
+    if block_checksum(number, len, &entries) != u32::from_le_bytes(field(&header, 4)) {
         return Err(DumpError::BlockChecksum { block: number });
     }
-    Ok(())
+    Ok((len > 0).then_some(Block { number, entries }))
 }
 
-/// Adds the entries of a block to `builder`. Returns their number.
-fn load_block(block: &[u8], number: u64, builder: &mut KeyIndexBuilder) -> Result<u64, DumpError> {
-    let malformed = |at| DumpError::Malformed { block: number, at };
-    let (mut at, mut keys) = (0, 0);
-    let mut key = Vec::new();
-    while at < block.len() {
-        let start = at;
-        let state = read_entry(block, &mut at, &mut key).ok_or_else(|| malformed(start))?;
-        let pushed = builder.push(&key, state);
-        pushed.map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { block: number, at: start })?;
-        keys += 1;
+/// Adds the entries of the blocks to `builder`, on several threads.
+fn load_side_by_side(blocks: &[Block], builder: &mut KeyIndexBuilder) -> Result<(), DumpError> {
+    let (own, others) = blocks.split_at(BLOCKS_PER_THREAD.min(blocks.len()));
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for blocks in others.chunks(BLOCKS_PER_THREAD) {
+            let mut part = KeyIndexBuilder::new();
+            let load = move || load_blocks(blocks, &mut part).map(|()| part);
+            threads.push((blocks[0].number, std::thread::Builder::new().spawn_scoped(scope, load)?));
+        }
+        load_blocks(own, builder)?;
+        for (block, thread) in threads {
+            let part = thread.join().expect("no bytes of a dump cause a panic")?;
+            builder.append(part).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { block, at: 0 })?;
+        }
+        Ok(())
+    })
+}
+
+fn load_blocks(blocks: &[Block], builder: &mut KeyIndexBuilder) -> Result<(), DumpError> {
+    for Block { number, entries } in blocks {
+        let (mut next, mut key) = (0, Vec::new());
+        while next < entries.len() {
+            let (block, at) = (*number, next);
+            let Some(state) = read_entry(entries, &mut next, &mut key) else {
+                return Err(DumpError::Malformed { block, at });
+            };
+            builder.push(&key, state).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { block, at })?;
+        }
     }
-    Ok(keys)
+    Ok(())
 }
 
 /// Reads the entry at `*at` and moves `*at` behind it. `key` holds the key before it, and gets the new one.
@@ -451,6 +483,25 @@ mod tests {
         fn arbitrary_blocks_never_panic(keys in 0..4_usize, block in prop::collection::vec(0..12_u8, 1..80)) {
             if let Ok((_, index)) = KeyIndex::load(&mut crafted(keys, &[&block]).as_slice()) {
                 index.check();
+            }
+        }
+    }
+
+    #[test]
+    fn blocks_of_different_threads_are_joined_if_they_are_in_order() {
+        for repeated in 1..=12_u8 {
+            let mut bytes = io::Cursor::new(Vec::new());
+            let mut writer = DumpWriter::new(&mut bytes).unwrap();
+            for number in 0..12 {
+                let _has_room = writer.push(&[number - u8::from(number == repeated)], &state(5));
+                writer.write_block().unwrap();
+            }
+            writer.finish(&HEADER).unwrap();
+            match KeyIndex::load(&mut bytes.get_ref().as_slice()) {
+                Ok((_, index)) => assert!(repeated == 12 && (0..12).all(|key| index.get(&[key]) == Some(state(5)))),
+                Err(error) => {
+                    assert!(matches!(error, DumpError::OutOfOrder { block, .. } if block == u64::from(repeated)))
+                }
             }
         }
     }

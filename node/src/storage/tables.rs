@@ -77,14 +77,18 @@ impl Tables {
     }
 }
 
+/// The directories in which a store has its tables.
+pub(super) fn dirs(store: &Path) -> [PathBuf; KEYSPACE_DIRS.len()] {
+    KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR))
+}
+
 /// Opens a store, without waiting for the room of the tables that the engine deletes on the way. A process that was killed may
 /// leave gigabytes of them.
 pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
     if room::left_bytes(store) < START_ROOM_BYTES {
         return open();
     }
-    let dirs = KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR));
-    let entries = dirs.iter().flat_map(fs::read_dir).flatten().flatten();
+    let entries = dirs(store).into_iter().flat_map(fs::read_dir).flatten().flatten();
     // No client is connected yet, so the files that are set aside for clients are free.
     let files = entries
         .take(Shares::of_this_process().clients)

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
+use super::tables;
 use crate::files::removal;
 
 /// The pause after a sync. It doubles with each look that finds nothing to do, up to the second one.
@@ -34,9 +34,7 @@ pub(super) struct WriteBack(#[expect(dead_code, reason = "the thread looks wheth
 impl WriteBack {
     /// Starts the thread for the store in this directory. Without a thread, writes wait longer for the disk now and then.
     pub(super) fn start(store: &Path) -> WriteBack {
-        let tables = |keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR);
-        let mut folders: Vec<Folder> =
-            KEYSPACE_DIRS.into_iter().map(|keyspace| Folder::new(tables(keyspace), TABLES_MAX)).collect();
+        let mut folders = Vec::from(tables::dirs(store).map(|dir| Folder::new(dir, TABLES_MAX)));
         folders.push(Folder::new(store.to_owned(), JOURNALS_MAX));
         let wanted = Arc::new(());
         let is_wanted = Arc::downgrade(&wanted);

@@ -35,6 +35,7 @@ mod past;
 mod pin;
 pub(crate) mod query;
 pub(crate) mod range;
+mod replay;
 pub(crate) mod revision;
 pub(crate) mod row;
 mod selection;
@@ -60,7 +61,9 @@ pub(crate) use moment::Moment;
 pub(crate) use past::{InitialState, Past};
 pub(crate) use pin::Pin;
 pub(crate) use row::KEY_BYTES_MAX;
+#[cfg(any(test, feature = "sim", feature = "bench"))]
 pub(crate) use startup::open;
+pub(crate) use startup::{DumpedIndex, open_with};
 pub(crate) use store::{KvHash, Sizes, Store};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use usage::Usage;

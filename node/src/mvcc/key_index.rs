@@ -146,6 +146,21 @@ impl KeyIndex {
         let (ControlFlow::Continue(()) | ControlFlow::Break(())) = self.scan(range, f);
     }
 
+    /// Calls `f` with each key that has a lease, and with that lease. Leaves without such keys cost next to nothing.
+    pub(crate) fn visit_leased(&self, f: &mut dyn FnMut(i64, &[u8])) {
+        let mut key = Vec::new();
+        let mut show = |key: &[u8], state: &KeyState| {
+            if state.lease != 0 {
+                f(state.lease, key);
+            }
+            ControlFlow::Continue(())
+        };
+        let _never_breaks = self.root.visit_leaves(&[], &mut |leaf| match leaf.may_have_leases() {
+            true => leaf.visit(0..leaf.len(), &mut key, &mut show),
+            false => ControlFlow::Continue(()),
+        });
+    }
+
     /// The memory of the index, without the allocator's own share. Looks at every leaf, so it is not for requests.
     #[cfg(test)]
     pub(crate) fn resident_bytes(&self) -> usize {

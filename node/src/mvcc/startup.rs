@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -20,11 +20,11 @@ use crate::files::{removal, room};
 use crate::mvcc::compaction::{DONE_ROW, Done, KEPT_ROW};
 use crate::mvcc::filter::Floor;
 use crate::mvcc::key_index::{DumpHeader, DumpWriter, KeyIndex, KeyIndexBuilder, KeyState};
-use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::limits::Counted;
 use crate::mvcc::pin::Pins;
+use crate::mvcc::replay::replay;
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, PutFacts, RevRow, Version};
+use crate::mvcc::row::{self, Version};
 use crate::mvcc::store::{Inner, Published, Store, WHOLE};
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{COMPACTED_ROW, STATE_ROW, State, Writer};
@@ -49,11 +49,45 @@ impl Dump {
     }
 }
 
+/// The key index as a dump has it.
+pub(crate) struct DumpedIndex {
+    revision: Revision,
+    index: KeyIndex,
+}
+
+impl DumpedIndex {
+    /// Reads a dump. A damaged one is as good as none.
+    pub(crate) fn read(path: &Path) -> Option<DumpedIndex> {
+        match KeyIndex::load(&mut BufReader::new(File::open(path).ok()?)) {
+            Ok((DumpHeader { revision, .. }, index)) => Some(DumpedIndex { revision, index }),
+            Err(error) => {
+                crate::warn!(
+                    "the key index is built anew from the store; nothing is lost, but this start takes longer",
+                    path = path.to_owned(),
+                    error = error.to_string()
+                );
+                None
+            }
+        }
+    }
+}
+
 /// Opens the store over its rows. The floor is the one that the storage's filters were made with.
 pub(crate) fn open(
     storage: Storage,
     floor: Floor,
     options: MvccOptions,
+) -> Result<(Store, Writer, AppliedMark), StorageError> {
+    let dumped = DumpedIndex::read(&options.index_dump);
+    open_with(storage, floor, options, dumped)
+}
+
+/// Does the same with a dump that is read already.
+pub(crate) fn open_with(
+    storage: Storage,
+    floor: Floor,
+    options: MvccOptions,
+    dumped: Option<DumpedIndex>,
 ) -> Result<(Store, Writer, AppliedMark), StorageError> {
     let view = storage.view();
     let state = match view.get(Space::Sys, STATE_ROW)? {
@@ -76,7 +110,7 @@ pub(crate) fn open(
         Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction's row" })?,
         None => Done::NONE,
     };
-    let (index, dumped) = load_index(&view, &options.index_dump, state.revision, kept)?;
+    let (index, dumped) = load_index(&view, dumped, &options.index_dump, state.revision, kept)?;
     drop(view);
     // What was carried out stays so; a compaction not carried out yet raises the floor when it is.
     floor.raise(done.revision.0);
@@ -118,11 +152,12 @@ pub(crate) fn open(
 /// back, and the log writes the same rows again.
 fn load_index(
     view: &View,
+    dumped: Option<DumpedIndex>,
     path: &Path,
     revision: Revision,
     kept: Revision,
 ) -> Result<(KeyIndex, Revision), StorageError> {
-    if let Some((dumped, mut index)) = read_dump(path)
+    if let Some(DumpedIndex { revision: dumped, mut index }) = dumped
         && dumped <= revision
         && dumped.next() >= kept
         && replay(view, dumped, revision, &mut index)?
@@ -132,33 +167,6 @@ fn load_index(
     // Useless now, it must not seem useful once the revision has caught up with it.
     fs::remove_file(path).ok();
     Ok((scan_index(view, revision)?, Revision(0)))
-}
-
-fn read_dump(path: &Path) -> Option<(Revision, KeyIndex)> {
-    let file = File::open(path).ok()?;
-    // A damaged dump is as good as none.
-    let (header, index) = KeyIndex::load(&mut BufReader::new(file)).ok()?;
-    Some((header.revision, index))
-}
-
-/// Carries the changes after the dump out on the index. False when one of them does not say enough.
-fn replay(view: &View, dumped: Revision, revision: Revision, index: &mut KeyIndex) -> Result<bool, StorageError> {
-    let after = row::rev_key(ChangeId { main: dumped, sub: u32::MAX });
-    let last = row::rev_key(ChangeId { main: revision, sub: u32::MAX });
-    for found in view.scan(Space::Rev, (Bound::Excluded(&after), Bound::Included(&last))) {
-        let (row_key, value) = found?;
-        let (Some(modified), Some(change)) = (row::parse_rev_key(&row_key), RevRow::decode(&value)) else {
-            return Err(StorageError::Damaged { what: "a change's row can't be read" });
-        };
-        match change.put {
-            Some(PutFacts { created, version, lease }) => {
-                index.insert(&change.key, KeyState { modified, created, version, lease, row_bytes: change.row_bytes });
-            }
-            None if change.tombstone => drop(index.remove(&change.key)),
-            None => return Ok(false),
-        }
-    }
-    Ok(true)
 }
 
 fn scan_index(view: &View, revision: Revision) -> Result<KeyIndex, StorageError> {
@@ -237,25 +245,9 @@ impl Store {
     fn write_dump(&self, path: &Path, revision: Revision) -> io::Result<()> {
         let file = File::create(path)?;
         let mut dump = DumpWriter::new(BufWriter::new(&file))?;
-        let mut from: Vec<u8> = Vec::new();
         let mut unsynced = Unsynced::default();
-        loop {
-            let mut is_full = false;
-            self.0.published.read().index.visit(KeyRange::From(&from.clone()), |key, state| {
-                is_full = !dump.push(key, state);
-                if is_full {
-                    from.clear();
-                    from.extend_from_slice(key);
-                    return ControlFlow::Break(());
-                }
-                ControlFlow::Continue(())
-            });
-            if !is_full {
-                break;
-            }
+        while dump.fill_block(&self.0.published.read().index) {
             unsynced.add(dump.write_block()?, &file)?;
-            // The smallest key after the last one.
-            from.push(0);
         }
         dump.finish(&DumpHeader { revision, compacted: self.compacted() })?;
         file.sync_data()
@@ -265,7 +257,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::row::RevRow;
+    use crate::mvcc::row::{PutFacts, RevRow};
 
     /// Writes a new version of the key "k" as the engine would keep it without the state row beside it.
     fn put_change(storage: &Storage, main: i64, version: i64) {
@@ -336,7 +328,8 @@ mod tests {
         };
         for (dumped, used) in [(4, Revision(4)), (3, Revision(0))] {
             dump(dumped);
-            let (_, found) = load_index(&storage.view(), &path, Revision(9), Revision(5)).unwrap();
+            let (_, found) =
+                load_index(&storage.view(), DumpedIndex::read(&path), &path, Revision(9), Revision(5)).unwrap();
             assert_eq!((found, path.exists()), (used, used.0 != 0));
         }
     }

@@ -468,12 +468,7 @@ impl Store {
 
     /// Calls `visit` with every leased key and its lease.
     pub(crate) fn leased_keys(&self, visit: &mut dyn FnMut(i64, &[u8])) {
-        self.0.published.read().index.visit(KeyRange::ALL, |key, state| {
-            if state.lease != 0 {
-                visit(state.lease, key);
-            }
-            ControlFlow::Continue(())
-        });
+        self.0.published.read().index.visit_leased(visit);
     }
 
     pub(crate) fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {

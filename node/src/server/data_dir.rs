@@ -128,14 +128,14 @@ impl DataDir {
         let Current { store: store_name, mark } = current::find(&member_dir)?;
         let store_dir = member_dir.join(&store_name);
         let store_exists = storage::has_entries(&store_dir).with_context(|| store_dir.display().to_string())?;
+        let dump = DumpReader::start(member_dir.join(catch_up::index_dump(&store_name)))?;
         let (mut log, mut recovered) = open_log(config, store_exists, mark.as_ref())?;
         let founders = founders(config, &recovered);
         let logged = Identity {
             cluster_id: ClusterId(recovered.metadata.cluster_id),
             member_id: MemberId(recovered.metadata.node_id),
         };
-        let (store, mut writer, mut applied) =
-            open_store(config, &store_dir, &member_dir.join(catch_up::index_dump(&store_name)))?;
+        let (store, mut writer, mut applied) = open_store(config, &store_dir, dump)?;
         let members = match store.sys_get(cluster::IDENTITY_ROW)? {
             Some(row) => {
                 check_identity(&row, logged, &store_dir)?;
@@ -381,11 +381,26 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     Ok((log, recovered))
 }
 
-fn open_store(config: &Config, store_dir: &Path, index_dump: &Path) -> anyhow::Result<(Store, Writer, AppliedMark)> {
+/// Reads the dump of the key index while the log and the engine are opened.
+struct DumpReader {
+    path: PathBuf,
+    thread: std::thread::JoinHandle<Option<mvcc::DumpedIndex>>,
+}
+
+impl DumpReader {
+    fn start(path: PathBuf) -> anyhow::Result<DumpReader> {
+        let read_path = path.clone();
+        let thread = std::thread::Builder::new().name("dump".into()).spawn(move || mvcc::DumpedIndex::read(&read_path));
+        Ok(DumpReader { path, thread: thread.context("starting a thread")? })
+    }
+}
+
+fn open_store(config: &Config, store_dir: &Path, dump: DumpReader) -> anyhow::Result<(Store, Writer, AppliedMark)> {
     let floor = Floor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
-    let options = MvccOptions::new(index_dump.to_owned(), config.compaction.batch_revisions_max);
-    mvcc::open(storage, floor, options).with_context(|| store_dir.display().to_string())
+    let options = MvccOptions::new(dump.path, config.compaction.batch_revisions_max);
+    let dumped = dump.thread.join().expect("no bytes of a dump cause a panic");
+    mvcc::open_with(storage, floor, options, dumped).with_context(|| store_dir.display().to_string())
 }
 
 pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {

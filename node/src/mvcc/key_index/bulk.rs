@@ -59,17 +59,22 @@ impl KeyIndexBuilder {
         Ok(())
     }
 
-    /// Adds the keys of another builder. Both must have keys, and the other one's must be above all keys so far.
-    pub(super) fn append(&mut self, other: KeyIndexBuilder) -> Result<(), OutOfOrder> {
-        let first_key = other.leaves[0].key(0);
-        if first_key <= self.last_key {
+    /// Adds a whole leaf. It must have keys, and they must be above all keys so far.
+    pub(super) fn push_leaf(&mut self, leaf: Leaf) -> Result<(), OutOfOrder> {
+        let first_key = leaf.key(0);
+        if self.len == 0 {
+            self.leaves.clear();
+        } else if first_key <= self.last_key {
+            return Err(OutOfOrder { key_number: self.len });
+        } else {
+            self.separators.push(Box::from(shortest_separator(&self.last_key, &first_key)));
+        }
+        self.last_key = leaf.last_key();
+        if self.last_key < first_key {
             return Err(OutOfOrder { key_number: self.len });
         }
-        self.separators.push(Box::from(shortest_separator(&self.last_key, &first_key)));
-        self.separators.extend(other.separators);
-        self.leaves.extend(other.leaves);
-        self.last_key = other.last_key;
-        self.len += other.len;
+        self.len += leaf.len();
+        self.leaves.push(leaf);
         Ok(())
     }
 

@@ -2,47 +2,39 @@
 //!
 //! ```text
 //! header = magic (8) | format version u32 | revision i64 | compacted i64 | number of keys u64 | crc32c u32
-//! block  = length u32 | crc32c u32 | entries        the last block is empty and ends the dump
-//! entry  = shared length (varint) | suffix length (varint) | suffix | packed state
+//! block  = length u32 | xxh3 u64 | leaves        the last block is empty and ends the dump
+//! leaf   = varints: length of the page, length of the prefix, keys, 1 if there may be leases | bytes in the store u64 | page
 //! ```
 //!
-//! Numbers are little-endian. The shared length counts the bytes that an entry has in common with the key before it
-//! in its block. The checksum of a block covers its number, its length and its entries, so nobody can move blocks. A
-//! load trusts no length. It takes at most one block into memory before it has checked the checksum. It refuses
-//! entries that are out of order or miscounted, and bytes behind the end. A dump is only a copy. If it is refused,
-//! the caller builds the index from the store.
+//! Numbers are little-endian. The pages are those of the leaves in memory, so neither a dump nor a load has work to do for each key.
+//! The checksum of a block covers its number too, so nobody can move blocks. A load takes at most one block into memory before it has
+//! checked the checksum. It refuses leaves that are out of order or miscounted, and bytes behind the end. For what is inside a page
+//! it trusts the checksum. A dump is only a copy. If it is refused, the caller builds the index from the store.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
-use std::num::NonZero;
-#[cfg(test)]
 use std::ops::ControlFlow;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::KeyIndex;
 use super::bulk::{KeyIndexBuilder, OutOfOrder};
-use super::key_order::common_prefix_len;
-use super::varint;
-use super::{KeyIndex, KeyState};
-#[cfg(test)]
-use crate::mvcc::key_range::KeyRange;
+use super::leaf::Leaf;
 use crate::mvcc::revision::Revision;
 
 const MAGIC: [u8; 8] = *b"kuorumki";
 
 /// The version of the format. It grows with every change, and a dump of another version is refused.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 
 const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 8 + 4;
-const BLOCK_HEADER_BYTES: usize = 4 + 4;
+const BLOCK_HEADER_BYTES: usize = 4 + 8;
 
 /// The size at which a block is written. It holds some thousand keys, so the block's header costs next to nothing.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// The largest block. This is far above [`BLOCK_BYTES`] and the largest key in the store (60 KiB) together.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
-
-/// Threads that load a dump, and the blocks that each gets at a time. Tests have fewer blocks, to need several threads.
-const THREADS_MAX: usize = 16;
-const BLOCKS_PER_THREAD: usize = if cfg!(test) { 2 } else { 32 };
 
 /// The facts of the store from which a dump was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,34 +49,30 @@ impl KeyIndex {
     #[cfg(test)]
     pub(crate) fn dump(&self, w: &mut (impl Write + Seek), header: &DumpHeader) -> io::Result<()> {
         let mut dump = DumpWriter::new(w)?;
-        let mut outcome = Ok(());
-        self.visit(KeyRange::ALL, |key, state| {
-            if dump.push(key, state) {
-                return ControlFlow::Continue(());
-            }
-            outcome = dump.write_block().map(drop);
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-        outcome?;
+        while dump.fill_block(self) {
+            dump.write_block()?;
+        }
         dump.finish(header)
     }
 
     /// Reads a dump. It must end where `r` ends.
     pub(crate) fn load(r: &mut impl Read) -> Result<(DumpHeader, KeyIndex), DumpError> {
         let mut bytes = [0; HEADER_BYTES];
-        read_whole(r, &mut bytes)?;
+        read_whole(r, &mut bytes, 0)?;
         let (header, keys) = decode_header(&bytes)?;
         let mut builder = KeyIndexBuilder::new();
-        let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
-        let mut numbers = 0..;
-        let blocks = std::iter::from_fn(|| read_block(r, numbers.next()?).transpose());
-        let mut blocks = blocks.fuse();
-        loop {
-            let some: Vec<Block> = blocks.by_ref().take(threads * BLOCKS_PER_THREAD).collect::<Result<_, _>>()?;
-            if some.is_empty() {
+        let (mut block, mut offset) = (Vec::new(), HEADER_BYTES as u64);
+        for number in 0.. {
+            read_block(r, (number, offset), &mut block)?;
+            if block.is_empty() {
                 break;
             }
-            load_side_by_side(&some, &mut builder)?;
+            let mut leaves = block.as_slice();
+            while !leaves.is_empty() {
+                let leaf = Leaf::load(&mut leaves).ok_or(DumpError::Malformed { offset })?;
+                builder.push_leaf(leaf).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { offset })?;
+            }
+            offset += (BLOCK_HEADER_BYTES + block.len()) as u64;
         }
         let index = builder.finish();
         let loaded = index.len as u64;
@@ -119,7 +107,7 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<(DumpHeader, u64), DumpEr
         return Err(DumpError::Version(version));
     }
     if crc32c::crc32c(&bytes[..36]) != u32::from_le_bytes(field(bytes, 36)) {
-        return Err(DumpError::HeaderChecksum);
+        return Err(DumpError::Damaged { offset: 0 });
     }
     let header = DumpHeader {
         revision: Revision(i64::from_le_bytes(field(bytes, 12))),
@@ -132,62 +120,59 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("a header holds all its fields")
 }
 
-fn block_checksum(number: u64, len: u32, entries: &[u8]) -> u32 {
-    let checksum = crc32c::crc32c(&number.to_le_bytes());
-    let checksum = crc32c::crc32c_append(checksum, &len.to_le_bytes());
-    crc32c::crc32c_append(checksum, entries)
-}
-
-/// Writes a dump from keys in ascending order, so that nobody has to hold them all.
+/// Writes a dump block by block. The index may change between two blocks.
 pub(crate) struct DumpWriter<W> {
     out: W,
     keys: usize,
-    /// The block under way: its number, its entries, and the key of the last.
+    /// The block under way: its number and its leaves.
     number: u64,
-    entries: Vec<u8>,
-    last_key: Vec<u8>,
+    leaves: Vec<u8>,
+    /// The least key that may still come.
+    next_key: Vec<u8>,
 }
 
 impl<W: Write + Seek> DumpWriter<W> {
     pub(crate) fn new(mut out: W) -> io::Result<Self> {
         // The place of the header. What begins like this is no dump.
         out.write_all(&[0; HEADER_BYTES])?;
-        Ok(DumpWriter { out, keys: 0, number: 0, entries: Vec::new(), last_key: Vec::new() })
+        Ok(DumpWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
     }
 
-    /// Adds a key, in memory alone. Returns false when [`DumpWriter::write_block`] is due.
-    pub(crate) fn push(&mut self, key: &[u8], state: &KeyState) -> bool {
-        let shared = common_prefix_len(&self.last_key, key);
-        varint::push(&mut self.entries, shared);
-        varint::push(&mut self.entries, key.len() - shared);
-        self.entries.extend_from_slice(&key[shared..]);
-        self.entries.extend_from_slice(state.pack().as_slice());
-        self.last_key.clear();
-        self.last_key.extend_from_slice(key);
-        self.keys += 1;
-        self.entries.len() < BLOCK_BYTES
+    /// Copies the next keys, in memory alone. Returns true when [`DumpWriter::write_block`] is due, and false behind the last key.
+    pub(crate) fn fill_block(&mut self, index: &KeyIndex) -> bool {
+        let start = std::mem::take(&mut self.next_key);
+        let mut copy = |leaf: &Leaf| {
+            let first = leaf.rank(&start);
+            if first < leaf.len() {
+                leaf.dump(first, &mut self.leaves);
+                self.keys += leaf.len() - first;
+            }
+            if self.leaves.len() < BLOCK_BYTES {
+                return ControlFlow::Continue(());
+            }
+            self.next_key = leaf.last_key();
+            self.next_key.push(0);
+            ControlFlow::Break(())
+        };
+        index.root.visit_leaves(&start, &mut copy).is_break()
     }
 
     /// Writes the keys since the last block. Returns how many bytes they take.
     pub(crate) fn write_block(&mut self) -> io::Result<usize> {
-        let len = u32::try_from(self.entries.len()).ok().filter(|&len| len as usize <= BLOCK_BYTES_MAX);
-        let len = len.ok_or_else(|| {
-            let problem = format!("a key of {} bytes does not fit a block", self.last_key.len());
-            io::Error::new(ErrorKind::InvalidInput, problem)
-        })?;
+        let bytes = self.leaves.len();
+        let len = u32::try_from(bytes).ok().filter(|_| bytes <= BLOCK_BYTES_MAX);
+        let len = len.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "a key does not fit a block"))?;
         self.out.write_all(&len.to_le_bytes())?;
-        self.out.write_all(&block_checksum(self.number, len, &self.entries).to_le_bytes())?;
-        self.out.write_all(&self.entries)?;
-        let bytes = self.entries.len();
+        self.out.write_all(&xxh3_64_with_seed(&self.leaves, self.number).to_le_bytes())?;
+        self.out.write_all(&self.leaves)?;
         self.number += 1;
-        self.entries.clear();
-        self.last_key.clear();
+        self.leaves.clear();
         Ok(bytes)
     }
 
     /// Ends the dump. The caller syncs.
     pub(crate) fn finish(mut self, header: &DumpHeader) -> io::Result<()> {
-        if !self.entries.is_empty() {
+        if !self.leaves.is_empty() {
             self.write_block()?;
         }
         // The empty one.
@@ -198,93 +183,39 @@ impl<W: Write + Seek> DumpWriter<W> {
     }
 }
 
-struct Block {
-    number: u64,
-    entries: Vec<u8>,
-}
-
-/// Reads block `number` and checks its checksum. `None` for the empty one at the end.
-fn read_block(r: &mut impl Read, number: u64) -> Result<Option<Block>, DumpError> {
+/// Reads a block, and checks its checksum.
+fn read_block(r: &mut impl Read, (number, offset): (u64, u64), leaves: &mut Vec<u8>) -> Result<(), DumpError> {
     let mut header = [0; BLOCK_HEADER_BYTES];
-    read_whole(r, &mut header)?;
-    let len = u32::from_le_bytes(field(&header, 0));
-    if len as usize > BLOCK_BYTES_MAX {
-        return Err(DumpError::BlockTooLong { block: number, len });
+    read_whole(r, &mut header, offset)?;
+    let len = u32::from_le_bytes(field(&header, 0)) as usize;
+    if len > BLOCK_BYTES_MAX {
+        return Err(DumpError::Damaged { offset });
     }
-    let mut entries = vec![0; len as usize];
-    read_whole(r, &mut entries)?;
-    if block_checksum(number, len, &entries) != u32::from_le_bytes(field(&header, 4)) {
-        return Err(DumpError::BlockChecksum { block: number });
-    }
-    Ok((len > 0).then_some(Block { number, entries }))
-}
-
-/// Adds the entries of the blocks to `builder`, on several threads.
-fn load_side_by_side(blocks: &[Block], builder: &mut KeyIndexBuilder) -> Result<(), DumpError> {
-    let (own, others) = blocks.split_at(BLOCKS_PER_THREAD.min(blocks.len()));
-    std::thread::scope(|scope| {
-        let mut threads = Vec::new();
-        for blocks in others.chunks(BLOCKS_PER_THREAD) {
-            let mut part = KeyIndexBuilder::new();
-            let load = move || load_blocks(blocks, &mut part).map(|()| part);
-            threads.push((blocks[0].number, std::thread::Builder::new().spawn_scoped(scope, load)?));
-        }
-        load_blocks(own, builder)?;
-        for (block, thread) in threads {
-            let part = thread.join().expect("no bytes of a dump cause a panic")?;
-            builder.append(part).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { block, at: 0 })?;
-        }
-        Ok(())
-    })
-}
-
-fn load_blocks(blocks: &[Block], builder: &mut KeyIndexBuilder) -> Result<(), DumpError> {
-    for Block { number, entries } in blocks {
-        let (mut next, mut key) = (0, Vec::new());
-        while next < entries.len() {
-            let (block, at) = (*number, next);
-            let Some(state) = read_entry(entries, &mut next, &mut key) else {
-                return Err(DumpError::Malformed { block, at });
-            };
-            builder.push(&key, state).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { block, at })?;
-        }
+    leaves.resize(len, 0);
+    read_whole(r, leaves, offset)?;
+    if xxh3_64_with_seed(leaves, number) != u64::from_le_bytes(field(&header, 4)) {
+        return Err(DumpError::Damaged { offset });
     }
     Ok(())
 }
 
-/// Reads the entry at `*at` and moves `*at` behind it. `key` holds the key before it, and gets the new one.
-fn read_entry(block: &[u8], at: &mut usize, key: &mut Vec<u8>) -> Option<KeyState> {
-    let shared = usize::try_from(varint::read(block, at)?).ok()?;
-    let suffix_len = usize::try_from(varint::read(block, at)?).ok()?;
-    let suffix = block.get(*at..)?.get(..suffix_len)?;
-    if shared > key.len() {
-        return None;
-    }
-    key.truncate(shared);
-    key.extend_from_slice(suffix);
-    *at += suffix_len;
-    KeyState::unpack(block, at)
-}
-
-fn read_whole(r: &mut impl Read, bytes: &mut [u8]) -> Result<(), DumpError> {
+fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), DumpError> {
     r.read_exact(bytes).map_err(|error| match error.kind() {
-        ErrorKind::UnexpectedEof => DumpError::Truncated,
+        ErrorKind::UnexpectedEof => DumpError::Truncated { offset },
         _ => DumpError::Io(error),
     })
 }
 
-/// The reason why a dump is not usable.
+/// The reason why a dump is not usable. Offsets say where in the file the header or the block begins.
 #[derive(Debug)]
 pub(crate) enum DumpError {
     Io(io::Error),
     NotADump,
     Version(u32),
-    Truncated,
-    HeaderChecksum,
-    BlockTooLong { block: u64, len: u32 },
-    BlockChecksum { block: u64 },
-    Malformed { block: u64, at: usize },
-    OutOfOrder { block: u64, at: usize },
+    Truncated { offset: u64 },
+    Damaged { offset: u64 },
+    Malformed { offset: u64 },
+    OutOfOrder { offset: u64 },
     Count { announced: u64, found: u64 },
     Trailing,
 }
@@ -297,20 +228,10 @@ impl fmt::Display for DumpError {
             DumpError::Version(version) => {
                 write!(f, "index dump of format version {version}, this build reads {FORMAT_VERSION}")
             }
-            DumpError::Truncated => write!(f, "the index dump ends too soon"),
-            DumpError::HeaderChecksum => write!(f, "the header of the index dump is damaged"),
-            DumpError::BlockTooLong { block, len } => {
-                write!(f, "block {block} of the index dump claims {len} bytes, the most is {BLOCK_BYTES_MAX}")
-            }
-            DumpError::BlockChecksum { block } => {
-                write!(f, "block {block} of the index dump is damaged")
-            }
-            DumpError::Malformed { block, at } => {
-                write!(f, "block {block} of the index dump holds no entry at byte {at}")
-            }
-            DumpError::OutOfOrder { block, at } => {
-                write!(f, "block {block} of the index dump has a key out of order at byte {at}")
-            }
+            DumpError::Truncated { offset } => write!(f, "the index dump ends too soon, behind offset {offset}"),
+            DumpError::Damaged { offset } => write!(f, "the index dump is damaged at offset {offset}"),
+            DumpError::Malformed { offset } => write!(f, "the index dump has no keys in the block at offset {offset}"),
+            DumpError::OutOfOrder { offset } => write!(f, "the index dump has keys out of order at offset {offset}"),
             DumpError::Count { announced, found } => {
                 write!(f, "the index dump announces {announced} keys and holds {found}")
             }
@@ -339,6 +260,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::mvcc::key_index::KeyState;
+    use crate::mvcc::key_range::KeyRange;
     use crate::mvcc::revision::ChangeId;
 
     const HEADER: DumpHeader = DumpHeader { revision: Revision(907), compacted: Revision(12) };
@@ -374,12 +297,12 @@ mod tests {
         contents
     }
 
-    /// Makes a dump of these blocks. Everything is correct except the content of the entries.
+    /// Makes a dump of these blocks. Everything is correct except the content of the blocks.
     fn crafted(keys: usize, blocks: &[&[u8]]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut writer = DumpWriter::new(io::Cursor::new(&mut bytes)).unwrap();
         for block in blocks {
-            writer.entries.extend_from_slice(block);
+            writer.leaves.extend_from_slice(block);
             writer.write_block().unwrap();
         }
         writer.keys = keys;
@@ -387,13 +310,11 @@ mod tests {
         bytes
     }
 
-    fn entry(shared: usize, suffix_len: usize, suffix: &[u8]) -> Vec<u8> {
-        let mut entry = Vec::new();
-        varint::push(&mut entry, shared);
-        varint::push(&mut entry, suffix_len);
-        entry.extend_from_slice(suffix);
-        entry.extend_from_slice(state(7).pack().as_slice());
-        entry
+    /// The block of an index with these keys.
+    fn block_of(keys: &[&str]) -> Vec<u8> {
+        let mut writer = DumpWriter::new(io::Cursor::new(Vec::new())).unwrap();
+        assert!(!writer.fill_block(&KeyIndex::bulk_build(keys.iter().map(|key| (key, state(7))))));
+        writer.leaves
     }
 
     #[test]
@@ -439,7 +360,7 @@ mod tests {
     fn any_truncation_and_any_addition_is_refused() {
         let mut bytes = dump(&index(12));
         for end in 0..bytes.len() {
-            assert!(matches!(load_error(&bytes[..end]), DumpError::Truncated), "at {end}");
+            assert!(matches!(load_error(&bytes[..end]), DumpError::Truncated { .. }), "at {end}");
         }
         bytes.push(0);
         assert!(matches!(load_error(&bytes), DumpError::Trailing));
@@ -447,62 +368,71 @@ mod tests {
 
     #[test]
     fn blocks_that_moved_are_refused() {
-        let (a, b) = (entry(0, 1, b"a"), entry(0, 1, b"b"));
+        let (a, b) = (block_of(&["a"]), block_of(&["b"]));
         assert!(KeyIndex::load(&mut crafted(2, &[&a, &b]).as_slice()).is_ok());
         let mut bytes = crafted(2, &[&a, &b]);
         let block = BLOCK_HEADER_BYTES + a.len();
         bytes[HEADER_BYTES..HEADER_BYTES + 2 * block].rotate_left(block);
-        assert!(matches!(load_error(&bytes), DumpError::BlockChecksum { block: 0 }));
+        assert!(matches!(load_error(&bytes), DumpError::Damaged { offset: 40 }));
     }
 
     #[test]
-    fn entries_that_lie_are_refused() {
-        let good = entry(0, 1, b"b");
-        let after_good = |entry: Vec<u8>| [good.clone(), entry].concat();
-        let malformed = [
-            after_good(entry(2, 1, b"c")),
-            after_good(entry(usize::MAX, 1, b"c")),
-            after_good(entry(0, usize::MAX, b"c")),
-            after_good(entry(0, 200, b"c")),
-            after_good(vec![0, 1, b'c', 0xff]),
-            after_good(vec![0xff; 11]),
-        ];
-        for block in malformed {
-            let error = load_error(&crafted(2, &[&block]));
-            assert!(matches!(error, DumpError::Malformed { block: 0, at: 8.. }), "{error}");
+    fn leaves_that_lie_are_refused() {
+        let good = block_of(&["b", "d"]);
+        for end in 1..good.len() {
+            assert!(matches!(load_error(&crafted(2, &[&good[..end]])), DumpError::Malformed { offset: 40 }), "{end}");
         }
-        for block in [after_good(entry(1, 0, b"")), after_good(entry(0, 1, b"a"))] {
-            assert!(matches!(load_error(&crafted(2, &[&block])), DumpError::OutOfOrder { .. }));
+        for key in ["a", "c", "d"] {
+            assert!(matches!(load_error(&crafted(3, &[&good, &block_of(&[key])])), DumpError::OutOfOrder { .. }));
         }
-        let miscounted = crafted(3, &[&good]);
-        assert!(matches!(load_error(&miscounted), DumpError::Count { announced: 3, found: 1 }));
+        assert!(matches!(load_error(&crafted(3, &[&good])), DumpError::Count { announced: 3, found: 2 }));
+    }
+
+    #[test]
+    fn no_wrong_byte_under_a_right_checksum_makes_a_load_panic() {
+        let good = block_of(&["kb", "kc", "kd"]);
+        for (at, byte) in (0..good.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut wrong = good.clone();
+            wrong[at] = byte;
+            let bytes = crafted(5, &[&block_of(&["a"]), &wrong, &block_of(&["z"])]);
+            assert!(KeyIndex::load(&mut bytes.as_slice()).is_ok() || wrong != good);
+        }
+    }
+
+    #[test]
+    fn keys_with_leases_are_found_after_a_load() {
+        let mut index = KeyIndex::bulk_build((0..5_000).map(|n| (format!("{n:04}"), state(2))));
+        index.insert(b"0017", state(3));
+        index.insert(b"4999+", state(3));
+        let (_, loaded) = KeyIndex::load(&mut dump(&index).as_slice()).unwrap();
+        let mut leased = Vec::new();
+        loaded.visit_leased(&mut |lease, key| leased.push((lease, key.to_vec())));
+        assert_eq!(leased, [(1, b"0017".to_vec()), (1, b"4999+".to_vec())]);
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(16))]
         #[test]
-        fn arbitrary_blocks_never_panic(keys in 0..4_usize, block in prop::collection::vec(0..12_u8, 1..80)) {
-            if let Ok((_, index)) = KeyIndex::load(&mut crafted(keys, &[&block]).as_slice()) {
-                index.check();
-            }
-        }
-    }
-
-    #[test]
-    fn blocks_of_different_threads_are_joined_if_they_are_in_order() {
-        for repeated in 1..=12_u8 {
-            let mut bytes = io::Cursor::new(Vec::new());
+        fn keys_that_stay_are_dumped_once_while_leaves_merge(stays_one_in in 2..40_usize) {
+            let (mut index, mut bytes) = (index(10_000), io::Cursor::new(Vec::new()));
             let mut writer = DumpWriter::new(&mut bytes).unwrap();
-            for number in 0..12 {
-                let _has_room = writer.push(&[number - u8::from(number == repeated)], &state(5));
+            assert!(writer.fill_block(&index));
+            writer.write_block().unwrap();
+            let mut expected = Vec::new();
+            for (number, (key, state)) in contents(&index).into_iter().enumerate() {
+                let stays = number % stays_one_in == 0;
+                if !stays {
+                    index.remove(&key);
+                }
+                expected.extend((stays || number < writer.keys).then_some((key, state)));
+            }
+            while writer.fill_block(&index) {
                 writer.write_block().unwrap();
             }
             writer.finish(&HEADER).unwrap();
-            match KeyIndex::load(&mut bytes.get_ref().as_slice()) {
-                Ok((_, index)) => assert!(repeated == 12 && (0..12).all(|key| index.get(&[key]) == Some(state(5)))),
-                Err(error) => {
-                    assert!(matches!(error, DumpError::OutOfOrder { block, .. } if block == u64::from(repeated)))
-                }
-            }
+            let (_, loaded) = KeyIndex::load(&mut bytes.get_ref().as_slice()).unwrap();
+            loaded.check();
+            assert!(contents(&loaded) == expected);
         }
     }
 }

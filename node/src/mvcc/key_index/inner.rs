@@ -191,6 +191,17 @@ impl Inner {
         ControlFlow::Continue(())
     }
 
+    /// Calls `f` with the leaf that `start` belongs to, and with all leaves behind it.
+    pub(super) fn visit_leaves(&self, start: &[u8], f: &mut impl FnMut(&Leaf) -> ControlFlow<()>) -> ControlFlow<()> {
+        let first = self.separators.route(start);
+        match &self.children {
+            Children::Leaves(leaves) => leaves[first..].iter().try_for_each(f),
+            Children::Branches(branches) => {
+                branches[first..].iter().try_for_each(|branch| branch.node.visit_leaves(start, f))
+            }
+        }
+    }
+
     /// Sets the state of a key. Returns its old state. The caller must split the node if it is overfull afterwards.
     pub(super) fn insert(&mut self, entry: Entry<'_>) -> Option<Held> {
         let at = self.separators.route(entry.key);

@@ -10,6 +10,8 @@
 //! a splice and a scan runs straight through the page. The offsets serve the binary search. They come last, because
 //! an append then moves only them.
 //!
+//! Dumps hold the pages as they are. Whoever changes their layout must raise the format version in `dump`.
+//!
 //! Invariant: a leaf of two keys or more is at most [`UPDATE_BYTES_MAX`] long. A key too large for that has a leaf to
 //! itself, so an offset always fits 16 bits. If a leaf has no room, it refuses the change and stays as it was.
 //! `inner` then splits it.
@@ -20,7 +22,7 @@ use std::sync::OnceLock;
 
 use super::extremes::Extremes;
 use super::key_order::{common_prefix_len, head, head_within};
-use super::state::{Held, KeyState};
+use super::state::{Held, KeyState, has_lease};
 use super::varint;
 use crate::mvcc::row;
 
@@ -64,6 +66,8 @@ pub(super) struct Leaf {
     len: u16,
     /// The place right behind the last inserted key. The next key of an ascending run goes there.
     run_end: u16,
+    /// False only if no key here has a lease.
+    may_have_leases: bool,
     /// The extremes of all keys in the leaf. Computed on the first call.
     extremes: OnceLock<Option<Box<Extremes>>>,
 }
@@ -82,6 +86,49 @@ impl Leaf {
 
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(super) fn may_have_leases(&self) -> bool {
+        self.may_have_leases
+    }
+
+    /// Appends the keys from index `first` on to a block of a dump. There must be some.
+    pub(super) fn dump(&self, first: usize, block: &mut Vec<u8>) {
+        if first > 0 {
+            let rest = first..self.len();
+            return self.part(rest.clone(), self.prefix_len(), self.bytes_of(rest)).dump(0, block);
+        }
+        for number in [self.page.len(), self.prefix_len(), self.len(), usize::from(self.may_have_leases)] {
+            varint::push(block, number);
+        }
+        block.extend_from_slice(&self.bytes.to_le_bytes());
+        block.extend_from_slice(&self.page);
+    }
+
+    /// Takes a leaf off the start of a block of a dump. `None` if there is none. Looks only at its first and its last entry.
+    pub(super) fn load(block: &mut &[u8]) -> Option<Leaf> {
+        let mut at = 0;
+        let mut number = || varint::read(block, &mut at);
+        let (page_len, prefix_len, len, leases) = (number()?, number()?, number()?, number()?);
+        let (bytes, rest) = block[at..].split_first_chunk()?;
+        let (page, rest) = rest.split_at_checked(page_len.try_into().ok()?)?;
+        *block = rest;
+        let leaf = Leaf {
+            page: page.to_vec(),
+            bytes: u64::from_le_bytes(*bytes),
+            prefix_len: prefix_len.try_into().ok()?,
+            len: len.try_into().ok()?,
+            may_have_leases: leases != 0,
+            ..Leaf::default()
+        };
+        let last = leaf.len().checked_sub(1)?;
+        let entries = &page[..page.len().checked_sub(OFFSET_BYTES * leaf.len())?];
+        for edge in [0, last] {
+            let (entry, mut at) = (entries.get(leaf.position(edge)..leaf.position(edge + 1))?, 0);
+            let suffix_len = usize::try_from(varint::read(entry, &mut at)?).ok()?;
+            KeyState::unpack(entry[at..].get(suffix_len..)?, &mut 0)?;
+        }
+        Some(leaf)
     }
 
     /// The index of `key`. If the key is missing, the index at which it belongs.
@@ -216,6 +263,7 @@ impl Leaf {
         }
         self.page[start..start + value.len()].copy_from_slice(value);
         self.shift_offsets(at + 1, value.len(), old_len);
+        self.may_have_leases |= has_lease(value);
         self.bytes = self.bytes - previous.bytes + bytes;
         Some(previous)
     }
@@ -363,6 +411,7 @@ impl Leaf {
         self.page[write..][..suffix.len()].copy_from_slice(suffix);
         self.page[write + suffix.len()..][..value.len()].copy_from_slice(value);
         self.len += 1;
+        self.may_have_leases |= has_lease(value);
         self.run_end = u16::try_from(at + 1).expect("a place is at most the number of keys");
         self.shift_offsets(at + 1, entry_len, 0);
     }
@@ -412,13 +461,14 @@ struct Builder {
     page: Vec<u8>,
     prefix_len: usize,
     offsets: Vec<u16>,
+    has_leases: bool,
 }
 
 impl Builder {
     fn new(prefix: &[u8], capacity: usize) -> Builder {
         let mut page = Vec::with_capacity(capacity);
         page.extend_from_slice(prefix);
-        Builder { page, prefix_len: prefix.len(), offsets: Vec::new() }
+        Builder { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
     }
 
     /// Appends an entry. Its suffix comes in two pieces.
@@ -426,6 +476,7 @@ impl Builder {
         let offset =
             u16::try_from(self.page.len() - self.prefix_len).expect("a leaf of several keys is a few KiB long");
         self.offsets.push(offset);
+        self.has_leases |= has_lease(value);
         varint::push(&mut self.page, head.len() + tail.len());
         for piece in [head, tail, value] {
             self.page.extend_from_slice(piece);
@@ -451,6 +502,7 @@ impl Builder {
             prefix_len: u32::try_from(self.prefix_len).expect("a key is far below 4 GiB"),
             len: u16::try_from(self.offsets.len()).expect("an entry takes at least 4 bytes"),
             run_end: 0,
+            may_have_leases: self.has_leases,
             extremes: OnceLock::new(),
         }
     }
@@ -468,6 +520,7 @@ impl Leaf {
         }
         for at in 0..self.len() {
             assert_eq!(self.search(&self.key(at)), Ok(at));
+            assert!(self.may_have_leases || self.state(at).lease == 0);
             assert_eq!(self.state(at).pack().as_slice(), self.entry(at).1);
         }
         assert_eq!(self.bytes, self.bytes_of(0..self.len()));

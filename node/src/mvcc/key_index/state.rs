@@ -49,6 +49,11 @@ impl Packed {
     }
 }
 
+/// Whether a packed state has a lease.
+pub(super) fn has_lease(packed: &[u8]) -> bool {
+    packed[0] & HAS_LEASE != 0
+}
+
 impl KeyState {
     /// The bytes of the key and its value. The size of the row tells them, so the index need not keep them.
     /// `escapes` is that of the key, see [`row::escapes`].

@@ -22,8 +22,10 @@ use crate::files::{removal, room};
 
 /// Bytes of rows in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
 pub(crate) const RUN_BYTES_MAX: usize = 16 << 20;
-/// Bytes read from a run at a time. This makes 32 MiB for 512 runs.
+/// Bytes read from a run at a time. Fewer, down to the second number, where that would make more than the third for all runs.
 const READ_BYTES: usize = 64 << 10;
+const READ_BYTES_MIN: usize = 16 << 10;
+const ALL_READ_BYTES: usize = 16 << 20;
 /// The size of a row's head in a run. It has the lengths of key and value.
 const ROW_HEAD_BYTES: usize = 8;
 /// The start of the file's name, which the file has only for a moment.
@@ -187,7 +189,8 @@ impl Sorted {
         match &self.0 {
             Kept::Memory(memory) => Ok(Rows(Walk::Memory(memory, 0))),
             Kept::Disk { file, runs } => {
-                let runs = runs.iter().map(|run| Run::new(file, run.clone())).collect();
+                let read_bytes = (ALL_READ_BYTES / runs.len()).clamp(READ_BYTES_MIN, READ_BYTES);
+                let runs = runs.iter().map(|run| Run::new(file, run.clone(), read_bytes)).collect();
                 let mut merge = Merge { runs, heads: BinaryHeap::new(), shown: false };
                 for (number, run) in merge.runs.iter_mut().enumerate() {
                     if run.advance()? {
@@ -273,6 +276,8 @@ struct Run<'a> {
     /// The part of the file that is not read yet.
     rest: Range<u64>,
     buffer: Vec<u8>,
+    /// The length of the buffer, unless a row is longer.
+    read_bytes: usize,
     /// The place in the buffer of the current row, behind its head.
     at: usize,
     key_bytes: usize,
@@ -280,8 +285,8 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(file: &'a File, rest: Range<u64>) -> Run<'a> {
-        Run { file, rest, buffer: Vec::new(), at: 0, key_bytes: 0, value_bytes: 0 }
+    fn new(file: &'a File, rest: Range<u64>, read_bytes: usize) -> Run<'a> {
+        Run { file, rest, buffer: Vec::new(), read_bytes, at: 0, key_bytes: 0, value_bytes: 0 }
     }
 
     fn row(&self) -> Pair<'_> {
@@ -317,9 +322,11 @@ impl<'a> Run<'a> {
         self.buffer.drain(..self.at);
         self.at = 0;
         // There may be hundreds of runs, and each may have had one large row.
-        self.buffer.shrink_to((2 * READ_BYTES).max(bytes));
+        let wanted = self.read_bytes.max(bytes);
+        self.buffer.shrink_to(wanted);
         let left = usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX);
-        let more = READ_BYTES.max(bytes - held).min(left);
+        let more = (wanted - held).min(left);
+        self.buffer.reserve_exact(more);
         self.buffer.resize(held + more, 0);
         self.file.read_exact_at(&mut self.buffer[held..], self.rest.start)?;
         self.rest.start += more as u64;

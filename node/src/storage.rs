@@ -5,18 +5,22 @@
 //! durable, and [`Storage::persist`] is called from time to time so that little of the log has to be replayed.
 //!
 //! Traps of the engine that are minded here (fjall 3.1): a failed write poisons the database, after which every commit
-//! fails and the process has to stop; the engine compacts only after flushes, so a compaction is nudged by rotating;
+//! fails and the process has to stop; tables are merged only after flushes, so a compaction is nudged by rotating;
 //! FIFO compaction, key-value separation and `clear()` are not used.
 
 mod closing;
 mod damage;
 mod filters;
 mod flusher;
+mod foreign;
+mod helper;
 mod journal;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod memory;
 mod memtables;
+mod merging;
 mod rewriting;
+mod shortening;
 mod tables;
 mod write_back;
 
@@ -29,24 +33,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use self::filters::Filters;
-use self::flusher::Flusher;
+use self::helper::Helper;
 use self::memtables::Memtables;
+use self::merging::Merging;
+use self::rewriting::Rewriting;
 use self::tables::Tables;
 use self::write_back::WriteBack;
 use crate::clock::Stopwatch;
 use crate::files::{self, Shares};
 use bytes::Bytes;
-use fjall::compaction::filter::Factory;
 use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable as _, Snapshot};
-use lsm_tree::{AbstractTree as _, AnyTree, Guard as _};
-use parking_lot::Mutex;
+use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
 
-/// Memory for blocks read from disk.
-pub(crate) const BLOCK_CACHE_BYTES: u64 = 64 << 20;
-/// Journal on disk before the engine flushes what is in it. The least that it allows: a start reads all journals, which takes
-/// a third of a second for each.
+/// Memory for blocks read from disk. Each scan of a large store fills it. The system keeps them too, compressed.
+pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
+/// Journal on disk before the engine flushes what is in it. The least that it allows: a start reads all journals.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Threads for flushes and compactions. One: of two, the engine keeps the first for flushes by having it pass each
 /// compaction on to itself, over and over, while the second compacts, which cost a put a tenth of its CPU and one put in
@@ -214,39 +216,18 @@ pub(crate) fn has_entries(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Refuses what the engine panics at when it opens the store, calls damage, or deletes as its own: among the journals,
-/// the directories of the spaces, and their tables. Other files it leaves alone.
-fn refuse_foreign(store: &Path) -> Result<(), StorageError> {
-    let is_journal = |name: &str| name.strip_suffix(".jnl").is_some_and(|number| number.parse::<u64>().is_ok());
-    refuse_unless(store, |name, kind| {
-        let extension = Path::new(name).extension();
-        !extension.is_some_and(|extension| extension.eq_ignore_ascii_case("jnl"))
-            || (is_journal(name) && kind.is_file())
-    })?;
-    let keyspaces = store.join(KEYSPACES_DIR);
-    refuse_unless(&keyspaces, |name, kind| kind.is_file() || KEYSPACE_DIRS.contains(&name))?;
-    for keyspace in KEYSPACE_DIRS {
-        refuse_unless(&keyspaces.join(keyspace).join(TABLES_DIR), |name, kind| {
-            kind.is_file() && (name.parse::<u64>().is_ok() || name == ".DS_Store" || name.starts_with("._"))
-        })?;
-    }
-    Ok(())
-}
-
-/// Names the first entry of a directory that does not belong there. A missing directory is left to the engine.
-fn refuse_unless(dir: &Path, belongs: impl Fn(&str, fs::FileType) -> bool) -> Result<(), StorageError> {
-    let failed = |source| StorageError::Io { path: dir.to_owned(), source };
-    if !dir.is_dir() {
-        return Ok(());
-    }
-    for entry in fs::read_dir(dir).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let kind = entry.file_type().map_err(failed)?;
-        if !entry.file_name().to_str().is_some_and(|name| belongs(name, kind)) {
-            return Err(StorageError::Foreign { path: entry.path() });
-        }
-    }
-    Ok(())
+/// The options of all spaces. The engine keeps those that a store was made with.
+fn options() -> KeyspaceCreateOptions {
+    KeyspaceCreateOptions::default()
+        .manual_journal_persist(true)
+        .max_memtable_size(u64::MAX)
+        .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+        // Otherwise a compaction keeps a block of rows in memory for each entry of a table's index, until the table
+        // is whole. The entry has the block's last key, which the engine does not copy.
+        .index_block_partitioning_policy(PartitioningPolicy::all(true))
+        // Otherwise the filter of a table is one block of megabytes. Reads load it whole, and a compaction builds its last
+        // one under the lock that every write passes.
+        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
 }
 
 fn engine(what: &'static str) -> impl FnOnce(fjall::Error) -> StorageError {
@@ -266,8 +247,9 @@ enum Engine {
 }
 
 struct Inner {
-    // First, since it has to end before the engine does.
-    _flusher: Flusher,
+    // First, since they have to end before the engine does.
+    _flusher: Helper,
+    merging: Merging,
     path: PathBuf,
     database: Database,
     kv: Keyspace,
@@ -276,13 +258,12 @@ struct Inner {
     /// Commits begun and ended, so that one that hangs can be named.
     begun: AtomicU64,
     ended: AtomicU64,
-    memtables: Memtables,
+    memtables: Arc<Memtables>,
     tables: Tables,
     _write_back: WriteBack,
     /// Whether a read met damage since this was asked last.
     is_suspect: AtomicBool,
-    /// Held while a tree is rewritten. A lock, since commits may have to wait for the end of that.
-    rewriting: Mutex<()>,
+    rewriting: Arc<Rewriting>,
 }
 
 impl Storage {
@@ -294,9 +275,11 @@ impl Storage {
         if !has_entries(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })? {
             Storage::make(path, &make_filter)?;
         }
-        refuse_foreign(path)?;
-        damage::check_before_open(path)?;
-        let inner = tables::free_later(path, || Storage::open_made(path, make_filter, BLOCK_CACHE_BYTES))?;
+        foreign::refuse(path)?;
+        let inner = tables::free_later(path, || {
+            damage::check_before_open(path)?;
+            Storage::open_made(path, make_filter, BLOCK_CACHE_BYTES)
+        })?;
         Ok(Storage(Engine::Fjall(inner)))
     }
 
@@ -350,7 +333,8 @@ impl Storage {
 
     fn open_made(path: &Path, make_filter: MakeRowFilter, block_cache_bytes: u64) -> Result<Arc<Inner>, StorageError> {
         let failed = |source| StorageError::Open { path: path.to_owned(), source: Box::new(source) };
-        let filters: Arc<dyn Factory> = Arc::new(Filters(make_filter));
+        let (_write_back, rewriting) = (WriteBack::start(path), Arc::<Rewriting>::default());
+        let filters = filters::by_space(make_filter, _write_back.pace(), Arc::clone(&rewriting));
         let database = Database::builder(path)
             .cache_size(block_cache_bytes)
             .max_cached_files(Some(Shares::of_this_process().tables))
@@ -358,36 +342,36 @@ impl Storage {
             .journal_compression(CompressionType::None)
             .manual_journal_persist(true)
             .worker_threads(WORKER_THREADS)
-            .with_compaction_filter_factories(Arc::new(move |space| (space == "kv").then(|| Arc::clone(&filters))))
+            .with_compaction_filter_factories(Arc::new(filters))
             .open()
             .map_err(failed)?;
-        flusher::yield_to_requests();
-        let options = || {
-            KeyspaceCreateOptions::default()
-                .manual_journal_persist(true)
-                .max_memtable_size(u64::MAX)
-                .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-                // Otherwise a compaction keeps a block of rows in memory for each entry of a table's index, until the table
-                // is whole. The entry has the block's last key, which the engine does not copy.
-                .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        };
+        helper::yield_to_requests();
         // Rows of `rev` are never looked up one by one.
         let unfiltered = || {
             options()
                 .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0))))
         };
-        let kv = database.keyspace("kv", options).map_err(failed)?;
+        let kv = database.keyspace("kv", || options().compaction_strategy(merging::late())).map_err(failed)?;
         let rev = database.keyspace("rev", unfiltered).map_err(failed)?;
         let sys = database.keyspace("sys", options).map_err(failed)?;
         let (begun, ended) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (memtables, tables) = (Memtables::default(), Tables::default());
-        let _write_back = WriteBack::start(path);
-        let flusher = Flusher::start(database.clone(), [&sys, &kv, &rev].map(Keyspace::clone));
-        let _flusher = flusher.map_err(|source| StorageError::Io { path: path.to_owned(), source })?;
+        let (memtables, tables) = (Arc::<Memtables>::default(), Tables::default());
+        let no_thread = |source| StorageError::Io { path: path.to_owned(), source };
+        let merging = Merging::start(database.clone(), kv.clone()).map_err(no_thread)?;
+        let flusher = flusher::start(flusher::Parts {
+            database: database.clone(),
+            spaces: [&kv, &rev, &sys].map(Keyspace::clone),
+            memtables: Arc::clone(&memtables),
+            rewriting: Arc::clone(&rewriting),
+            pace: _write_back.pace(),
+            worker_merges: merging.is_left_to_worker(),
+        });
+        let _flusher = flusher.map_err(no_thread)?;
         let path = path.to_owned();
         let is_suspect = AtomicBool::new(false);
         Ok(Arc::new(Inner {
             _flusher,
+            merging,
             path,
             database,
             kv,
@@ -397,7 +381,7 @@ impl Storage {
             ended,
             memtables,
             tables,
-            rewriting: Mutex::new(()),
+            rewriting,
             _write_back,
             is_suspect,
         }))
@@ -472,6 +456,7 @@ impl Storage {
     pub(crate) fn persist(&self) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => {
+                inner.merging.check()?;
                 inner.database.persist(PersistMode::SyncAll).map_err(engine("the store can't be synced"))
             }
             #[cfg(any(test, feature = "sim"))]
@@ -542,14 +527,8 @@ impl Storage {
     pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => {
-                for space in inner.spaces() {
-                    // Keeps the files of its tables, however they are compacted meanwhile.
-                    let version = space.tree.current_version();
-                    for table in version.iter_tables() {
-                        damage::check_table(&table.path, table.checksum().into_u128(), pause)?;
-                    }
-                }
-                Ok(())
+                let mut check = |table: &Table| damage::check_table(&table.path, table.checksum().into_u128(), pause);
+                inner.trees().try_for_each(|tree| tables::read_each(tree, &mut check))
             }
             #[cfg(any(test, feature = "sim"))]
             Engine::Memory(_) => Ok(()),
@@ -584,7 +563,7 @@ impl Storage {
             Engine::Fjall(inner) => {
                 // Writes are refused before the disk is full, and tables that nobody needs must not bring that about.
                 let is_short = files::room::left_bytes(&inner.path) < files::room::kept_bytes();
-                inner.tables.look(inner.trees(), if is_short { 0 } else { tables::LOOKS });
+                inner.tables.look(inner.trees(), is_short);
                 inner.memtables.free()
             }
             #[cfg(any(test, feature = "sim"))]
@@ -595,7 +574,7 @@ impl Storage {
 
 impl Inner {
     fn nudge(&self) -> Result<(), StorageError> {
-        // Of one more closed memtable the engine makes writers wait, and these are flushed anyway.
+        // With many closed memtables the engine makes writers wait, and these are flushed anyway.
         for space in self.spaces().into_iter().filter(|space| flusher::may_close(space)) {
             self.close(space).map_err(engine("rows in memory can't be flushed"))?;
         }
@@ -612,6 +591,7 @@ impl Inner {
     }
 
     fn commit(&self, rows: fjall::OwnedWriteBatch) -> Result<(), StorageError> {
+        self.merging.check()?;
         self.wait_for_rewrite();
         self.begun.fetch_add(1, Ordering::AcqRel);
         let result = rows.commit();

@@ -7,16 +7,28 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-/// Bytes that are freed at a time, and the pause behind them.
-const STEP_BYTES: u64 = 8 << 20;
-const PAUSE: Duration = Duration::from_millis(5);
+use super::room;
+use crate::clock::Stopwatch;
+
+/// Bytes that are freed at a time. The pause behind them is as long as that took, within these bounds.
+const STEP_BYTES: u64 = 2 << 20;
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// Files that may wait. Those past that free their room at once.
 const WAITING_MAX: usize = 32;
+/// From so many on, whoever can keep a file does so. The other places are for the log, which can't.
+const WAITING_MANY: usize = 8;
+/// With less room on its disk, a file frees its room at once.
+const ROOM_BYTES_MIN: u64 = 1 << 30;
+
+/// The number of files that wait.
+static WAITING: AtomicUsize = AtomicUsize::new(0);
 
 /// The way to the thread that frees room. `None` if there is none; then all files free their room at once.
 static TO_FREE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
@@ -24,34 +36,45 @@ static TO_FREE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
     std::thread::Builder::new().name("removal".into()).spawn(move || run(&files)).ok().map(|_| sender)
 });
 
-fn run(files: &Receiver<Arc<File>>) {
-    for mut file in files {
-        // Somebody may still read it.
-        while Arc::get_mut(&mut file).is_none() {
-            std::thread::sleep(PAUSE);
+fn run(new: &Receiver<Arc<File>>) {
+    while let Ok(first) = new.recv() {
+        let mut files = vec![first];
+        while !files.is_empty() {
+            files.extend(new.try_iter());
+            // The shortest goes first, since one of many gigabytes takes minutes. Somebody may still read some.
+            let unread = (0..files.len()).filter(|at| Arc::strong_count(&files[*at]) == 1);
+            match unread.min_by_key(|at| nameless_bytes(&files[*at])) {
+                Some(at) if shorten(&files[at]) => continue,
+                Some(at) => {
+                    drop(files.swap_remove(at));
+                    WAITING.fetch_sub(1, Ordering::Relaxed);
+                }
+                None => {}
+            }
+            std::thread::sleep(PAUSE_MIN);
         }
-        shrink(&file);
     }
 }
 
 /// Lets go of a file whose name was removed. Its room becomes free soon, once nobody else has this `Arc`. A file that still has a
 /// name stays as it is.
 pub(crate) fn let_go(file: Arc<File>) {
-    if let Some(to_free) = to_free(&file) {
-        to_free.try_send(file).ok();
+    let Some(to_free) = TO_FREE.as_ref().filter(|_| nameless_bytes(&file) > STEP_BYTES) else { return };
+    if WAITING.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX || to_free.try_send(file).is_err() {
+        WAITING.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Does the same, and waits where many files are on their way.
-pub(crate) fn let_go_in_turn(file: Arc<File>) {
-    if let Some(to_free) = to_free(&file) {
-        to_free.send(file).ok();
-    }
+/// Whether many files are on their way, so that one more should wait.
+pub(crate) fn is_busy() -> bool {
+    WAITING.load(Ordering::Relaxed) >= WAITING_MANY
 }
 
-/// The way to the thread, for a file that is worth it.
-fn to_free(file: &File) -> Option<&'static Sender<Arc<File>>> {
-    TO_FREE.as_ref().filter(|_| is_large(file))
+/// Waits while many files are on their way.
+pub(crate) fn wait_for_turn() {
+    while is_busy() {
+        std::thread::sleep(PAUSE_MAX);
+    }
 }
 
 /// Removes a file. Returns when its room is free. Whoever reads it may finish, if [`named::open`](super::named::open) opened it.
@@ -62,7 +85,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     if let Ok(file) = file
         && file.try_lock().is_ok()
     {
-        shrink(&file);
+        while shorten(&file) {}
     }
     Ok(())
 }
@@ -81,19 +104,19 @@ pub(crate) fn remove_dir_all(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
-fn is_large(file: &File) -> bool {
-    file.metadata().is_ok_and(|facts| facts.nlink() == 0 && facts.len() > STEP_BYTES)
+/// The length of a file. 0 if it has a name.
+fn nameless_bytes(file: &File) -> u64 {
+    file.metadata().ok().filter(|facts| facts.nlink() == 0).map_or(0, |facts| facts.len())
 }
 
-fn shrink(file: &File) {
-    while is_large(file) {
-        let bytes = file.metadata().map_or(0, |facts| facts.len());
-        if file.set_len(bytes.saturating_sub(STEP_BYTES)).is_err() {
-            // The rest becomes free in one piece.
-            return;
-        }
-        std::thread::sleep(PAUSE);
+/// Makes a file one step shorter. Returns false when the rest is to go in one piece.
+fn shorten(file: &File) -> bool {
+    let (bytes, step) = (nameless_bytes(file), Stopwatch::start());
+    if bytes <= STEP_BYTES || room::left_beside(file, 0) < ROOM_BYTES_MIN || file.set_len(bytes - STEP_BYTES).is_err() {
+        return false;
     }
+    std::thread::sleep(step.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
+    true
 }
 
 #[cfg(test)]
@@ -128,11 +151,17 @@ mod tests {
         let seen = read.try_clone().unwrap();
         fs::remove_file(&path).unwrap();
         let_go(Arc::clone(&read));
-        std::thread::sleep(2 * PAUSE);
+        // Others do not wait for it.
+        let other = tempfile::tempfile().unwrap();
+        other.set_len(3 * STEP_BYTES).unwrap();
+        let_go(Arc::new(other.try_clone().unwrap()));
+        while other.metadata().unwrap().len() > STEP_BYTES {
+            std::thread::sleep(PAUSE_MIN);
+        }
         assert_eq!(seen.metadata().unwrap().len(), 2 * STEP_BYTES);
         drop(read);
         while seen.metadata().unwrap().len() > STEP_BYTES {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(PAUSE_MIN);
         }
     }
 

@@ -8,15 +8,20 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use super::journal::{self, Rest};
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError};
+use super::journal::{self, Flushed, Rest, Unflushed};
+use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError, shortening};
 
 /// The keyspace whose rows say how far the store has come.
 const SYS_DIR: &str = KEYSPACE_DIRS[3];
+/// The file that the engine locks while the store is open.
+const LOCK: &str = "lock";
+/// A process that is ending may still have it.
+const LOCK_TRIES: u32 = 50;
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// Names the list of tables in use: its number u64, its checksum u128, a byte for the kind of checksum.
 const CURRENT: &str = "current";
 const CURRENT_BYTES: usize = 8 + 16 + 1;
@@ -31,37 +36,58 @@ const BLOCK_HEAD_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
 const DIFFERS: &str = "it does not fit its checksum";
 
-/// Looks at everything but the tables.
+/// Looks at everything but the tables, and makes the journals ready for the engine.
 ///
 /// # Errors
 /// `Rotten`, with the file and the place in it.
 pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
+    // Nothing may change below an engine that has the store open.
+    if let Ok(lock) = File::open(store.join(LOCK)) {
+        let is_held = |_| {
+            let is_held = matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock));
+            if is_held {
+                std::thread::sleep(LOCK_PAUSE);
+            }
+            is_held
+        };
+        if (0..LOCK_TRIES).all(is_held) {
+            return Err(StorageError::Open { path: store.to_owned(), source: Box::new(fjall::Error::Locked) });
+        }
+        lock.unlock().ok();
+    }
     for keyspace in KEYSPACE_DIRS {
         check_list_of_tables(&store.join(KEYSPACES_DIR).join(keyspace))?;
     }
-    let mut journals = journals(store).map_err(failed(store))?;
-    let (newest, mut newest_batch) = (journals.pop(), 0);
-    for (_, path) in journals {
-        // Synced before the next one was begun, so no crash has torn it.
-        match journal::read(&path, &mut newest_batch).map_err(failed(&path))? {
+    let (journals, mut flushed) = (journals(store).map_err(failed(store))?, shortening::flushed(store));
+    let mut newest_batch = 0;
+    for (at, (_, path)) in journals.iter().enumerate() {
+        let (is_newest, mut unflushed) = (at + 1 == journals.len(), Unflushed::new(flushed));
+        match journal::read(path, &mut newest_batch, &mut unflushed).map_err(failed(path))? {
             Rest::Empty => {}
-            Rest::Torn { offset } | Rest::Hole { offset, .. } | Rest::OutOfOrder { offset } => {
-                return Err(rotten(&path, offset, "a batch can't be read"));
+            Rest::OutOfOrder { offset } => return Err(rotten(path, offset, "a batch is out of order")),
+            // Synced before the next one was begun, so no crash has torn it.
+            Rest::Torn { offset } | Rest::Hole { offset, .. } if !is_newest => {
+                return Err(rotten(path, offset, "a batch can't be read"));
             }
+            // The engine syncs the journal before it flushes rows, so it was whole up to there once.
+            Rest::Hole { offset, next } if is_flushed(store, next)? => {
+                return Err(rotten(path, offset, "a batch can't be read, and later ones are in the tables"));
+            }
+            // A crash of the machine tears so, and what follows is in the log.
+            Rest::Torn { offset } | Rest::Hole { offset, .. } => cut(path, offset)?,
+        }
+        if shortening::replace(path, &unflushed).map_err(failed(path))? {
+            continue;
+        }
+        if is_newest {
+            write_once_more(path).map_err(failed(path))?;
+        } else if unflushed.shorter().is_some() {
+            // No row may stay in this journal while its removal goes from a later one.
+            flushed = Flushed::default();
         }
     }
-    let Some((_, path)) = newest else { return Ok(()) };
-    match journal::read(&path, &mut newest_batch).map_err(failed(&path))? {
-        Rest::Empty => write_once_more(&path).map_err(failed(&path)),
-        Rest::Torn { offset } => cut(&path, offset).and_then(|()| write_once_more(&path).map_err(failed(&path))),
-        Rest::OutOfOrder { offset } => Err(rotten(&path, offset, "a batch is out of order")),
-        Rest::Hole { offset, next } => match is_flushed(store, next)? {
-            // The engine syncs the journal before it flushes rows, so it was whole up to there once.
-            true => Err(rotten(&path, offset, "a batch can't be read, and later ones are in the tables")),
-            // A crash of the machine tears so, and what follows is in the log.
-            false => cut(&path, offset).and_then(|()| write_once_more(&path).map_err(failed(&path))),
-        },
-    }
+    // The process before may have ended right after it replaced a journal.
+    File::open(store).and_then(|dir| dir.sync_all()).map_err(failed(store))
 }
 
 /// Cuts a torn end off the newest journal. The engine does it too, but not where a batch lost a part of a value and has its end.
@@ -108,10 +134,9 @@ fn journals(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 /// Whether a table says how far the store had come with this batch, or a later one.
 fn is_flushed(store: &Path, batch: u64) -> Result<bool, StorageError> {
     let path = store.join(KEYSPACES_DIR).join(SYS_DIR);
-    let tree = Config::new(&path, SequenceNumberCounter::default(), SequenceNumberCounter::default())
-        .open()
-        .map_err(|error| StorageError::Open { path, source: Box::new(error.into()) })?;
-    Ok(tree.get_highest_persisted_seqno().is_some_and(|flushed| flushed >= batch))
+    let flushed =
+        shortening::flushed_in(&path).map_err(|error| StorageError::Open { path, source: Box::new(error.into()) })?;
+    Ok(flushed.is_some_and(|flushed| flushed >= batch))
 }
 
 /// The engine does not look at the list's checksum, and takes a keyspace without a list for one that it may remove.

@@ -1,10 +1,36 @@
-//! Lets the engine's compactions ask a [`RowFilter`] which rows to drop.
+//! Sees each row of the engine's compactions. Asks a [`RowFilter`] which ones to drop, keeps the compaction in step with the disk,
+//! and counts how far a rewrite has come.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
+use super::rewriting::Rewriting;
+use super::write_back::Pace;
 use super::{MakeRowFilter, RowFilter};
 
-pub(super) struct Filters(pub(super) MakeRowFilter);
+/// Bytes of rows between two reports of progress.
+const REPORT_BYTES: usize = 64 << 10;
+
+/// Gives the engine the filters for the space of a name.
+pub(super) fn by_space(
+    make_filter: MakeRowFilter,
+    pace: Pace,
+    rewriting: Arc<Rewriting>,
+) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
+    move |space| {
+        let make_filter = (space == "kv").then(|| Arc::clone(&make_filter));
+        Some(Arc::new(Filters { make_filter, pace: pace.clone(), rewriting: AssertUnwindSafe(Arc::clone(&rewriting)) }))
+    }
+}
+
+struct Filters {
+    make_filter: Option<MakeRowFilter>,
+    pace: Pace,
+    // A panic ends the process.
+    rewriting: AssertUnwindSafe<Arc<Rewriting>>,
+}
 
 impl Factory for Filters {
     fn name(&self) -> &'static str {
@@ -12,15 +38,38 @@ impl Factory for Filters {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter((self.0)()))
+        let rule = self.make_filter.as_ref().map(|make| make());
+        Box::new(Filter { rule, pace: self.pace.clone(), rewriting: Arc::clone(&self.rewriting), rows: 0, bytes: 0 })
     }
 }
 
-struct Filter(Box<dyn RowFilter>);
+struct Filter {
+    rule: Option<Box<dyn RowFilter>>,
+    pace: Pace,
+    rewriting: Arc<Rewriting>,
+    /// Rows since the last report, and their bytes.
+    rows: u64,
+    bytes: usize,
+}
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        // A row is written once under its key, so nothing older can show through where it is taken away.
-        Ok(if self.0.drops(item.key(), &item.value()?) { Verdict::Destroy } else { Verdict::Keep })
+        let (key, value) = (item.key(), item.value()?);
+        let bytes = key.len() + value.len();
+        (self.rows, self.bytes) = (self.rows + 1, self.bytes + bytes);
+        if self.bytes >= REPORT_BYTES {
+            self.rewriting.advance(std::mem::take(&mut self.rows), std::mem::take(&mut self.bytes) as u64);
+        }
+        if self.rule.as_mut().is_some_and(|rule| rule.drops(key, &value)) {
+            // A row is written once under its key, so nothing older can show through where it is taken away.
+            return Ok(Verdict::Destroy);
+        }
+        self.pace.add(bytes);
+        Ok(Verdict::Keep)
+    }
+
+    /// The engine calls this before it takes the lock under which it syncs the last table.
+    fn finish(self: Box<Self>) {
+        self.pace.finish();
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! The engine cuts a journal where it can't read on, and goes on without the rest. That is right for a torn end alone.
 //!
+//! Most rows of a journal are in tables already. The engine passes over them, but takes microseconds for each. So [`Unflushed`] collects the
+//! others on the way, as a shorter journal.
+//!
 //! ```text
 //! batch   1 u8   items u32   number u64   the items   2 + 1 u8   xxh3 of the items u64   "FJL" 3
 //! row     2 u8   kind u8   compression u8   space u64   lengths: key u16, value u32, stored value u32   key   value
@@ -9,10 +12,12 @@
 //! ```
 
 use std::fs::File;
-use std::io::{self, BufReader, ErrorKind, Read, Seek as _, SeekFrom};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
-use xxhash_rust::xxh3::Xxh3Default;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::KEYSPACE_DIRS;
 
 const BATCH: u8 = 1;
 const ROW: u8 = 2;
@@ -40,8 +45,59 @@ pub(super) enum Rest {
     OutOfOrder { offset: u64 },
 }
 
+/// For each space, the number of a batch up to which its rows are in tables.
+pub(super) type Flushed = [Option<u64>; KEYSPACE_DIRS.len()];
+
+/// A journal without the rows that are in tables. The engine would take all of it into memory too.
+#[derive(Default)]
+pub(super) struct Unflushed {
+    flushed: Flushed,
+    bytes: Vec<u8>,
+    is_shorter: bool,
+}
+
+impl Unflushed {
+    pub(super) fn new(flushed: Flushed) -> Unflushed {
+        Unflushed { flushed, ..Unflushed::default() }
+    }
+
+    /// The journal, unless it is the same as before.
+    pub(super) fn shorter(&self) -> Option<&[u8]> {
+        self.is_shorter.then_some(&self.bytes)
+    }
+
+    /// Adds the items of an intact batch.
+    fn add(&mut self, number: u64, mut items: &[u8]) {
+        let (start, mut count) = (self.bytes.len(), 0_u32);
+        self.bytes.resize(start + BATCH_BYTES, BATCH);
+        while let Some(bytes) = item_bytes(items) {
+            let (item, rest) = items.split_at(bytes);
+            items = rest;
+            // The engine's own rule.
+            if let [ROW, _, _, space @ 0..=3, 0, 0, 0, 0, 0, 0, 0, ..] = item
+                && self.flushed[usize::from(*space)].is_some_and(|flushed| number <= flushed)
+            {
+                self.is_shorter = true;
+            } else {
+                self.bytes.extend_from_slice(item);
+                count += 1;
+            }
+        }
+        if count == 0 {
+            return self.bytes.truncate(start);
+        }
+        let (head, kept) = self.bytes[start..].split_at_mut(BATCH_BYTES);
+        head[1..5].copy_from_slice(&count.to_le_bytes());
+        head[5..].copy_from_slice(&number.to_le_bytes());
+        let checksum = xxh3_64(kept);
+        self.bytes.push(END);
+        self.bytes.extend_from_slice(&checksum.to_le_bytes());
+        self.bytes.extend_from_slice(&MAGIC);
+    }
+}
+
 /// Reads a journal from its first batch to its last. `newest` is the highest number of a batch so far, in older journals too.
-pub(super) fn read(path: &Path, newest: &mut u64) -> io::Result<Rest> {
+pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut Unflushed) -> io::Result<Rest> {
     let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
     let (mut offset, mut last) = (0, 0);
     let mut items = Vec::new();
@@ -50,6 +106,7 @@ pub(super) fn read(path: &Path, newest: &mut u64) -> io::Result<Rest> {
             return Ok(Rest::OutOfOrder { offset });
         }
         (offset, last) = (offset + bytes, number);
+        unflushed.add(number, &items);
         *newest = number.max(*newest);
     }
     rest(file.into_inner(), offset, *newest)
@@ -110,21 +167,25 @@ impl Torn {
         let number = u64::from_le_bytes(head[5..].try_into().expect("eight bytes are left"));
         let mut at = BATCH_BYTES;
         for _ in 0..u32_at(head, 1) {
-            at += match rest.get(at..) {
-                Some([ROW, row @ ..]) if row.len() >= ROW_BYTES => {
-                    usize::try_from(payload_bytes(row)).map_or(rest.len(), |bytes| 1 + ROW_BYTES + bytes)
-                }
-                Some([CLEAR, ..]) => 1 + CLEAR_BYTES,
-                _ => break,
-            };
+            let Some(bytes) = rest.get(at..).and_then(item_bytes) else { break };
+            at += bytes;
         }
         Torn { number, bytes: at }
     }
 }
 
+/// The length of the item that these bytes begin with, as its head says.
+fn item_bytes(bytes: &[u8]) -> Option<usize> {
+    match bytes {
+        [ROW, head @ ..] if head.len() >= ROW_BYTES => Some(1 + ROW_BYTES + payload_bytes(head)),
+        [CLEAR, ..] => Some(1 + CLEAR_BYTES),
+        _ => None,
+    }
+}
+
 /// The bytes of a row's key and value, behind its head.
-fn payload_bytes(head: &[u8]) -> u64 {
-    u64::from(u16::from_le_bytes([head[10], head[11]])) + u64::from(u32_at(head, 16))
+fn payload_bytes(head: &[u8]) -> usize {
+    usize::from(u16::from_le_bytes([head[10], head[11]])) + u32_at(head, 16) as usize
 }
 
 /// Whether a batch of rows may begin here: told by its first row's space, so that few places have to be read.
@@ -139,43 +200,47 @@ struct Batch {
 }
 
 /// Reads one batch. `None` when what stands there is no intact one.
-fn batch(from: &mut impl Read, items: &mut Vec<u8>) -> io::Result<Option<Batch>> {
+fn batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<Batch>> {
     match try_batch(from, items) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
         read => read,
     }
 }
 
-fn try_batch(from: &mut impl Read, item: &mut Vec<u8>) -> io::Result<Option<Batch>> {
+fn try_batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<Batch>> {
     let start: [u8; BATCH_BYTES] = array(from)?;
     if start[0] != BATCH {
         return Ok(None);
     }
     let (count, number) = (u32_at(&start, 1), u64::from_le_bytes(start[5..].try_into().expect("eight bytes are left")));
-    let (mut hash, mut bytes) = (Xxh3Default::new(), (BATCH_BYTES + END_BYTES) as u64);
+    items.clear();
     for _ in 0..count {
         let [tag] = array(from)?;
-        item.clear();
-        item.push(tag);
-        let payload_bytes = match tag {
+        items.push(tag);
+        let mut left = match tag {
             ROW => {
                 let head: [u8; ROW_BYTES] = array(from)?;
-                item.extend_from_slice(&head);
+                items.extend_from_slice(&head);
                 payload_bytes(&head)
             }
-            CLEAR => CLEAR_BYTES as u64,
+            CLEAR => CLEAR_BYTES,
             _ => return Ok(None),
         };
         // Memory is taken as bytes come, whatever a damaged length says.
-        if from.take(payload_bytes).read_to_end(item)? as u64 != payload_bytes {
-            return Ok(None);
+        while left > 0 {
+            let there = from.fill_buf()?;
+            let bytes = there.len().min(left);
+            if bytes == 0 {
+                return Ok(None);
+            }
+            items.extend_from_slice(&there[..bytes]);
+            from.consume(bytes);
+            left -= bytes;
         }
-        hash.update(item);
-        bytes += item.len() as u64;
     }
     let end: [u8; END_BYTES] = array(from)?;
-    let is_intact = end[0] == END && end[1..9] == hash.digest().to_le_bytes() && end[9..] == MAGIC;
-    Ok(is_intact.then_some(Batch { number, bytes }))
+    let is_intact = end[0] == END && end[1..9] == xxh3_64(items).to_le_bytes() && end[9..] == MAGIC;
+    Ok(is_intact.then_some(Batch { number, bytes: (BATCH_BYTES + items.len() + END_BYTES) as u64 }))
 }
 
 fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {

@@ -37,6 +37,22 @@ impl Memtables {
         }
     }
 
+    /// All closed memtables of a tree, the oldest first. `None` unless it is sure that these are all. The caller holds the tree's lock
+    /// for flushes, so none can go meanwhile.
+    pub(super) fn closed(&self, number: usize, tree: &AnyTree) -> Option<Vec<Arc<Memtable>>> {
+        let (active, count) = (tree.active_memtable().id(), tree.sealed_memtable_count());
+        if tree.active_memtable().id() != active {
+            return None;
+        }
+        // The engine numbers them in order, and flushes the oldest first. Those that it has closed at the start were never noted.
+        let held = self.0.lock();
+        let retired = held.retired.iter().filter(|(of, _)| *of == number).map(|(_, memtable)| memtable);
+        let known = retired.chain(held.active.get(number));
+        (active.checked_sub(count as u64)?..active)
+            .map(|id| known.clone().find(|one| one.id() == id).cloned())
+            .collect()
+    }
+
     /// Bytes of rows that are in no table yet. The engine's own count has a memtable for a moment after its table is there.
     pub(super) fn unflushed_bytes<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone) -> u64 {
         self.note(trees.clone());

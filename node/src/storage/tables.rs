@@ -2,79 +2,98 @@
 //!
 //! The engine (lsm-tree 3.1) deletes the files of tables that a compaction has replaced when it lets go of them, and it does
 //! that under the lock that every read and write passes. Files of 64 MB take milliseconds each, and a rewrite of the store
-//! replaces them all. With a reference held here, they live on until [`Tables::free`] is called from a thread of upkeep. Their
-//! room then becomes free little by little.
+//! replaces them all. With a reference held here, they live on until the engine has let go of them. A thread of upkeep
+//! then deletes them, and their room becomes free little by little.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lsm_tree::{AbstractTree as _, AnyTree};
+use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 use crate::files::{Shares, removal, room};
 
-/// How many looks long tables are kept that are not in use any more, if the disk has room for them. The engine lets go of them at
-/// its next flush, which many writes bring about within a second or two.
-pub(super) const LOOKS: u64 = 100;
 /// With less room on the disk, a start waits until old tables are gone.
 const START_ROOM_BYTES: u64 = 2 << 30;
 
-/// The tables of one or more trees, as they were at the last looks.
-// A lock, since the clock thread looks and the disk thread frees all; held for pointers only.
+/// The tables of one or more trees, by the number of the tree.
+// A lock, since the clock thread looks and the disk thread frees all; held while a few files lose their names.
 #[derive(Default)]
-pub(super) struct Tables(Mutex<Seen>);
+pub(super) struct Tables(Mutex<Vec<Seen>>);
 
+/// The tables of one tree. The engine numbers the versions of its list of tables, and keeps the last few.
 #[derive(Default)]
 struct Seen {
-    looks: u64,
-    /// Whether replaced tables stay, however old they are.
-    are_held: bool,
-    /// The newest version of each tree with its number, by the number of the tree.
-    newest: Vec<(u64, Version)>,
-    /// Versions that others have replaced, the first ones first, each with the number of the look that found it replaced.
-    versions: VecDeque<(u64, Version)>,
+    /// The version at the last look, and its tables.
+    version: Option<u64>,
+    in_use: Vec<Table>,
+    /// Tables that others have replaced, each with the last version in which it was seen.
+    replaced: Vec<(u64, Table)>,
 }
 
-/// The files of tables in use.
-type InUse = HashSet<Arc<PathBuf>>;
-/// Holds the tables of a version, and lets go of them when it is called. The engine does not let a version's type be named.
-type Version = Box<dyn FnOnce(&InUse, LetGo) + Send>;
-/// Lets go of a file whose name was removed.
-type LetGo = fn(Arc<File>);
-
 impl Tables {
-    /// Notes which tables are in use, and frees those that have not been for so many looks. Always called with the same trees.
-    pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, looks: u64) {
-        let mut old = Vec::new();
-        let mut seen = self.0.lock();
-        seen.looks += 1;
-        let now = seen.looks;
-        seen.note(trees.clone());
-        while !seen.are_held && seen.versions.front().is_some_and(|(look, _)| look + looks < now) {
-            old.extend(seen.versions.pop_front());
+    /// Notes which tables are in use, and deletes some of those that the engine has let go of. Deletes all of them if the disk
+    /// `is_short` of room. Returns whether any are left. Always called with the same trees.
+    pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, is_short: bool) -> bool {
+        let mut all = self.0.lock();
+        all.resize_with(trees.clone().count(), Seen::default);
+        let mut are_left = false;
+        for (seen, tree) in all.iter_mut().zip(trees) {
+            let oldest = seen.note(tree).saturating_sub(tree.version_free_list_len() as u64);
+            let goes = |(version, _): &mut (u64, Table)| *version < oldest && (is_short || !removal::is_busy());
+            seen.replaced.extract_if(.., goes).for_each(|(_, table)| let_go(table));
+            are_left |= seen.replaced.iter().any(|(version, _)| *version < oldest);
         }
-        drop(seen);
-        free(old, trees, removal::let_go);
+        are_left
     }
 
-    /// Keeps replaced tables until [`Tables::free`] is called or this is dropped.
-    pub(super) fn hold(&self) -> Held<'_> {
-        self.0.lock().are_held = true;
-        Held(self)
+    /// Deletes all tables that the engine has let go of. Takes as long as it takes until most of their room is free.
+    pub(super) fn free<'a>(&self, trees: &(impl Iterator<Item = &'a AnyTree> + Clone)) {
+        while self.look(trees.clone(), false) {
+            removal::wait_for_turn();
+        }
     }
+}
 
-    /// Frees all tables that are not in use. Takes as long as it takes until most of their room is free.
-    pub(super) fn free<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone) {
-        let mut seen = self.0.lock();
-        seen.note(trees.clone());
-        let versions = std::mem::take(&mut seen.versions);
-        drop(seen);
-        free(versions, trees, removal::let_go_in_turn);
+impl Seen {
+    /// Returns the version that the tree has now.
+    fn note(&mut self, tree: &AnyTree) -> u64 {
+        let now = tree.current_version();
+        let before = self.version.replace(now.id());
+        if before != self.version {
+            let ids: HashSet<_> = now.iter_tables().map(Table::id).collect();
+            let tables = std::mem::replace(&mut self.in_use, now.iter_tables().cloned().collect());
+            let replaced = tables.into_iter().filter(|table| !ids.contains(&table.id()));
+            self.replaced.extend(replaced.map(|table| (before.unwrap_or(0), table)));
+        }
+        now.id()
     }
+}
+
+/// Lets go of a table. That deletes it, if it was replaced and nobody else has it.
+fn let_go(table: Table) {
+    let file = File::options().write(true).open(&*table.path);
+    drop(table);
+    if let Ok(file) = file {
+        removal::let_go(Arc::new(file));
+    }
+}
+
+/// Shows the tables of a tree to `read`, which may take long. Leaves out those that are replaced before it is their turn.
+pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Result<(), E>) -> Result<(), E> {
+    let ids: Vec<_> = tree.current_version().iter_tables().map(Table::id).collect();
+    for id in ids {
+        let Some(table) = tree.current_version().iter_tables().find(|table| table.id() == id).cloned() else {
+            continue;
+        };
+        read(&table)?;
+        let_go(table);
+    }
+    Ok(())
 }
 
 /// The directories in which a store has its tables.
@@ -96,91 +115,55 @@ pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
     let mut files: Vec<File> = files.collect();
     let opened = open();
     files.retain(|file| file.metadata().is_ok_and(|facts| facts.nlink() == 0));
-    let free = move || files.into_iter().map(Arc::new).for_each(removal::let_go_in_turn);
+    let free = move || {
+        for file in files {
+            removal::wait_for_turn();
+            removal::let_go(Arc::new(file));
+        }
+    };
     // Without a thread, the room becomes free here.
     std::thread::Builder::new().name("removal".into()).spawn(free).ok();
     opened
 }
 
-pub(super) struct Held<'a>(&'a Tables);
-
-impl Drop for Held<'_> {
-    fn drop(&mut self) {
-        self.0.0.lock().are_held = false;
-    }
-}
-
-impl Seen {
-    fn note<'a>(&mut self, trees: impl Iterator<Item = &'a AnyTree>) {
-        for (number, tree) in trees.enumerate() {
-            let version = tree.current_version();
-            let id = version.id();
-            if self.newest.get(number).is_some_and(|(known, _)| *known == id) {
-                continue;
-            }
-            let free = move |in_use: &InUse, let_go: LetGo| {
-                let tables: Vec<_> =
-                    version.iter_tables().filter(|table| !in_use.contains(&table.path)).cloned().collect();
-                drop(version);
-                for table in tables {
-                    let file = File::options().write(true).open(&*table.path);
-                    // Deletes the file, unless another version has the table.
-                    drop(table);
-                    if let Ok(file) = file {
-                        let_go(Arc::new(file));
-                    }
-                }
-            };
-            let newest: (u64, Version) = (id, Box::new(free));
-            match self.newest.get_mut(number) {
-                Some(place) => self.versions.push_back((self.looks, std::mem::replace(place, newest).1)),
-                None => self.newest.push(newest),
-            }
-        }
-    }
-}
-
-fn free<'a>(
-    versions: impl IntoIterator<Item = (u64, Version)>,
-    trees: impl Iterator<Item = &'a AnyTree>,
-    let_go: LetGo,
-) {
-    let mut versions = versions.into_iter().peekable();
-    if versions.peek().is_none() {
-        return;
-    }
-    let in_use: InUse = trees
-        .flat_map(|tree| tree.current_version().iter_tables().map(|table| Arc::clone(&table.path)).collect::<Vec<_>>())
-        .collect();
-    for (_, free) in versions {
-        free(&in_use, let_go);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::filter::Floor;
-    use crate::storage::{Engine, Space, Storage};
+
+    /// A tree with two tables.
+    fn tree(dir: &Path) -> AnyTree {
+        let counter = lsm_tree::SequenceNumberCounter::default;
+        let tree = lsm_tree::Config::new(dir, counter(), counter()).open().unwrap();
+        for key in ["a", "b"] {
+            tree.insert(key, "1", 0);
+            tree.flush_active_memtable(0).unwrap();
+        }
+        tree
+    }
+
+    fn files(dir: &Path) -> usize {
+        fs::read_dir(dir.join(TABLES_DIR)).unwrap().count()
+    }
 
     #[test]
-    fn replaced_tables_are_kept_for_as_many_looks_as_there_is_room() {
+    fn the_engine_never_deletes_a_replaced_table_however_long_it_keeps_it() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
-        let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
-        let kept_after_a_flush = |looks| {
-            inner.tables.look(inner.trees(), looks);
-            let mut batch = storage.batch();
-            batch.put(Space::Kv, "a", "1");
-            batch.commit().unwrap();
-            let tree = &inner.kv.tree;
-            tree.rotate_memtable().unwrap();
-            tree.flush(&tree.get_flush_lock(), 0).unwrap();
-            inner.tables.look(inner.trees(), looks);
-            inner.tables.look(inner.trees(), looks);
-            inner.tables.0.lock().versions.len()
-        };
-        assert!(kept_after_a_flush(LOOKS) > 0);
-        assert_eq!(kept_after_a_flush(0), 0);
+        let (tree, tables) = (tree(dir.path()), Tables::default());
+        let look = || tables.look([&tree].into_iter(), true);
+        look();
+        tree.major_compact(u64::MAX, 0).unwrap();
+        assert!((0..1_000).all(|_| !look()));
+        tree.get_version_history_lock().maintenance(dir.path(), u64::MAX).unwrap();
+        assert_eq!(files(dir.path()), 3);
+        look();
+        assert_eq!(files(dir.path()), 1);
+    }
+
+    #[test]
+    fn a_slow_reader_keeps_only_the_table_that_it_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let (tree, mut seen) = (tree(dir.path()), Vec::new());
+        read_each(&tree, |_| tree.major_compact(u64::MAX, u64::MAX).map(|()| seen.push(files(dir.path())))).unwrap();
+        assert_eq!((seen, files(dir.path())), (vec![2], 1));
     }
 }

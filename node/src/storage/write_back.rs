@@ -4,14 +4,20 @@
 //! write passes. The system may keep tens of megabytes of such a file in memory until then, and writes stand still for as long
 //! as the disk takes for them. The thread here syncs these files all the time, so that little is left to do under a lock.
 //!
+//! A compaction may write faster than the disk. Each sync would then be larger than the one before, and the log would wait behind it. So
+//! a compaction waits for the thread, see [`Pace`].
+//!
 //! The thread has the journals open, so that their room becomes free little by little once the engine has removed them.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
 use super::tables;
 use crate::files::removal;
@@ -21,6 +27,10 @@ const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// A file is synced when it has grown by this. A sync of the log may wait for it, for about a millisecond.
 const GROWN_BYTES: u64 = 256 << 10;
+/// Bytes of rows that a compaction writes while those before them are synced, and how long it waits for that at most. So a disk with
+/// slow syncs still gets 40 MB a second.
+const AHEAD_BYTES: usize = 1 << 20;
+const WAIT_MAX: Duration = Duration::from_millis(25);
 /// How many of the newest files in a directory are looked at. Of the tables, that of a compaction and those of flushes beside it
 /// may grow. Of the journals, the engine has some sixteen at most.
 const TABLES_MAX: usize = 4;
@@ -29,30 +39,79 @@ const JOURNALS_MAX: usize = 32;
 const BLOCK_BYTES: u64 = 512;
 
 /// The thread works for as long as this is there.
-pub(super) struct WriteBack(#[expect(dead_code, reason = "the thread looks whether it is there")] Arc<()>);
+pub(super) struct WriteBack(Arc<Shared>);
+
+struct Shared {
+    call: Sender<()>,
+    /// Whether writers of tables are behind, and so do not wait.
+    is_in_hurry: AtomicBool,
+}
 
 impl WriteBack {
     /// Starts the thread for the store in this directory. Without a thread, writes wait longer for the disk now and then.
     pub(super) fn start(store: &Path) -> WriteBack {
         let mut folders = Vec::from(tables::dirs(store).map(|dir| Folder::new(dir, TABLES_MAX)));
         folders.push(Folder::new(store.to_owned(), JOURNALS_MAX));
-        let wanted = Arc::new(());
-        let is_wanted = Arc::downgrade(&wanted);
-        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut folders, &is_wanted)).ok();
-        WriteBack(wanted)
+        // Without a place in between, so a call gets through only between two rounds.
+        let (call, calls) = bounded(0);
+        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut folders, &calls)).ok();
+        WriteBack(Arc::new(Shared { call, is_in_hurry: AtomicBool::new(false) }))
+    }
+
+    pub(super) fn pace(&self) -> Pace {
+        Pace { shared: Arc::downgrade(&self.0), bytes: 0 }
     }
 }
 
-fn run(folders: &mut [Folder], is_wanted: &Weak<()>) {
+/// Keeps a writer of tables from getting far ahead of the disk.
+#[derive(Clone)]
+pub(super) struct Pace {
+    shared: Weak<Shared>,
+    /// Bytes since the last call.
+    bytes: usize,
+}
+
+impl Pace {
+    /// Notes that bytes are written. May wait for the disk.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= AHEAD_BYTES {
+            self.bytes = 0;
+            self.next_round();
+        }
+    }
+
+    /// Waits until next to all that was written is synced: one round has to begin and to end.
+    pub(super) fn finish(&self) {
+        self.next_round();
+        self.next_round();
+    }
+
+    /// Ends the waiting for all writers, or brings it back.
+    pub(super) fn set_hurry(&self, is_in_hurry: bool) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.is_in_hurry.store(is_in_hurry, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits for the end of the thread's round over the files, and has it begin the next.
+    fn next_round(&self) {
+        if let Some(shared) = self.shared.upgrade().filter(|shared| !shared.is_in_hurry.load(Ordering::Relaxed)) {
+            // The engine's own sync covers the file anyway.
+            shared.call.send_timeout((), WAIT_MAX).ok();
+        }
+    }
+}
+
+fn run(folders: &mut [Folder], calls: &Receiver<()>) {
     let mut pause = PAUSE_MAX;
-    while is_wanted.strong_count() > 0 {
+    while calls.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
         let mut synced = false;
         for folder in &mut *folders {
             // The engine syncs the same files, and says what is wrong with them.
             synced |= folder.sync().unwrap_or(false);
         }
         pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
-        std::thread::sleep(pause);
     }
 }
 
@@ -153,5 +212,18 @@ mod tests {
         grow("11", GROWN_BYTES);
         assert_eq!(synced(), (true, vec![10, 11]));
         assert_eq!(synced(), (false, vec![10, 11]));
+    }
+
+    #[test]
+    fn a_writer_calls_for_a_round_after_each_part_and_for_two_at_its_end() {
+        let (call, calls) = bounded(100);
+        let write_back = WriteBack(Arc::new(Shared { call, is_in_hurry: AtomicBool::new(false) }));
+        let mut pace = write_back.pace();
+        (0..7).for_each(|_| pace.add(AHEAD_BYTES / 2));
+        pace.finish();
+        write_back.pace().set_hurry(true);
+        pace.add(AHEAD_BYTES);
+        drop(write_back);
+        assert_eq!(calls.iter().count(), 3 + 2);
     }
 }

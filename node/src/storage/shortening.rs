@@ -1,0 +1,137 @@
+//! Replaces journals by shorter ones before the engine reads them, see [`Unflushed`].
+//!
+//! The engine makes the same store of the old and of the new journal. So a crash may leave either one, and where something fails
+//! here, the old one stays.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
+
+use super::journal::{Flushed, Unflushed};
+use super::{KEYSPACE_DIRS, KEYSPACES_DIR};
+use crate::files::removal;
+
+/// The name of a journal until it is whole.
+const HALF: &str = "journal.new";
+
+/// The highest number of a batch that has rows in the tables in this directory.
+pub(super) fn flushed_in(keyspace: &Path) -> lsm_tree::Result<Option<u64>> {
+    // The process before may have ended between a new list of tables and this sync.
+    File::open(keyspace)?.sync_all()?;
+    let tree = Config::new(keyspace, SequenceNumberCounter::default(), SequenceNumberCounter::default()).open()?;
+    Ok(tree.get_highest_persisted_seqno())
+}
+
+/// The same for all spaces. If tables can't be read, the engine says so later.
+pub(super) fn flushed(store: &Path) -> Flushed {
+    let [own, kv, rev, sys] =
+        KEYSPACE_DIRS.map(|keyspace| flushed_in(&store.join(KEYSPACES_DIR).join(keyspace)).ok().flatten());
+    // The last flushed batch of `sys` stays in the journal. By it, damage before it is told from a torn end.
+    [own, kv, rev, sys.and_then(|batch| batch.checked_sub(1))]
+}
+
+/// Returns whether the journal was replaced. The new one is durable then.
+pub(super) fn replace(journal: &Path, unflushed: &Unflushed) -> io::Result<bool> {
+    let Some(bytes) = unflushed.shorter() else { return Ok(false) };
+    let (old, half) = (File::options().write(true).open(journal)?, journal.with_file_name(HALF));
+    let written = File::create(&half).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
+    if written.and_then(|()| fs::rename(&half, journal)).is_err() {
+        // The disk may be full.
+        fs::remove_file(&half).ok();
+        return Ok(false);
+    }
+    // The engine goes on writing to the new file, so the old one must not come back.
+    journal.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())?;
+    removal::let_go(Arc::new(old));
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::filter::Floor;
+    use crate::storage::{Engine, Space, Storage};
+
+    fn open(store: &Path) -> Storage {
+        Storage::open(store, Floor::new().filters()).unwrap()
+    }
+
+    /// Commits a row of 1,000 bytes to each space, and removes the row of two commits before.
+    fn commit(storage: &Storage, number: u8) {
+        let mut batch = storage.batch();
+        for space in Space::ALL {
+            batch.put(space, vec![number], vec![number; 1_000]);
+            batch.remove(space, vec![number.wrapping_sub(2)]);
+        }
+        batch.commit().unwrap();
+        storage.persist().unwrap();
+    }
+
+    fn flush(storage: &Storage, space: Space) {
+        let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
+        inner.space(space).rotate_memtable_and_wait().unwrap();
+    }
+
+    fn assert_last_commit(storage: &Storage, number: u8) {
+        for space in Space::ALL {
+            let values: Vec<_> = storage.view().all(space).map(|row| row.unwrap().1).collect();
+            assert_eq!(values, [vec![number - 1; 1_000], vec![number; 1_000]], "{space:?}");
+        }
+    }
+
+    #[test]
+    fn a_start_keeps_only_the_rows_that_are_in_no_table() {
+        for (is_hindered, rows) in [(false, 2 + 1 + 1), (true, 9)] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = dir.path().join("store");
+            let storage = open(&store);
+            for (number, space) in (0..).zip(Space::ALL) {
+                commit(&storage, number);
+                flush(&storage, space);
+            }
+            drop(storage);
+            let half = store.join(HALF);
+            if is_hindered { fs::create_dir(half) } else { fs::write(half, [1; 20_000]) }.unwrap();
+            let storage = open(&store);
+            assert_eq!(fs::metadata(store.join("0.jnl")).unwrap().len() / 1_000, rows);
+            assert_last_commit(&storage, 2);
+            commit(&storage, 3);
+            drop(storage);
+            assert_last_commit(&open(&store), 3);
+        }
+    }
+
+    #[test]
+    fn the_journal_of_an_open_store_is_left_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        let storage = open(&store);
+        commit(&storage, 0);
+        flush(&storage, Space::Kv);
+        assert!(Storage::open(&store, Floor::new().filters()).is_err());
+        commit(&storage, 1);
+        drop(storage);
+        assert_last_commit(&open(&store), 1);
+    }
+
+    #[test]
+    fn damage_in_a_shorter_journal_is_not_taken_for_a_torn_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        let storage = open(&store);
+        commit(&storage, 0);
+        let mut batch = storage.batch();
+        batch.put(Space::Sys, "state", "later");
+        batch.commit().unwrap();
+        flush(&storage, Space::Sys);
+        drop(storage);
+        drop(open(&store));
+        let mut journal = fs::read(store.join("0.jnl")).unwrap();
+        journal[500] ^= 1;
+        fs::write(store.join("0.jnl"), journal).unwrap();
+        assert!(Storage::open(&store, Floor::new().filters()).is_err_and(|error| error.is_damage()));
+    }
+}

@@ -83,6 +83,9 @@ pub(crate) enum Length {
     Whole,
 }
 
+/// No pause should be longer.
+pub(crate) const LONG_PAUSE: Duration = Duration::from_millis(50);
+
 /// The measurements of a run.
 pub(crate) struct Run {
     pub(crate) calls: u64,
@@ -91,6 +94,8 @@ pub(crate) struct Run {
     pub(crate) latency_us: Histogram<u64>,
     /// The longest time without any answer.
     pub(crate) pause: Duration,
+    /// How often that was longer than [`LONG_PAUSE`].
+    pub(crate) long_pauses: u64,
     pub(crate) resident_bytes: u64,
 }
 
@@ -150,6 +155,7 @@ struct Shared<'a> {
     stopping: bool,
     last_answer: Instant,
     pause: Duration,
+    long_pauses: u64,
 }
 
 impl Shared<'_> {
@@ -159,6 +165,7 @@ impl Shared<'_> {
         }
         self.calls += 1;
         self.pause = self.pause.max(now - self.last_answer);
+        self.long_pauses += u64::from(now - self.last_answer > LONG_PAUSE);
         self.last_answer = now;
         let micros = u64::try_from((now - begun).as_micros()).unwrap_or(u64::MAX);
         self.latency_us.saturating_record(micros);
@@ -179,6 +186,7 @@ pub(crate) fn run(target: &Target, clients: usize, workload: &mut dyn Workload, 
         stopping: false,
         last_answer: now(),
         pause: Duration::ZERO,
+        long_pauses: 0,
     });
     let taken = block_on(async {
         let members = target.endpoints.len();
@@ -203,9 +211,8 @@ pub(crate) fn run(target: &Target, clients: usize, workload: &mut dyn Workload, 
             }
         }
     })?;
-    let shared = shared.into_inner();
-    let (calls, latency_us, pause) = (shared.calls, shared.latency_us, shared.pause);
-    Ok(Run { calls, taken, latency_us, pause, resident_bytes: resident_bytes(processes) })
+    let Shared { calls, latency_us, pause, long_pauses, .. } = shared.into_inner();
+    Ok(Run { calls, taken, latency_us, pause, long_pauses, resident_bytes: resident_bytes(processes) })
 }
 
 /// Lets the clients run for the warm-up, then for the measured time, and stops them.

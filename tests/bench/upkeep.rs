@@ -1,5 +1,5 @@
 //! The rows of upkeep on a large store: puts beside a compaction of its history, beside a defragmentation and beside a
-//! snapshot, and a restart after kill -9 in the middle of puts.
+//! snapshot, a restart after kill -9 in the middle of puts, and gets of random keys.
 //!
 //! One server at a time has its store on the disk. Memory is the most that was seen while the row ran.
 
@@ -14,10 +14,10 @@ use kuorum_tests::member::Member;
 use kuorum_tests::process::resident_bytes;
 use kuorum_tests::subject::Subject;
 
-use super::load::{Length, Run, Workload, block_on};
+use super::load::{LONG_PAUSE, Length, Run, Workload, block_on};
 use super::report::{Measure, Report};
 use super::stages::{End, FILLING_CLIENTS, Plan, in_row, process, restart_member, run_load, thousands};
-use super::workloads::{BulkFill, Fill, Keys, Puts, Source};
+use super::workloads::{BulkFill, Fill, Keys, Puts, Reads, Source};
 
 /// Clients that fill the store.
 const CLIENTS: usize = 100;
@@ -61,7 +61,8 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     ]
     .map(|(what, upkeep)| (name(&format!("put, {clients} clients, beside {what}")), name(what), upkeep));
     let restart = name("restart after kill -9 beside puts until the first get");
-    if !beside.iter().flat_map(|(puts, alone, _)| [puts, alone]).chain([&restart]).any(|row| plan.wants(row)) {
+    let gets = name(&format!("get, {clients} clients, after the restart"));
+    if !beside.iter().flat_map(|(puts, alone, _)| [puts, alone]).chain([&restart, &gets]).any(|row| plan.wants(row)) {
         return Ok(());
     }
     for subject in plan.subjects() {
@@ -75,6 +76,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         for (puts, alone, upkeep) in &beside {
             let (run, took) = run_beside(&member, (clients, source()), *upkeep, plan).map_err(in_row(puts, &member))?;
             report.add(puts, subject.name, Measure::of(&run));
+            report.say(format!("{puts}: {} had {} pauses over {LONG_PAUSE:?}.", subject.name, run.long_pauses));
             if !matches!(upkeep, Upkeep::Nothing) {
                 report.add(alone, subject.name, Measure::of_wait(took, run.resident_bytes));
             }
@@ -87,8 +89,11 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
         run_load(&member, clients, &mut Puts { source: source(), left: u64::MAX }, plan.length())?;
         let took = restart_member(&mut member, End::Killed, keys, plan.seed).map_err(in_row(&restart, &member))?;
         report.add(&restart, subject.name, Measure::of_wait(took, resident_bytes(&[process(&member)])));
+        let mut reads = Reads { source: source(), span: 1, serializable: false };
+        report.add(&gets, subject.name, Measure::of(&run_load(&member, clients, &mut reads, plan.length())?));
     }
     report.print_row(&restart);
+    report.print_row(&gets);
     Ok(())
 }
 

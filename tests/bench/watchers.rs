@@ -18,7 +18,7 @@ use kuorum_tests::random::Random;
 use prost::Message as _;
 use tokio::sync::Notify;
 
-use super::load::{Connection, Endpoint, Run, block_on, new_histogram};
+use super::load::{Connection, Endpoint, LONG_PAUSE, Run, block_on, new_histogram};
 use super::workloads::{Keys, PUT, Source};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -82,6 +82,7 @@ struct Shared {
     latency_us: Histogram<u64>,
     last_event: Instant,
     pause: Duration,
+    long_pauses: u64,
 }
 
 /// Measures delivery for `measured`, after `warm_up`. Each delivered event counts as a call in the result.
@@ -103,6 +104,7 @@ pub(crate) fn run(
         latency_us: new_histogram(),
         last_event: now(),
         pause: Duration::ZERO,
+        long_pauses: 0,
     });
     let progress = Notify::new();
     let per_connection = WATCHERS_PER_STREAM * STREAMS_PER_CONNECTION;
@@ -134,6 +136,7 @@ pub(crate) fn run(
         taken,
         latency_us: shared.latency_us,
         pause: shared.pause,
+        long_pauses: shared.long_pauses,
         resident_bytes: resident_bytes(&[process]),
     })
 }
@@ -219,6 +222,7 @@ impl Shared {
         }
         self.counted += 1;
         self.pause = self.pause.max(now - self.last_event);
+        self.long_pauses += u64::from(now - self.last_event > LONG_PAUSE);
         self.last_event = now;
         let kv = bytes_of(event, FIELD_EVENT_KV)?;
         let sent = bytes_of(kv, FIELD_KV_VALUE)?.first_chunk::<TIME_BYTES>().ok_or("an event without a time")?;

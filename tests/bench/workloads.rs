@@ -240,7 +240,7 @@ impl Workload for Reads {
 
     fn answered(&mut self, _client: usize, message: &[u8]) -> Result<(), String> {
         // An answer without its keys would be fast, so its size is checked.
-        let bytes = usize::try_from(self.span).expect("a span fits") * (VALUE_BYTES + 32);
+        let bytes = usize::try_from(self.span).expect("a span fits") * (self.source.values.value_bytes + 32);
         match message.len() >= bytes {
             true => Ok(()),
             false => Err(format!("{} bytes in answer to a read of {} keys", message.len(), self.span)),

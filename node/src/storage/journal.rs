@@ -30,6 +30,9 @@ const CLEAR_BYTES: usize = 8;
 const END_BYTES: usize = 1 + 8 + 4;
 const MAGIC: [u8; 4] = *b"FJL\x03";
 
+/// No store has so many batches. At twice as many the engine panics.
+const NUMBER_MAX: u64 = 1 << 62;
+
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// The part of a journal behind its last readable batch.
@@ -41,7 +44,7 @@ pub(super) enum Rest {
     Torn { offset: u64 },
     /// Something unreadable, and then an intact batch with this number.
     Hole { offset: u64, next: u64 },
-    /// A batch whose number is lower than the one before, which no crash leaves.
+    /// A batch whose number is not above the one before, or far too high. No crash leaves that, and no checksum covers the number.
     OutOfOrder { offset: u64 },
 }
 
@@ -73,9 +76,10 @@ impl Unflushed {
         while let Some(bytes) = item_bytes(items) {
             let (item, rest) = items.split_at(bytes);
             items = rest;
-            // The engine's own rule.
+            // The last flushed batch of each space stays. By it, damage before it is told from a torn end, and a later batch
+            // with a damaged number is not taken for a flushed one.
             if let [ROW, _, _, space @ 0..=3, 0, 0, 0, 0, 0, 0, 0, ..] = item
-                && self.flushed[usize::from(*space)].is_some_and(|flushed| number <= flushed)
+                && self.flushed[usize::from(*space)].is_some_and(|flushed| number < flushed)
             {
                 self.is_shorter = true;
             } else {
@@ -102,7 +106,7 @@ pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut Unflushed) -> 
     let (mut offset, mut last) = (0, 0);
     let mut items = Vec::new();
     while let Some(Batch { number, bytes }) = batch(&mut file, &mut items)? {
-        if number < last {
+        if (number <= last && offset > 0) || number > NUMBER_MAX {
             return Ok(Rest::OutOfOrder { offset });
         }
         (offset, last) = (offset + bytes, number);

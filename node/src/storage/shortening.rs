@@ -27,10 +27,7 @@ pub(super) fn flushed_in(keyspace: &Path) -> lsm_tree::Result<Option<u64>> {
 
 /// The same for all spaces. If tables can't be read, the engine says so later.
 pub(super) fn flushed(store: &Path) -> Flushed {
-    let [own, kv, rev, sys] =
-        KEYSPACE_DIRS.map(|keyspace| flushed_in(&store.join(KEYSPACES_DIR).join(keyspace)).ok().flatten());
-    // The last flushed batch of `sys` stays in the journal. By it, damage before it is told from a torn end.
-    [own, kv, rev, sys.and_then(|batch| batch.checked_sub(1))]
+    KEYSPACE_DIRS.map(|keyspace| flushed_in(&store.join(KEYSPACES_DIR).join(keyspace)).ok().flatten())
 }
 
 /// Returns whether the journal was replaced. The new one is durable then.
@@ -83,8 +80,8 @@ mod tests {
     }
 
     #[test]
-    fn a_start_keeps_only_the_rows_that_are_in_no_table() {
-        for (is_hindered, rows) in [(false, 2 + 1 + 1), (true, 9)] {
+    fn a_start_keeps_the_rows_of_a_space_from_its_last_flushed_batch_on() {
+        for (is_hindered, rows) in [(false, 3 + 2 + 1), (true, 9)] {
             let dir = tempfile::tempdir().unwrap();
             let store = dir.path().join("store");
             let storage = open(&store);
@@ -133,5 +130,25 @@ mod tests {
         journal[500] ^= 1;
         fs::write(store.join("0.jnl"), journal).unwrap();
         assert!(Storage::open(&store, Floor::new().filters()).is_err_and(|error| error.is_damage()));
+    }
+
+    #[test]
+    fn a_damaged_number_of_the_last_batch_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        let storage = open(&store);
+        (0..2).for_each(|number| commit(&storage, number));
+        Space::ALL.into_iter().for_each(|space| flush(&storage, space));
+        commit(&storage, 2);
+        drop(storage);
+        drop(open(&store));
+        // Two batches of one length are left.
+        let mut journal = fs::read(store.join("0.jnl")).unwrap();
+        let (flushed, at) = (u64::from_le_bytes(journal[5..13].try_into().unwrap()), journal.len() / 2 + 5);
+        for wrong in [0, flushed, 1 << 63] {
+            journal[at..at + 8].copy_from_slice(&wrong.to_le_bytes());
+            fs::write(store.join("0.jnl"), &journal).unwrap();
+            assert!(Storage::open(&store, Floor::new().filters()).is_err_and(|error| error.is_damage()), "{wrong}");
+        }
     }
 }

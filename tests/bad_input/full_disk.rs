@@ -37,6 +37,42 @@ fn a_full_disk_under_the_log_alone_is_said_and_loses_nothing() {
     block_on(fill_and_restart(Small::LogAlone));
 }
 
+#[test]
+fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
+    block_on(async {
+        let mut member = Member::new(&Subject::kuorum(), &[]);
+        let Some(disk) = SmallDisk::mount(member.home().join("disk"), 4 * DISK_MIB) else {
+            return eprintln!("mounting is refused: nothing was tested");
+        };
+        member.set_data_dir(disk.path().join("data"));
+        member.start();
+        let mut client = member.ready().await;
+        let put = |number| PutRequest {
+            key: format!("f{number}").into(),
+            value: vec![b'z'; 100_000].into(),
+            ..PutRequest::default()
+        };
+        // Just enough for one table.
+        for number in 0..148 {
+            client.kv.put(put(number)).await.unwrap();
+        }
+        member.signal("TERM");
+        member.exited_within(ENDED_WITHIN).unwrap();
+        disk.fill(0);
+        member.start();
+        let mut client = member.ready().await;
+        for _ in 0..20 {
+            let code = client.kv.put(put(0)).await.map(drop).map_err(|status| status.code());
+            assert_eq!(code, Err(tonic::Code::ResourceExhausted), "{}", member.log_tail());
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        member.kill();
+        // The file system must be idle before it can be unmounted.
+        drop(member);
+        drop(disk);
+    });
+}
+
 /// An operator who removes history to make room must not lose the member by that.
 #[test]
 fn a_compaction_on_a_full_disk_waits_for_room() {

@@ -29,6 +29,11 @@ pub(crate) fn kept_bytes() -> u64 {
     KEPT_BYTES.load(Ordering::Relaxed)
 }
 
+/// The free bytes on the disk of `dir`, with those that are kept. All if the system does not say.
+pub(crate) fn free_bytes(dir: &Path) -> u64 {
+    statvfs(dir).map_or(u64::MAX, |disk| left(&disk, None, 0))
+}
+
 /// The bytes that may be taken on the disk of `dir`. All if the system does not say.
 pub(crate) fn left_bytes(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| left(&disk, stat(dir).ok(), 0))

@@ -89,6 +89,8 @@ pub(crate) struct Parts {
 
 /// Starts the thread. It ends when the stop channel closes.
 pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+    // Before the first request: the disk may be full already.
+    parts.watch_disk();
     std::thread::Builder::new().name("clock".into()).spawn(move || {
         let (commit, marker, notes) = (Commit::default(), Marker::default(), Notes::new());
         let (disk_answers, looked_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
@@ -181,7 +183,7 @@ impl ClockThread {
                 (now_ms, unix_ms),
             );
             self.notes.take(now_ms, &self.parts.store.get());
-            self.watch_disk();
+            self.parts.watch_disk();
             self.watch_commit(now_ms);
             self.parts.store.get().free_memtables();
         }
@@ -258,29 +260,6 @@ impl ClockThread {
         }
     }
 
-    fn watch_disk(&self) {
-        let allocated_bytes = self.parts.store.get().sizes().allocated_bytes;
-        self.parts.sizes.set_allocated_bytes(allocated_bytes);
-        let merge_bytes = (allocated_bytes / MERGE_DIVISOR).min(MERGE_BYTES_MAX);
-        let looks = self.parts.dirs.iter().enumerate().filter_map(|(place, dir)| {
-            // Some file systems tell no sizes.
-            let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-            let (free, whole) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-            let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(whole / DISK_RESERVE_DIVISOR);
-            // The store's comes first.
-            if place == 0 {
-                // 0 is for a disk that nobody has looked at.
-                self.parts.sizes.set_disk_free_bytes(free.max(1));
-                room::keep(dir, reserve);
-            }
-            Some((free, reserve))
-        });
-        // The fuller disk decides.
-        if let Some((free, reserve)) = looks.min_by_key(|(free, reserve)| free.saturating_sub(*reserve)) {
-            self.parts.room.look(free, reserve);
-        }
-    }
-
     fn watch_commit(&mut self, now_ms: u64) {
         let disk_answers = self.disk_answers.load(Ordering::Acquire);
         let progress = self.commit.look(self.parts.store.get().commit_under_way(), disk_answers, now_ms);
@@ -297,6 +276,31 @@ impl ClockThread {
                 sequence = sequence,
                 "waited-ms" = waited_ms
             ),
+        }
+    }
+}
+
+impl Parts {
+    fn watch_disk(&self) {
+        let allocated_bytes = self.store.get().sizes().allocated_bytes;
+        self.sizes.set_allocated_bytes(allocated_bytes);
+        let merge_bytes = (allocated_bytes / MERGE_DIVISOR).min(MERGE_BYTES_MAX);
+        let looks = self.dirs.iter().enumerate().filter_map(|(place, dir)| {
+            // Some file systems tell no sizes.
+            let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+            let (free, whole) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+            let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(whole / DISK_RESERVE_DIVISOR);
+            // The store's comes first.
+            if place == 0 {
+                // 0 is for a disk that nobody has looked at.
+                self.sizes.set_disk_free_bytes(free.max(1));
+                room::keep(dir, reserve);
+            }
+            Some((free, reserve))
+        });
+        // The fuller disk decides.
+        if let Some((free, reserve)) = looks.min_by_key(|(free, reserve)| free.saturating_sub(*reserve)) {
+            self.room.look(free, reserve);
         }
     }
 }

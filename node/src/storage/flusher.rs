@@ -21,6 +21,7 @@ use super::helper::Helper;
 use super::memtables::Memtables;
 use super::rewriting::Rewriting;
 use super::write_back::Pace;
+use crate::files::room;
 
 /// How often the thread looks, and the pause after a flush that failed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,6 +95,12 @@ pub(super) fn room_bytes(tree: &AnyTree) -> u64 {
     (tree.l0_run_count()..FRESH_TABLES_MANY).map(|fresh| together(fresh, true) as u64 * CLOSED_BYTES).sum()
 }
 
+/// Whether the memtable is full, and the disk has room for it. The engine takes no more writes once a flush has failed.
+fn is_due(space: &Keyspace, full_bytes: u64) -> bool {
+    let bytes = space.tree.active_memtable().size();
+    bytes >= full_bytes && bytes < room::free_bytes(space.path())
+}
+
 impl Parts {
     fn look(&self, number: usize) -> fjall::Result<()> {
         let space = &self.spaces[number];
@@ -107,7 +114,7 @@ impl Parts {
             together if has_room => (1, together as u64 * CLOSED_BYTES),
             _ => return Ok(()),
         };
-        let closes = closed < together && tree.active_memtable().size() >= full_bytes;
+        let closes = closed < together && is_due(space, full_bytes);
         let flushes = has_room && closed + usize::from(closes) >= together;
         // Taken first, or the worker would flush it. But closing waits for a worker whose queue is full.
         let lock = (flushes && !self.worker_merges).then(|| tree.get_flush_lock());
@@ -130,7 +137,7 @@ impl Parts {
         let space = &self.spaces[STATE];
         let tree = &space.tree;
         let (closed, bytes) = (tree.sealed_memtable_count(), tree.active_memtable().size());
-        if closed == 0 && bytes >= STATE_CLOSED_BYTES {
+        if closed == 0 && is_due(space, STATE_CLOSED_BYTES) {
             closing::close_state(&self.database, space)?;
         } else if closed > 0 && bytes >= STATE_CLOSED_BYTES / 2 && tree.l0_run_count() < FRESH_TABLES_MANY {
             self.flush(STATE, &tree.get_flush_lock())?;

@@ -18,11 +18,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::helper::Helper;
 use super::{StorageError, engine, flusher};
+use crate::files::room;
 
 /// How often the thread looks for new tables.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Tables of new rows at which the worker would merge them. This thread does it at four, and the engine allows 30.
 const WORKER_FRESH_TABLES: u8 = u8::MAX;
+/// With less room on the disk no merge begins, also before the member knows how much it keeps free.
+const ROOM_BYTES_MIN: u64 = 16 << 20;
 /// Merges before a rewrite, to get rid of tables of new rows.
 const MERGES_BEFORE_MAX: usize = 8;
 
@@ -89,13 +92,19 @@ impl Shared {
             // A merge makes a new version of the list of tables too, so this goes on until nothing is left to do.
             let version = self.space.tree.current_version().id();
             pause = LOOK_INTERVAL;
-            if seen.replace(version) != Some(version) {
+            if seen != Some(version) && self.has_room() {
+                seen = Some(version);
                 let turn = self.turn.lock();
                 self.merge();
                 MutexGuard::unlock_fair(turn);
                 pause = Duration::ZERO;
             }
         }
+    }
+
+    /// False on a disk that somebody else has filled. Writes are refused well before that.
+    fn has_room(&self) -> bool {
+        room::free_bytes(self.space.path()) > ROOM_BYTES_MIN.max(room::kept_bytes() / 2).min(self.space.disk_space())
     }
 
     /// Does the merge that is most needed, if any is.

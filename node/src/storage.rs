@@ -50,9 +50,8 @@ use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// Journal on disk before the engine flushes what is in it. The least that it allows: a start reads all journals.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
-/// Threads for flushes and compactions. One: of two, the engine keeps the first for flushes by having it pass each
-/// compaction on to itself, over and over, while the second compacts, which cost a put a tenth of its CPU and one put in
-/// a hundred a tenth of its wait. Flushes behind a compaction made no writer wait in a load of 4 million keys.
+/// The engine's own threads. One: of two, the engine keeps the first for flushes by having it pass each compaction on to itself,
+/// over and over, which cost a put a tenth of its CPU. Most of the work is done by [`flusher`] and [`merging`].
 const WORKER_THREADS: usize = 1;
 
 /// Where the engine keeps its keyspaces, how it names the four (its own and the three below), and where each has its

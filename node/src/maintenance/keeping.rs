@@ -17,7 +17,7 @@ use crate::mvcc::revision::Revision;
 /// How often the store is made durable. After a crash of the machine the next start replays the log from the last time on.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
 /// The key index is written to its file after this time, or after this many new changes. A start goes through that many
-/// in about a second.
+/// in about half a second.
 const DUMP_INTERVAL: Duration = Duration::from_secs(180);
 const DUMP_CHANGES_MAX: u64 = 500_000;
 /// So few new changes are no reason for a dump, however old the last one is. That of a large store has gigabytes.

@@ -70,6 +70,7 @@ impl CompactionFilter for Filter {
 
     /// The engine calls this before it takes the lock under which it syncs the last table.
     fn finish(self: Box<Self>) {
+        self.rewriting.finish();
         self.pace.finish();
     }
 }

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fjall::Keyspace;
-use lsm_tree::AbstractTree as _;
+use lsm_tree::{AbstractTree as _, AnyTree};
 use parking_lot::{Condvar, Mutex};
 
-use super::{Inner, StorageError, engine, flusher};
+use super::{Inner, StorageError, engine, flusher, tables};
 use crate::files::room;
 
 /// How long a flush may take, and how often it is looked at.
@@ -43,8 +43,9 @@ pub(super) struct Rewriting {
 }
 
 struct Plan {
-    /// The thread that rewrites. Compactions of the engine's worker are no progress.
+    /// The thread that rewrites. Compactions on others are no progress.
     thread: ThreadId,
+    tree: AnyTree,
     /// The tree's rows and the bytes of its tables, and how many of each were seen.
     all: [u64; 2],
     seen: [u64; 2],
@@ -77,6 +78,17 @@ impl Rewriting {
         }
     }
 
+    /// Notes that a compaction on this thread has seen all rows.
+    pub(super) fn finish(&self) {
+        let mut under_way = self.plan.lock();
+        let Some(plan) = under_way.as_mut().filter(|plan| plan.thread == std::thread::current().id()) else { return };
+        // No more progress comes that commits could wait for.
+        plan.room_bytes += ROOM_BYTES_MIN;
+        let (tree, [rows, _]) = (plan.tree.clone(), plan.seen);
+        drop(under_way);
+        tables::read_new_ends(&tree, rows);
+    }
+
     pub(super) fn is_under_way(&self) -> bool {
         self.plan.lock().is_some()
     }
@@ -89,9 +101,7 @@ impl Rewriting {
 
 impl Inner {
     pub(super) fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        // Where it can't be asked, or tells no sizes, it is tried.
-        let disk = rustix::fs::statvfs(&self.path).ok().filter(|disk| disk.f_blocks > 0);
-        let free_bytes = disk.map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
+        let free_bytes = room::free_bytes(&self.path);
         if free_bytes < needed_bytes { Err(StorageError::NoRoom { needed_bytes, free_bytes }) } else { Ok(()) }
     }
 
@@ -132,6 +142,7 @@ impl Inner {
         let rows = (space.approximate_len() as u64).saturating_sub(2 * space.tree.tombstone_count());
         Plan {
             thread: std::thread::current().id(),
+            tree: space.tree.clone(),
             all: [rows, space.disk_space()],
             seen: [0, 0],
             start_bytes: self.database.write_buffer_size(),

@@ -7,7 +7,7 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,6 +17,9 @@ use parking_lot::Mutex;
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 use crate::files::{Shares, removal, room};
 
+/// The end of a table says where its blocks are. It has about so many bytes, and a filter with less than two for each row.
+const END_BYTES: u64 = 32 << 10;
+const END_BYTES_MAX: u64 = 8 << 20;
 /// With less room on the disk, a start waits until old tables are gone.
 const START_ROOM_BYTES: u64 = 2 << 30;
 
@@ -94,6 +97,22 @@ pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Resul
         let_go(table);
     }
     Ok(())
+}
+
+/// Has the system keep the ends of the tables in memory that a tree is about to get. They have about so many rows together.
+///
+/// At the end of a rewrite the engine reads all these ends, under the lock that every read and write passes. The first of hundreds
+/// were written minutes ago.
+pub(super) fn read_new_ends(tree: &AnyTree, rows: u64) {
+    let old: HashSet<_> = tree.current_version().iter_tables().map(|table| Arc::clone(&table.path)).collect();
+    let entries = fs::read_dir(tree.tree_config().path.join(TABLES_DIR)).into_iter().flatten().flatten();
+    let new: Vec<_> = entries.map(|entry| entry.path()).filter(|path| !old.contains(path)).collect();
+    let bytes = END_BYTES_MAX.min(END_BYTES + 2 * rows / new.len().max(1) as u64);
+    let mut end = vec![0; usize::try_from(bytes).expect("a few MiB")];
+    for file in new.iter().flat_map(File::open) {
+        // The engine says what is wrong with them.
+        file.metadata().and_then(|facts| file.read_at(&mut end, facts.len().saturating_sub(bytes))).ok();
+    }
 }
 
 /// The directories in which a store has its tables.

@@ -5,7 +5,7 @@
 //! as the disk takes for them. The thread here syncs these files all the time, so that little is left to do under a lock.
 //!
 //! A compaction may write faster than the disk. Each sync would then be larger than the one before, and the log would wait behind it. So
-//! a compaction waits for the thread, see [`Pace`].
+//! compactions and flushes wait for the thread, see [`Pace`].
 //!
 //! The thread has the journals open, so that their room becomes free little by little once the engine has removed them.
 

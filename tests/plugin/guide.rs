@@ -72,7 +72,8 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     let (of_etcdctl, mut starts): (Vec<&String>, Vec<&String>) =
         starts.iter().partition(|command| command.starts_with("etcdctl"));
     let fourth = [of_etcdctl[1], starts.pop().expect("there are starts")];
-    let recovery = blocks(section(&text, "### When all members are lost"));
+    let snapshots = std::fs::read_to_string(workspace().join("node/docs/snapshots.md")).expect("there is such a page");
+    let recovery = blocks(section(&snapshots, "## When all members are lost"));
     let (before, after): (Vec<_>, Vec<_>) = recovery
         .into_iter()
         .partition(|step| ["save", "status", "verify"].iter().any(|word| step.command.contains(word)));

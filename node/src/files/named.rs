@@ -41,12 +41,12 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a small file of text.
+/// Reads a small file of text, in any encoding that [`super::text`] knows.
 ///
 /// # Errors
 /// Those of [`read`], and when it is no text.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
-    String::from_utf8(read(path)?).map_err(|_| io::Error::new(ErrorKind::InvalidData, "it is no text in UTF-8"))
+    super::text::decode(&read(path)?)
 }
 
 #[cfg(test)]

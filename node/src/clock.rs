@@ -3,6 +3,7 @@
 //! The core reads neither. Threads read the time here and hand it in as `now_ms`.
 
 pub(crate) mod date;
+pub(crate) mod duration;
 pub(crate) mod rest;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

@@ -28,6 +28,7 @@ mod settings;
 mod url;
 mod usage;
 mod validate;
+mod yaml;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -43,7 +44,7 @@ pub(crate) use bootstrap::discovered_cluster;
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};
 pub use error::ConfigError;
 pub use gates::FeatureGates;
-pub(crate) use number::{duration, switch};
+pub(crate) use number::switch;
 pub use security::{CertificateFiles, SecurityConfig, SelfSigned, TlsConfig};
 pub use url::{Scheme, Url};
 

@@ -1,6 +1,6 @@
 //! Times of day as texts, in UTC.
 
-use time::{Date, Duration, Month, OffsetDateTime, Time, UtcOffset};
+use time::{Date, Duration, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, Weekday};
 
 /// A time as `2026-12-19T18:20:00Z`.
 pub(crate) fn text(unix_ms: u64) -> String {
@@ -29,51 +29,158 @@ pub(crate) fn parse_compact(text: &str) -> Option<u64> {
     unix_ms(date.with_time(time.ok()?).assume_utc())
 }
 
-/// Reads a time in the form of RFC 3339, or as its distance from now, such as `10m ago`.
-pub(crate) fn parse(text: &str, now_ms: u64) -> Option<u64> {
-    if let Some(ago) = text.strip_suffix("ago") {
-        return now_ms.checked_sub(span_ms(ago.trim_end())?);
-    }
-    if !text.is_ascii() || text.len() < 20 || !matches!(text.as_bytes()[10], b'T' | b't' | b' ') {
-        return None;
-    }
-    let (date, rest) = (&text[..10], &text[11..]);
-    let [year, month, day] = <[&str; 3]>::try_from(date.split('-').collect::<Vec<_>>()).ok()?;
-    let zone_start = rest.find(['Z', 'z', '+', '-'])?;
-    let (clock, zone) = rest.split_at(zone_start);
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let [hour, minute, second] = <[&str; 3]>::try_from(clock.split(':').collect::<Vec<_>>()).ok()?;
-    let thousandths = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    let time = Time::from_hms_milli(number(hour)?, number(minute)?, number(second)?, thousandths).ok()?;
-    unix_ms(calendar_date(year, month, day)?.with_time(time).assume_offset(offset(zone)?))
-}
-
-/// Reads a span of time: a number, and one of the units s, m, h and d.
-fn span_ms(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let unit_ms = match unit {
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
+/// Reads a time as people and tools write it: RFC 3339 and its looser forms, what `date` and HTTP print, seconds since 1970,
+/// the name of a backup, or a distance from now such as `10 minutes ago`.
+///
+/// # Errors
+/// The rest of a sentence that begins with the text. A time without a zone is refused, since machines differ in theirs.
+pub(crate) fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
+    let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
+    let read = match text.strip_suffix("AGO") {
+        Some(span) => before(now_ms, &written[..span.len()]),
+        None if text == "NOW" => Some(now_ms),
+        None => text.split('-').next().and_then(parse_compact).or_else(|| since_1970(&text)),
     };
-    number.parse::<u64>().ok()?.checked_mul(unit_ms)
+    let no_time = || "is no time: write 2026-12-19T18:20:00Z, or 10m ago".to_owned();
+    if let Some(unix_ms) = read {
+        return Ok(unix_ms);
+    }
+    let fields = Fields::read(&text).ok_or_else(no_time)?;
+    let local = fields.local().ok_or_else(no_time)?;
+    let Some(zone) = fields.zone else {
+        let example = self::text(unix_ms(local.assume_utc()).ok_or_else(no_time)?);
+        return Err(format!("lacks a time zone: add an offset such as +01:00, or Z for UTC, as in {example}"));
+    };
+    unix_ms(local.assume_offset(zone)).ok_or_else(no_time)
 }
 
-fn offset(zone: &str) -> Option<UtcOffset> {
-    if zone.eq_ignore_ascii_case("z") {
-        return Some(UtcOffset::UTC);
+fn before(now_ms: u64, span: &str) -> Option<u64> {
+    let span = span.strip_prefix("an ").or(span.strip_prefix("a ")).map_or(span.to_owned(), |unit| format!("1{unit}"));
+    now_ms.checked_sub(u64::try_from(super::duration::parse(&span).ok()?).ok()? / 1_000_000)
+}
+
+/// Reads seconds or milliseconds since 1970. Without `@` they must have today's number of digits, so that a revision or
+/// a date is not taken for them.
+fn since_1970(text: &str) -> Option<u64> {
+    let number = text.strip_prefix('@').unwrap_or(text);
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let count = whole.parse::<u64>().ok().filter(|_| is_digits(whole))?;
+    match whole.len() {
+        13 if whole == number => Some(count),
+        length if length == 10 || number != text => {
+            count.checked_mul(1_000)?.checked_add(milliseconds(fraction)?.into())
+        }
+        _ => None,
     }
-    let (hours, minutes) = zone.get(1..)?.split_once(':')?;
-    let (hours, minutes) = (number::<i8>(hours)?, number::<i8>(minutes)?);
+}
+
+/// The parts of a written time, each of which may stand once.
+#[derive(Default)]
+struct Fields {
+    year: Option<i32>,
+    month: Option<Month>,
+    day: Option<u8>,
+    time: Option<Time>,
+    is_afternoon: Option<bool>,
+    zone: Option<UtcOffset>,
+}
+
+impl Fields {
+    fn read(text: &str) -> Option<Fields> {
+        let mut fields = Fields::default();
+        for word in text.split_whitespace().filter(|_| text.is_ascii()) {
+            fields.take(word.trim_end_matches(','))?;
+        }
+        Some(fields)
+    }
+
+    fn take(&mut self, word: &str) -> Option<()> {
+        let is_start_of = |name: String| word.len() >= 3 && name.to_ascii_uppercase().starts_with(word);
+        let month =
+            (1..=12).filter_map(|number| Month::try_from(number).ok()).find(|name| is_start_of(name.to_string()));
+        match word {
+            "Z" | "UTC" | "GMT" => self.zone.get_or_insert(UtcOffset::UTC).is_utc().then_some(()),
+            "AM" | "PM" => once(&mut self.is_afternoon, word == "PM"),
+            _ if month.is_some() => once(&mut self.month, month?),
+            // A weekday says nothing new. The name of a zone is ambiguous, so only an offset beside it counts.
+            _ if word.bytes().all(|letter| letter.is_ascii_alphabetic()) => {
+                let is_weekday = (0..7).any(|days| is_start_of(Weekday::Monday.nth_next(days).to_string()));
+                (is_weekday || (self.time.is_some() && word.len() <= 5 && word.ends_with(['T', 'K', 'B'])))
+                    .then_some(())
+            }
+            _ if word.starts_with(['+', '-']) => once(&mut self.zone, offset(word)?),
+            _ if is_digits(word) && word.len() <= 2 => once(&mut self.day, word.parse().ok()?),
+            _ if is_digits(word) && word.len() == 4 => once(&mut self.year, word.parse().ok()?),
+            _ if self.year.is_none() && self.month.is_none() => self.take_date(word),
+            _ => self.take_time(word),
+        }
+    }
+
+    /// Takes `2026-12-19`, `2026/12/19` or `20261219`, and a time behind a `T`.
+    fn take_date(&mut self, word: &str) -> Option<()> {
+        let (date, time) = word.split_once('T').map_or((word, None), |(date, time)| (date, Some(time)));
+        let date = match date.split(['-', '/']).collect::<Vec<_>>()[..] {
+            [year, month, day] if year.len() == 4 => calendar_date(year, month, day),
+            [all] if all.len() == 8 => calendar_date(&all[..4], &all[4..6], &all[6..]),
+            _ => None,
+        }?;
+        (self.year, self.month) = (Some(date.year()), Some(date.month()));
+        once(&mut self.day, date.day())?;
+        time.map_or(Some(()), |time| self.take_time(time))
+    }
+
+    /// Takes `18:20`, `18:20:00.123` or `182000`, and a zone behind it.
+    fn take_time(&mut self, word: &str) -> Option<()> {
+        let end = word.find(|letter: char| !letter.is_ascii_digit() && !":.,".contains(letter)).unwrap_or(word.len());
+        let (clock, zone) = word.split_at(end);
+        let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
+        let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {
+            [hour, minute, second] => (hour, minute, second),
+            [hour, minute] if fraction == "0" => (hour, minute, "00"),
+            [all] if all.len() == 6 => (&all[..2], &all[2..4], &all[4..]),
+            _ => return None,
+        };
+        let time = Time::from_hms_milli(hour.parse().ok()?, number(minute)?, number(second)?, milliseconds(fraction)?);
+        once(&mut self.time, time.ok()?)?;
+        if zone.is_empty() { Some(()) } else { self.take(zone) }
+    }
+
+    /// The date and time without the zone. A date alone stands for its beginning.
+    fn local(&self) -> Option<PrimitiveDateTime> {
+        let time = self.time.unwrap_or(Time::MIDNIGHT);
+        let time = match self.is_afternoon {
+            Some(_) if !(1..=12).contains(&time.hour()) => return None,
+            Some(is_afternoon) => time.replace_hour(time.hour() % 12 + 12 * u8::from(is_afternoon)).ok()?,
+            None => time,
+        };
+        Some(Date::from_calendar_date(self.year?, self.month?, self.day?).ok()?.with_time(time))
+    }
+}
+
+fn once<T>(field: &mut Option<T>, value: T) -> Option<()> {
+    field.replace(value).is_none().then_some(())
+}
+
+/// Reads `+01`, `+0100` or `+01:00`.
+fn offset(zone: &str) -> Option<UtcOffset> {
+    let (hours, minutes) = zone[1..].split_at_checked(2)?;
+    let minutes = if minutes.is_empty() { 0 } else { number(minutes.strip_prefix(':').unwrap_or(minutes))? };
     let sign = if zone.starts_with('-') { -1 } else { 1 };
-    UtcOffset::from_hms(sign * hours, sign * minutes, 0).ok()
+    UtcOffset::from_hms(sign * number::<i8>(hours)?, sign * minutes, 0).ok()
+}
+
+/// Reads the digits behind the point of a second.
+fn milliseconds(fraction: &str) -> Option<u16> {
+    is_digits(fraction).then(|| format!("{fraction:0<3}")[..3].parse().ok())?
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit())
 }
 
 /// Reads a number of two digits.
 fn number<N: std::str::FromStr>(text: &str) -> Option<N> {
-    if text.len() == 2 && text.bytes().all(|digit| digit.is_ascii_digit()) { text.parse().ok() } else { None }
+    if text.len() == 2 && is_digits(text) { text.parse().ok() } else { None }
 }
 
 fn calendar_date(year: &str, month: &str, day: &str) -> Option<Date> {
@@ -100,7 +207,7 @@ mod tests {
     fn times_come_back_from_their_texts() {
         assert_eq!((text(AT_MS), compact(AT_MS)), ("2026-12-19T18:20:00Z".into(), "20261219T182000123Z".into()));
         assert_eq!(parse_compact(&compact(AT_MS)), Some(AT_MS));
-        assert_eq!(parse(&text(AT_MS), 0), Some(AT_MS - 123));
+        assert_eq!(parse(&text(AT_MS), 0), Ok(AT_MS - 123));
         for wrong in ["", "20261219T182000123", "20261319T182000123Z", "2026121T1182000123Z", "20261219T1820x0123Z"] {
             assert_eq!(parse_compact(wrong), None, "{wrong}");
         }
@@ -108,21 +215,53 @@ mod tests {
 
     #[test]
     fn operators_may_write_a_time_in_many_ways() {
-        for (text, expected) in [
-            ("2026-12-19T18:20:00.123Z", Some(AT_MS)),
-            ("2026-12-19 19:20:00.1239+01:00", Some(AT_MS)),
-            ("2026-12-19T12:50:00.123-05:30", Some(AT_MS)),
-            ("90s ago", Some(910_000)),
-            ("10m ago", Some(400_000)),
-            ("1h ago", None),
-            ("10 ago", None),
-            ("2026-12-19", None),
-            ("2026-12-19T18:20:00", None),
-            ("2026-02-30T18:20:00Z", None),
-            ("yesterday at noon, or so", None),
-            ("ü026-12-19T18:20:00Z", None),
-        ] {
-            assert_eq!(parse(text, 1_000_000), expected, "{text}");
+        let exact = [
+            "2026-12-19T18:20:00.123Z",
+            "2026-12-19 19:20:00.1239+01:00",
+            "2026-12-19T12:50:00.123-05:30",
+            "2026-12-19T18:20:00,123456789+00:00",
+            "2026-12-19 19:20:00.123 +0100 CET",
+            "20261219T182000123Z",
+            "20261219T182000123Z-r17-full",
+            "1797704400.1234",
+            "1797704400123",
+        ];
+        let to_the_second = [
+            "2026-12-19t18:20z",
+            "2026-12-19T18:20:00+0000",
+            "2026-12-19 20:20+02",
+            "2026/12/19 18:20:00 UTC\r",
+            "2026-12-19 18:20:00 +0000 UTC",
+            "20261219T182000Z",
+            "Sat 2026-12-19 18:20:00 UTC",
+            "Sat Dec 19 18:20:00 UTC 2026",
+            "Sat Dec 19 06:20:00 PM UTC 2026",
+            "Sat, 19 Dec 2026 18:20:00 GMT",
+            "Saturday, December 19, 2026 1:20 pm -0500",
+            "1797704400",
+            "@1797704400",
+            "10m ago",
+            "600 seconds ago",
+            "0h10m ago",
+        ];
+        let now_ms = AT_MS - 123 + 600_000;
+        for (texts, expected) in
+            [(&exact[..], AT_MS), (&to_the_second, AT_MS - 123), (&["an hour ago"], now_ms - 3_600_000)]
+        {
+            texts.iter().for_each(|text| assert_eq!(parse(text, now_ms), Ok(expected), "{text}"));
+        }
+    }
+
+    #[test]
+    fn a_time_that_could_mean_two_moments_is_refused() {
+        for text in ["2026-12-19T18:20:00", "2026-12-19 18:20 CST", "Sat Dec 19 18:20:00 CET 2026"] {
+            assert!(parse(text, AT_MS).unwrap_err().ends_with("or Z for UTC, as in 2026-12-19T18:20:00Z"), "{text}");
+        }
+        assert!(parse("2026-12-19", AT_MS).unwrap_err().starts_with("lacks a time zone"));
+        let wrong = "|4711|10 ago|-1h ago|1M ago|9999w ago|18:20Z|01/02/2026 18:20Z|2026-02-30T18:20:00Z|ü026-12-19T18:20:00Z|\
+            2026-12-19 18:20 UTC+1|2026-12-19 18:20 UTC +01:00|2026-12-19 18:20 PM Z|2026-12-19 18:20 19:20Z|yesterday at noon";
+        for text in wrong.split('|') {
+            assert!(parse(text, AT_MS).unwrap_err().starts_with("is no time"), "{text}");
         }
     }
 }

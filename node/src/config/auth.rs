@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::settings::Settings;
-use super::{AuthConfig, ConfigError, TokenConfig, number};
+use super::{AuthConfig, ConfigError, TokenConfig};
+use crate::clock::duration;
 
 /// The range of the bcrypt algorithm and etcd's default in it.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u64> = 4..=31;
@@ -66,7 +67,7 @@ fn jwt(options: &BTreeMap<&str, &str>) -> Result<TokenConfig, String> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = match option("ttl") {
         None => TOKEN_TTL_DEFAULT,
-        Some(text) => number::duration(text)
+        Some(text) => duration::parse(text)
             .ok()
             .and_then(|nanoseconds| u64::try_from(nanoseconds).ok())
             .map(Duration::from_nanos)

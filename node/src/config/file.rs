@@ -1,22 +1,20 @@
 //! The YAML file of `--config-file`.
 //!
 //! Its keys are the flags' names, except for TLS, discovery and socket options, which sit in sections. The types
-//! are etcd's: durations are whole nanoseconds, lists of URLs one comma separated string, other lists YAML lists.
-//! As in etcd, keys match without regard to case and an unknown key is no error; here it gets a warning.
+//! are etcd's: durations are whole nanoseconds (or here a text such as `10m`), lists of URLs one comma separated string, other
+//! lists YAML lists. As in etcd, keys match without regard to case. A key that has no effect gets a warning. If it is
+//! about security it ends the start, since the member would be more open than the file says.
 
-use std::fmt;
 use std::path::Path;
-
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
-use serde_yaml_ng::Value as Yaml;
 
 use super::ConfigError;
 use super::earlier::{self, EXPERIMENTAL, Successor};
 use super::flags::{self, Flag, Kind};
 use super::settings::{self, Settings, Value};
-use crate::files;
+use super::yaml::{self, Dropped, Node, Yaml};
+use crate::{clock, files};
 
-/// Sections and what their keys mean as flags. A section in another has both names.
+/// Sections and what their keys mean as flags. A section in another has both names. Those of TLS come first.
 const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
     (
         "client-transport-security",
@@ -75,76 +73,35 @@ const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
 /// Flags that etcd takes from no top-level key although their groups would suggest it.
 const NOT_KEYS: [&str; 5] = ["raft-read-timeout", "raft-write-timeout", "config-file", "version", "discovery-fallback"];
 
-/// Numbers below it are exact, also with a fraction.
-const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+const TLS_SECTIONS: &str = "client-transport-security or peer-transport-security";
+/// Sections in which an unknown key ends the start.
+const SECURITY_SECTIONS: [&str; 4] = [
+    "client-transport-security",
+    "peer-transport-security",
+    "discovery-config.client.secure",
+    "discovery-config.client.auth",
+];
 
 /// Keys that set nothing under its own name in etcd either, but stand in its sample file.
 const SAMPLE_KEYS: [&str; 4] = ["discovery", "discovery-proxy", "discovery-fallback", "proxy"];
+
+/// A duration of fewer nanoseconds was meant as seconds: as those it is three years.
+const DURATION_NS_MIN: i64 = 100_000_000;
+/// The same for etcd's keys, some of which take a few milliseconds.
+const DURATION_OF_ETCD_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     let text = files::named::read_text(Path::new(path)).map_err(|error| {
         ConfigError::Refused(format!("config file {path} cannot be read: {}; name a readable YAML file", plain(&error)))
     })?;
-    from_text(path, &text)
-}
-
-/// `path` serves messages only.
-pub(super) fn from_text(path: &str, text: &str) -> Result<Settings, ConfigError> {
-    let entries = match serde_yaml_ng::from_str(text) {
-        Ok(Entries(entries)) => entries,
-        Err(error) => match serde_yaml_ng::from_str(text) {
-            Ok(Yaml::Null) => Vec::new(),
-            Ok(other) if !matches!(other, Yaml::Mapping(_)) => {
-                let found = kind_of(&other);
-                let words =
-                    format!("config file {path} holds {found} instead of keys; write one `flag-name: value` a line");
-                return Err(ConfigError::Refused(words));
-            }
-            _ => {
-                return Err(ConfigError::Refused(format!("config file {path} is not YAML: {error}; correct it there")));
-            }
-        },
-    };
-    let is = |key: &Yaml, name: &str| key.as_str().is_some_and(|key| key.eq_ignore_ascii_case(name));
-    let gates = entries.iter().rfind(|(key, _)| is(key, "feature-gates")).and_then(|(_, gates)| gates.as_str());
-    let gates = gates.unwrap_or_default().split(',').filter_map(|gate| gate.split('=').next());
-    let gates = gates.map(|name| name.trim().to_owned()).collect();
-    let mut reader = Reader { path, settings: Settings::of_file(), gates };
-    // What had another name goes behind what has the name of today, which counts if a file has both.
-    let is_earlier = |key: &Yaml| key.as_str().is_some_and(|key| key.to_lowercase().starts_with(EXPERIMENTAL));
-    let (earlier, today): (Vec<_>, Vec<_>) = entries.into_iter().partition(|(key, _)| is_earlier(key));
-    for (key, value) in today.into_iter().chain(earlier) {
-        match key.as_str() {
-            Some(key) => reader.top_level(&key.to_lowercase(), value)?,
-            None => reader.warn_unknown(&format!("{key:?}")),
-        }
+    let mut reader = Reader { path, settings: Settings::of_file(), gates: Vec::new(), unknown: Vec::new() };
+    let document =
+        yaml::parse(&text).map_err(|error| reader.refuse(error.line, &format!("this is not YAML: {}", error.cause)))?;
+    document.dropped.iter().try_for_each(|dropped| reader.dropped(dropped))?;
+    if let Some(root) = document.root.filter(|root| !root.is_null()) {
+        reader.root(&root)?;
     }
     Ok(reader.settings)
-}
-
-/// The keys of a file in their order. One may stand there twice, and then the last one counts.
-struct Entries(Vec<(Yaml, Yaml)>);
-
-impl<'de> Deserialize<'de> for Entries {
-    fn deserialize<D: Deserializer<'de>>(document: D) -> Result<Entries, D::Error> {
-        struct Reads;
-        impl<'de> Visitor<'de> for Reads {
-            type Value = Entries;
-
-            fn expecting(&self, words: &mut fmt::Formatter<'_>) -> fmt::Result {
-                words.write_str("keys")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
-                let mut entries = Vec::new();
-                while let Some(entry) = map.next_entry()? {
-                    entries.push(entry);
-                }
-                Ok(Entries(entries))
-            }
-        }
-        document.deserialize_map(Reads)
-    }
 }
 
 struct Reader<'a> {
@@ -152,10 +109,28 @@ struct Reader<'a> {
     settings: Settings,
     /// The gates that `feature-gates` names.
     gates: Vec<String>,
+    /// Keys outside of the security sections that set nothing.
+    unknown: Vec<(String, Node)>,
 }
 
 impl Reader<'_> {
-    fn top_level(&mut self, key: &str, value: Yaml) -> Result<(), ConfigError> {
+    fn root(&mut self, root: &Node) -> Result<(), ConfigError> {
+        let Some(entries) = root.mapping() else {
+            let cause = format!("the file holds {root} instead of keys; write one `flag-name: value` a line");
+            return Err(self.refuse(root.line, &cause));
+        };
+        let entries: Vec<(String, &Node)> = entries.iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
+        let gates = entries.iter().rfind(|(key, _)| key == "feature-gates").and_then(|(_, gates)| gates.text());
+        let gates = gates.unwrap_or_default().split(',').filter_map(|gate| gate.split('=').next());
+        self.gates = gates.map(|name| name.trim().to_owned()).collect();
+        // What had another name goes behind what has the name of today, which counts if a file has both.
+        let (earlier, today): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|(key, _)| key.starts_with(EXPERIMENTAL));
+        today.into_iter().chain(earlier).try_for_each(|(key, value)| self.top_level(&key, value))?;
+        std::mem::take(&mut self.unknown).iter().try_for_each(|(key, value)| self.unknown_key(key, value))
+    }
+
+    fn top_level(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
         if let Some((section, flags)) = SECTIONS.iter().find(|(section, _)| *section == key) {
             return self.section(section, flags, value);
         }
@@ -168,160 +143,187 @@ impl Reader<'_> {
     }
 
     /// A key that had another name up to etcd 3.6, or one that nobody knows.
-    fn earlier(&mut self, key: &str, value: Yaml) -> Result<(), ConfigError> {
+    fn earlier(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
         match earlier::successor(key) {
             Some(Successor::Flag(flag)) if self.settings.is_set(flag.name) => Ok(()),
             Some(Successor::Flag(flag)) => self.put(flag, key, value),
             Some(Successor::Gate(gate)) if value.is_null() || self.gates.iter().any(|name| name == gate) => Ok(()),
-            Some(Successor::Gate(gate)) => match boolean(&value) {
-                Some(on) => earlier::set_gate(&mut self.settings, gate, &on.to_string()).map_err(|words| {
-                    ConfigError::Refused(format!("invalid {key}: {words} (in config file {})", self.path))
-                }),
-                None => Err(self.wrong(key, &value, "true or false")),
-            },
+            Some(Successor::Gate(gate)) => {
+                let on = value.boolean().ok_or_else(|| self.wrong(key, value, "true or false"))?;
+                earlier::set_gate(&mut self.settings, gate, &on.to_string())
+                    .map_err(|words| self.refuse(value.line, &format!("invalid {key}: {words}")))
+            }
             None => {
-                self.warn_unknown(key);
+                self.unknown.push((key.to_owned(), value.clone()));
                 Ok(())
             }
         }
     }
 
-    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: Yaml) -> Result<(), ConfigError> {
-        let entries = match value {
-            Yaml::Null => return Ok(()),
-            Yaml::Mapping(entries) => entries,
-            other => return Err(self.wrong(section, &other, "a section of keys")),
-        };
-        for (key, value) in entries {
-            let key = key.as_str().unwrap_or_default().to_lowercase();
+    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: &Node) -> Result<(), ConfigError> {
+        if value.is_null() {
+            return Ok(());
+        }
+        for (key, value) in value.mapping().ok_or_else(|| self.wrong(section, value, "a section of keys"))? {
+            let key = key.to_lowercase();
             let inner = format!("{section}.{key}");
             if let Some((section, flags)) = SECTIONS.iter().find(|(section, _)| *section == inner) {
                 self.section(section, flags, value)?;
-                continue;
-            }
-            match flags.iter().find(|(name, _)| *name == key) {
-                Some((_, flag)) => {
-                    let flag = flags::find(flag).expect("sections name flags of the table");
-                    self.put(flag, &inner, value)?;
-                }
-                None => self.warn_unknown(&inner),
+            } else if let Some((_, flag)) = flags.iter().find(|(name, _)| *name == key) {
+                self.put(flags::find(flag).expect("sections name flags of the table"), &inner, value)?;
+            } else if SECURITY_SECTIONS.contains(&section) {
+                let known = flags.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+                let cause = format!("{section} has the unknown key {key:?}; remove it, or write one of {known}");
+                return Err(self.refuse(value.line, &cause));
+            } else {
+                self.unknown.push((inner, value.clone()));
             }
         }
         Ok(())
     }
 
-    fn put(&mut self, flag: &'static Flag, key: &str, value: Yaml) -> Result<(), ConfigError> {
+    fn put(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
         // In Go a null leaves the field alone.
         if value.is_null() {
             return Ok(());
         }
-        let value = whole(value);
-        let value = match (flag.kind, &value) {
-            (Kind::Bool, _) => match boolean(&value) {
-                Some(on) => Value::Bool(on),
-                None => return Err(self.wrong(key, &value, "true or false")),
+        let wrong = |wanted: &str| self.wrong(key, value, wanted);
+        let whole =
+            || value.integer().ok_or_else(|| wrong(if value.text().is_some() { "a number" } else { "a whole number" }));
+        let read = match flag.kind {
+            Kind::Bool => Value::Bool(value.boolean().ok_or_else(|| wrong("true or false"))?),
+            Kind::Unsigned | Kind::Unsigned32 => match u64::try_from(whole()?) {
+                Ok(number) if flag.kind == Kind::Unsigned || u32::try_from(number).is_ok() => Value::Unsigned(number),
+                Ok(_) => return Err(wrong("4294967295 at most")),
+                Err(_) => return Err(wrong("a whole number that is not negative")),
             },
-            (Kind::Unsigned | Kind::Unsigned32, Yaml::Number(number)) => match number.as_u64() {
-                Some(number) if flag.kind == Kind::Unsigned || u32::try_from(number).is_ok() => Value::Unsigned(number),
-                _ => return Err(self.wrong(key, &value, "a whole number that is not negative")),
-            },
-            (Kind::Unsigned | Kind::Unsigned32, _) => {
-                return Err(self.wrong(key, &value, "a number"));
-            }
-            (Kind::Signed, Yaml::Number(number)) => match number.as_i64() {
-                Some(number) => Value::Signed(number),
-                None => return Err(self.wrong(key, &value, "a whole number")),
-            },
-            (Kind::Signed, _) => return Err(self.wrong(key, &value, "a number")),
-            (Kind::Duration, _) => match value.as_i64() {
-                Some(nanoseconds) => Value::Duration(nanoseconds),
-                None => return Err(self.wrong(key, &value, "whole nanoseconds, for example 600000000000 for 10m")),
-            },
-            (Kind::List, _) if !matches!(flag.name, "host-whitelist") => Value::List(self.list(key, &value)?),
-            (_, Yaml::String(text)) => return self.put_text(flag, key, text),
-            _ => return Err(self.wrong(key, &value, "a string; put it in quotes")),
+            Kind::Signed => Value::Signed(i64::try_from(whole()?).map_err(|_| wrong("a smaller number"))?),
+            Kind::Duration => Value::Duration(self.duration(flag, key, value)?),
+            Kind::List if flag.name != "host-whitelist" => Value::List(self.list(key, value)?),
+            _ => return self.put_text(flag, key, value),
         };
-        self.settings.put(flag, value);
+        self.settings.put(flag, read);
         Ok(())
     }
 
+    fn duration(&mut self, flag: &Flag, key: &str, value: &Node) -> Result<i64, ConfigError> {
+        let wrong = || self.wrong(key, value, "a duration such as 10m, or whole nanoseconds");
+        let Some(number) = value.integer() else {
+            return value.text().and_then(|text| clock::duration::parse(text).ok()).ok_or_else(wrong);
+        };
+        let nanoseconds = i64::try_from(number).map_err(|_| wrong())?;
+        let cause = format!("{key} is {nanoseconds} nanoseconds; give it a unit, as in {nanoseconds}s");
+        if flag.name.starts_with("backup-") && (1..DURATION_NS_MIN).contains(&nanoseconds) {
+            return Err(self.refuse(value.line, &cause));
+        }
+        if (1..DURATION_OF_ETCD_NS_MIN).contains(&nanoseconds) {
+            self.warn(&format!("in the config file, {cause}"), key, value.line);
+        }
+        Ok(nanoseconds)
+    }
+
     /// Strings with a form of their own. An empty one keeps the default, except where any text will do.
-    fn put_text(&mut self, flag: &'static Flag, key: &str, text: &str) -> Result<(), ConfigError> {
-        let value = match flag.kind {
+    fn put_text(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
+        let text = value.text().ok_or_else(|| self.wrong(key, value, "a string; put it in quotes"))?;
+        let refuse = |cause: String| self.refuse(value.line, &cause);
+        let read = match flag.kind {
             Kind::Text => Value::Text(text.to_owned()),
             _ if text.is_empty() => return Ok(()),
             // etcd overrides whatever a file says here.
             Kind::SomeOf(_) => Value::Text(text.to_owned()),
             Kind::OneOf(words) if !words.contains(&text) => {
-                return Err(self.wrong_choice(key, text));
+                return Err(refuse(match key {
+                    "initial-cluster-state" => format!("unexpected clusterState {text:?}"),
+                    _ => format!("{key} has the invalid value {text:?}"),
+                }));
             }
             _ => settings::read(flag, text).map_err(|words| {
                 let verb = if flag.kind == Kind::Urls { "unexpected error setting up" } else { "invalid" };
-                ConfigError::Refused(format!("{verb} {key}: {words} (in config file {})", self.path))
+                refuse(format!("{verb} {key}: {words}"))
             })?,
         };
-        self.settings.put(flag, value);
+        self.settings.put(flag, read);
         Ok(())
     }
 
-    fn list(&self, key: &str, value: &Yaml) -> Result<Vec<String>, ConfigError> {
-        let wrong = || self.wrong(key, value, "a YAML list of strings, for example [stderr]");
-        let items = value.as_sequence().ok_or_else(wrong)?;
-        items.iter().map(|item| item.as_str().map(str::to_owned).ok_or_else(wrong)).collect()
+    fn list(&self, key: &str, value: &Node) -> Result<Vec<String>, ConfigError> {
+        let Yaml::List(items) = &*value.value else {
+            return Err(self.wrong(key, value, "a YAML list of strings, for example [stderr]"));
+        };
+        let wrong = |item: &Node| self.wrong(&format!("an item of {key}"), item, "a string; put it in quotes");
+        items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| wrong(item))).collect()
     }
 
-    fn wrong(&self, key: &str, value: &Yaml, wanted: &str) -> ConfigError {
-        let found = kind_of(value);
-        ConfigError::Refused(format!("config file {}: {key} is {found}, must be {wanted}", self.path))
+    /// Refuses TLS settings outside of their sections. A section with an anchor is there to be merged elsewhere.
+    fn unknown_key(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
+        let name = key.rsplit('.').next().unwrap_or(key).replace('_', "-");
+        let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))
+            && (name.contains("transport") || name.contains("security"));
+        if (!value.has_anchor || is_misspelt)
+            && let Some(inner) = tls_keys(value).next()
+        {
+            let cause = format!("{key:?} is no section, and {inner} in it would have no effect; write {TLS_SECTIONS}");
+            return Err(self.refuse(value.line, &cause));
+        }
+        // To lose this one makes a member stricter.
+        let flag = tls_flag(&name).filter(|flag| !flag.contains("skip-"));
+        if flag.is_some_and(|flag| is_on(value) && !self.settings.is_on(flag)) {
+            return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
+        }
+        self.warn("unknown key in the config file is ignored", key, value.line);
+        Ok(())
     }
 
-    fn wrong_choice(&self, key: &str, text: &str) -> ConfigError {
-        ConfigError::Refused(match key {
-            "initial-cluster-state" => format!("unexpected clusterState {text:?} (in config file {})", self.path),
-            _ => format!("config file {}: {key} has the invalid value {text:?}", self.path),
-        })
+    /// Refuses a file in which a TLS setting is lost together with its section.
+    fn dropped(&mut self, Dropped { key, node, by }: &Dropped) -> Result<(), ConfigError> {
+        let why = match by {
+            Some(by) if by.is_same(node) => return Ok(()),
+            Some(by) => format!("line {} replaces it", by.line),
+            None => "only the first YAML document counts, and --- begins another".to_owned(),
+        };
+        let kept: Vec<String> = by.iter().flat_map(tls_keys).collect();
+        let is_tls = SECURITY_SECTIONS.contains(&key.to_lowercase().as_str());
+        if let Some(lost) = tls_keys(node).find(|inner| is_tls && !kept.contains(inner)) {
+            let cause = format!("{lost} of this {key} would have no effect: {why}; write the section once");
+            return Err(self.refuse(node.line, &cause));
+        }
+        self.warn(&format!("a key in the config file is ignored: {why}"), key, node.line);
+        Ok(())
     }
 
-    fn warn_unknown(&mut self, key: &str) {
-        let fields = vec![("key", key.to_owned()), ("path", self.path.to_owned())];
-        self.settings.warn("unknown key in the config file is ignored", fields);
+    fn wrong(&self, key: &str, value: &Node, wanted: &str) -> ConfigError {
+        self.refuse(value.line, &format!("{key} is {value}, must be {wanted}"))
+    }
+
+    fn refuse(&self, line: u64, cause: &str) -> ConfigError {
+        ConfigError::Refused(format!("config file {}, line {line}: {cause}", self.path))
+    }
+
+    fn warn(&mut self, message: &str, key: &str, line: u64) {
+        let fields = vec![("key", key.to_owned()), ("path", self.path.to_owned()), ("line", line.to_string())];
+        self.settings.warn(message, fields);
     }
 }
 
-/// Helm writes large numbers as `8.589934592e+09`.
-fn whole(value: Yaml) -> Yaml {
-    match value.as_f64().filter(|number| value.is_f64() && number.fract() == 0.0 && number.abs() < EXACT_MAX) {
-        #[expect(clippy::cast_possible_truncation, reason = "it has no fraction, and fits")]
-        Some(number) => Yaml::from(number as i64),
-        None => value,
-    }
+/// The flag that a key of the TLS sections sets, by the name of either.
+fn tls_flag(name: &str) -> Option<&'static str> {
+    let mut keys = SECTIONS[..2].iter().flat_map(|(_, keys)| *keys);
+    keys.find(|(key, flag)| *key == name || *flag == name).map(|(_, flag)| *flag)
 }
 
-/// The value as it stands in the file, for messages.
-fn kind_of(value: &Yaml) -> String {
-    match value {
-        Yaml::Null => "null".to_owned(),
-        Yaml::Bool(on) => on.to_string(),
-        Yaml::Number(number) => number.to_string(),
-        Yaml::String(text) => format!("the string {text:?}"),
-        Yaml::Sequence(_) => "a list".to_owned(),
-        Yaml::Mapping(_) => "a section".to_owned(),
-        Yaml::Tagged(_) => "a tagged value".to_owned(),
-    }
+/// The TLS settings that a section switches on.
+fn tls_keys(section: &Node) -> impl Iterator<Item = String> {
+    let on = section.mapping().into_iter().flatten().filter(|(_, value)| is_on(value));
+    on.map(|(key, _)| key.to_lowercase().replace('_', "-")).filter(|key| tls_flag(key).is_some())
+}
+
+fn is_on(value: &Node) -> bool {
+    let is_empty = matches!(&*value.value, Yaml::List(items) if items.is_empty()) || value.text() == Some("");
+    !value.is_null() && !is_empty && value.boolean() != Some(false)
 }
 
 /// The system's words without Rust's error number.
 fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_lowercase()
-}
-
-/// The value of a switch. etcd reads the file by YAML 1.1, which has more words for true and false.
-fn boolean(value: &Yaml) -> Option<bool> {
-    match (value, value.as_str()) {
-        (Yaml::Bool(on), _) => Some(*on),
-        (_, Some("yes" | "Yes" | "YES" | "on" | "On" | "ON" | "y" | "Y")) => Some(true),
-        (_, Some("no" | "No" | "NO" | "off" | "Off" | "OFF" | "n" | "N")) => Some(false),
-        _ => None,
-    }
+    text.split_once(" (os error").map_or(text.clone(), |(words, _)| words.to_lowercase())
 }

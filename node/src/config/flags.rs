@@ -249,7 +249,7 @@ const UNSAFE: &[Flag] = &[
 
 #[rustfmt::skip]
 const GENERAL: &[Flag] = &[
-    works("config-file", Text, "", "YAML file that replaces all flags and variables; durations in it are nanoseconds."),
+    works("config-file", Text, "", "YAML file that replaces all flags and variables; a duration without a unit is nanoseconds there."),
     works("version", Bool, "false", "Print the version and exit."),
 ];
 

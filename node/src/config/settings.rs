@@ -10,6 +10,7 @@ use super::flags::{self, Flag, Kind};
 use super::gates::FeatureGates;
 use super::number::{self, NumberError};
 use super::url::{self, Url};
+use crate::clock::duration;
 
 /// A value of one of the table's kinds.
 #[derive(Clone, Debug, PartialEq)]
@@ -52,6 +53,11 @@ impl Settings {
     /// Whether somebody set it, even to its default.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.values.contains_key(name)
+    }
+
+    /// Whether somebody set it to something other than its default.
+    pub(super) fn is_on(&self, name: &str) -> bool {
+        self.values.get(name).is_some_and(|value| *value != default(row(name)))
     }
 
     /// The flags that were set, in the order of their names.
@@ -151,7 +157,7 @@ pub(super) fn read(flag: &Flag, text: &str) -> Result<Value, String> {
         Kind::Unsigned32 => read_unsigned_32(text),
         Kind::Signed => number::signed(text).map(Value::Signed).map_err(words),
         // Go's flag package says no more than that about durations, too.
-        Kind::Duration => number::duration(text).map(Value::Duration).map_err(|_| words(NumberError::Syntax)),
+        Kind::Duration => duration::parse(text).map(Value::Duration).map_err(|_| words(NumberError::Syntax)),
         // etcd's flag keeps its default when it is given nothing.
         Kind::Urls if text.is_empty() && flag.default.is_empty() => Ok(Value::Urls(Vec::new())),
         Kind::Urls if text.is_empty() => url::parse_list(flag.default).map(Value::Urls),

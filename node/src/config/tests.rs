@@ -2,6 +2,8 @@
 //!
 //! Texts marked as etcd's were printed by etcd 3.7.3 for the same input.
 
+mod yaml;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::Write;
@@ -107,7 +109,7 @@ fn files_of_earlier_releases_are_read() {
     // As Helm writes large numbers. The last of two counts.
     let (config, warnings) =
         served_from_file("snapshot-count: 5\nquota-backend-bytes: 8.589934592e+09\nsnapshot-count: 7\n");
-    assert_eq!((config.raft.snapshot_entries, warnings.len()), (7, 0));
+    assert_eq!((config.raft.snapshot_entries, warnings.len()), (7, 1));
     assert_eq!(config.limits.quota_bytes, Some(8 << 30));
 }
 
@@ -422,11 +424,7 @@ fn a_wrong_file_is_refused_with_its_key() {
         ("snapshot-count: abc", "snapshot-count is the string \"abc\", must be a number"),
         ("snapshot-count: -1", "snapshot-count is -1, must be a whole number that is not negative"),
         ("name: 5", "name is 5, must be a string; put it in quotes"),
-        (
-            "watch-progress-notify-interval: 10m",
-            "watch-progress-notify-interval is the string \"10m\", must be whole nanoseconds, \
-             for example 600000000000 for 10m",
-        ),
+        ("corrupt-check-time: often", "is the string \"often\", must be a duration such as 10m, or whole nanoseconds"),
         (
             "log-outputs: stderr",
             "log-outputs is the string \"stderr\", must be a YAML list of strings, for example [stderr]",

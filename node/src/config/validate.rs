@@ -11,7 +11,6 @@ use std::time::Duration;
 use super::bootstrap::Initial;
 use super::flags::Tier;
 use super::gates::FeatureGates;
-use super::number;
 use super::security;
 use super::settings::Settings;
 use super::url::{self, Scheme, Url};
@@ -22,7 +21,7 @@ use super::{
 };
 use super::{audit, auth, bootstrap, discovery, rotation};
 use crate::age::Recipient;
-use crate::clock::{self, date};
+use crate::clock::{self, date, duration};
 use crate::trace::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 
 /// etcd's `maxElectionMs`.
@@ -345,7 +344,7 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Config
             None => Err(wrong(format!("{hours} hours are too many"))),
         },
         (None, _) => {
-            let nanoseconds = number::duration(retention).map_err(|words| wrong(format!("time: {words}")))?;
+            let nanoseconds = duration::parse(retention).map_err(|words| wrong(format!("time: {words}")))?;
             match (u64::try_from(nanoseconds), is_periodic) {
                 (_, false) => Err(wrong(format!("{retention:?} is not a number of revisions"))),
                 (Err(_), true) => Err(wrong(format!("{retention:?} is negative"))),
@@ -369,7 +368,7 @@ fn gates(settings: &mut Settings) -> Result<FeatureGates, ConfigError> {
 fn upkeep(settings: &Settings) -> Result<UpkeepConfig, ConfigError> {
     let hash_check = settings.duration("compact-hash-check-time");
     if hash_check <= 0 {
-        let text = number::duration_text(hash_check);
+        let text = duration::text(hash_check);
         return Err(refused(format!("--compact-hash-check-time must be >0 (set to {text})")));
     }
     Ok(UpkeepConfig {
@@ -411,9 +410,9 @@ fn moment(settings: &Settings) -> Result<RestoreMoment, ConfigError> {
     match (i64::try_from(revision), time) {
         (Ok(0), "") => Ok(RestoreMoment::Newest),
         (Ok(revision), "") => Ok(RestoreMoment::Revision(revision)),
-        (Ok(0), time) => date::parse(time, clock::unix_ms()).map(RestoreMoment::Time).ok_or_else(|| {
-            refused(format!("--restore-time: {time:?} is no time: write 2026-12-19T18:20:00Z, or 10m ago"))
-        }),
+        (Ok(0), time) => date::parse(time, clock::unix_ms())
+            .map(RestoreMoment::Time)
+            .map_err(|why| refused(format!("--restore-time: {time:?} {why}"))),
         _ => Err(refused("--restore-revision and --restore-time name one moment: leave one of them out")),
     }
 }

@@ -590,17 +590,21 @@ impl Flags {
         }
     }
 
+    /// Takes a number of seconds, or a time with its unit.
     fn seconds(&mut self, name: &str) -> Result<Option<Duration>, String> {
-        match self.number(name)? {
-            Some(0) => Err(format!("--{name} is a second at least")),
-            seconds => Ok(seconds.map(Duration::from_secs)),
+        let Some(text) = self.take(name)? else { return Ok(None) };
+        let with_unit = || u64::try_from(crate::clock::duration::parse(&text).ok()?).ok().map(Duration::from_nanos);
+        match text.parse().ok().map(Duration::from_secs).or_else(with_unit) {
+            Some(time) if time.as_secs() == 0 => Err(format!("--{name} is a second at least")),
+            Some(time) => Ok(Some(time)),
+            None => Err(format!("--{name} is a number of seconds or a time such as 2m, not {text:?}")),
         }
     }
 
     /// Takes a time with its unit.
     fn duration(&mut self, name: &str) -> Result<Option<Duration>, String> {
         let Some(text) = self.take(name)? else { return Ok(None) };
-        let nanoseconds = crate::config::duration(&text).ok().and_then(|time| u64::try_from(time).ok());
+        let nanoseconds = crate::clock::duration::parse(&text).ok().and_then(|time| u64::try_from(time).ok());
         match nanoseconds {
             Some(time @ 1..) => Ok(Some(Duration::from_nanos(time))),
             Some(0) | None => Err(format!("--{name} is a time such as 90s, 10m or 1h, not {text:?}")),

@@ -3,8 +3,9 @@
 //! Each connection is an open file. Without shares, clients with many connections could keep the store from its
 //! tables and other members from this one. [`named`] opens the files that flags name. Large files keep the disk from others
 //! less if they grow by [`unsynced`] and go by [`removal`]. What is not a write leaves [`room`] for writes. The system tells in files
-//! how much [`memory`] there is. [`text`] decodes what editors save.
+//! how much [`memory`] there is. [`text`] decodes what editors save, and [`json`] what people write.
 
+pub(crate) mod json;
 pub(crate) mod memory;
 pub(crate) mod named;
 pub(crate) mod removal;

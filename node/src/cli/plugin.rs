@@ -24,6 +24,7 @@ mod show;
 mod tail;
 mod toolchain;
 pub(super) mod trial;
+mod wildcard;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};

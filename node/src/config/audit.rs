@@ -29,9 +29,12 @@ pub struct AuditRule {
     pub one_in: u64,
 }
 
-pub(super) fn audit(settings: &Settings) -> Result<Option<AuditConfig>, ConfigError> {
+pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, ConfigError> {
     let rules = settings.list("audit-rules").into_iter().filter(|rule| !rule.is_empty());
     let rules = rules.map(|text| rule(&text)).collect::<Result<Vec<_>, _>>()?;
+    for prefix in rules.iter().filter_map(|rule| rule.prefix.clone()).filter(|prefix| prefix.contains('*')) {
+        settings.warn("* is no wildcard in a prefix of --audit-rules", vec![("prefix", prefix)]);
+    }
     match settings.text("audit-log") {
         "" if rules.is_empty() => Ok(None),
         "" => Err(refused("--audit-rules goes with --audit-log, which says where calls are noted")),

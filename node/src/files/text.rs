@@ -3,8 +3,17 @@
 //! A byte order mark (BOM) is dropped, UTF-16 becomes UTF-8, and every line ends with LF. Line numbers stay as they were.
 
 use std::io::{self, ErrorKind};
+use std::path::Path;
 
 const BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// Reads a text file that a command is given, which may be a pipe. A member reads its files by [`super::named`].
+///
+/// # Errors
+/// When it can't be read, and those of [`decode`].
+pub(crate) fn read(path: &Path) -> io::Result<String> {
+    decode(&std::fs::read(path)?)
+}
 
 /// Decodes the bytes of a text file.
 ///

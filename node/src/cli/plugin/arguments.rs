@@ -572,6 +572,7 @@ impl Flags {
     fn keys(&mut self, name: &str) -> Result<Vec<Bytes>, String> {
         let mut keys = Vec::new();
         while let Some(key) = self.take_one(name)? {
+            super::wildcard::check(&format!("--{name}"), key.as_bytes());
             keys.push(Key::parse(&key)?.0.into());
         }
         Ok(keys)

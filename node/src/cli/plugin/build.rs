@@ -36,10 +36,11 @@ const PROFILE: [(&str, &str); 6] = [
 pub(super) fn build(output: Output, build: &Build) -> anyhow::Result<bool> {
     let project = &build.path;
     let toml = project.join(MANIFEST);
-    let text = fs::read_to_string(&toml)
+    let text = crate::files::text::read(&toml)
         .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
     let (manifest, section) =
         plugin::Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
+    super::wildcard::check_manifest(&manifest);
 
     let module = match &build.module {
         Some(module) => module.clone(),

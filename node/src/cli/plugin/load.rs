@@ -18,7 +18,8 @@ use sha2::{Digest as _, Sha256};
 use super::arguments::{Configuration, Load, Output, Place, Push};
 use super::connection::Connection;
 use super::output::{self, hex, member_label};
-use super::registry;
+use super::{registry, wildcard};
+use crate::files;
 use crate::plugin::{AskedLimits, Manifest, describe_component, read_interfaces};
 use crate::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, check_json};
 
@@ -29,6 +30,7 @@ const MIB: usize = 1 << 20;
 pub(super) async fn load(connection: &mut Connection, output: Output, load: &Load) -> anyhow::Result<bool> {
     let (component, source) = fetch(&load.component).await?;
     let (manifest, not_granted) = check(&component, load)?;
+    wildcard::check_manifest(&manifest);
     if output == Output::Table && !not_granted.is_empty() {
         output::say(&format!(
             "{} asks to read what it is not granted (--kv-read): {}",
@@ -102,14 +104,18 @@ impl Configuration {
             Configuration::None => String::new(),
             Configuration::Text(text) => text.clone(),
             Configuration::File(path) => {
-                fs::read_to_string(path).with_context(|| format!("configuration {}", path.display()))?
+                files::text::read(path).with_context(|| format!("configuration {}", path.display()))?
             }
         };
         if text.len() > CONFIG_BYTES_MAX {
             bail!(Refused::ConfigTooLarge);
         }
         if !text.is_empty() {
-            check_json(&text).map_err(anyhow::Error::msg)?;
+            check_json(&text).map_err(|problem| match self {
+                Configuration::File(path) => anyhow!("{}: {problem}", path.display()),
+                Configuration::None | Configuration::Text(_) => anyhow!(problem),
+            })?;
+            wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
         }
         Ok(text)
     }

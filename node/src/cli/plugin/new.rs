@@ -145,7 +145,7 @@ fn refuse_what_is_there(path: &Path) -> anyhow::Result<()> {
 /// Checks that the directory has the SDK. Returns its full path.
 fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
     let package = directory.join("Cargo.toml");
-    let text = fs::read_to_string(&package).with_context(|| format!("--sdk: {}", package.display()))?;
+    let text = crate::files::text::read(&package).with_context(|| format!("--sdk: {}", package.display()))?;
     if !text.contains(&format!("name = \"{SDK}\"")) {
         bail!("--sdk: {} is not the package {SDK}", package.display());
     }

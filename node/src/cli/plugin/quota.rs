@@ -65,6 +65,7 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Option<(Output, Me
         "show" => {
             let mut prefixes = Vec::new();
             while let Some(prefix) = flags.take_one("prefix")? {
+                super::wildcard::check("--prefix", prefix.as_bytes());
                 prefixes.push(Key::parse(&prefix)?.0);
             }
             Operation::Show { prefixes }

@@ -23,6 +23,7 @@ use super::load::read;
 use super::output::{self, key_text};
 use super::questions::{AdmissionCase, BackupCase, CompactionCase, Questions, QuotaCase};
 use crate::backup::{Moment, Wanted};
+use crate::files;
 use crate::files::removal;
 use crate::plugin::quota::{Alarm, Decision, PrefixLimit};
 use crate::plugin::{
@@ -54,11 +55,12 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
+    super::wildcard::check_manifest(&manifest);
     let questions = match &test.questions {
         None => Questions::suggested(&manifest, &kinds),
         Some(path) => {
-            let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
-            serde_json::from_str(&text).with_context(|| path.display().to_string())?
+            let text = files::text::read(path).with_context(|| path.display().to_string())?;
+            files::json::parse(&text).map_err(|problem| anyhow!("{}: {problem}", path.display()))?
         }
     };
     let config = test.config.text()?;

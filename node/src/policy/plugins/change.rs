@@ -66,7 +66,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), Refused> {
 
 /// Checks that a configuration is JSON. The error is a sentence. [`check_load`] checks the length.
 pub(crate) fn check_json(config: &str) -> Result<(), String> {
-    let parsed = serde_json::from_str::<serde::de::IgnoredAny>(config);
+    let parsed = crate::files::json::parse::<serde::de::IgnoredAny>(config);
     parsed.map(drop).map_err(|error| format!("the configuration is no JSON: {error}"))
 }
 

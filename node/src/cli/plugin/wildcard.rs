@@ -1,0 +1,35 @@
+//! Warnings of prefixes such as `/config/*`. A `*` is a character like any other, so such a prefix matches next to nothing.
+
+use serde_json::Value;
+
+use super::output;
+use crate::plugin::Manifest;
+
+pub(super) fn check(place: &str, prefix: &[u8]) {
+    if prefix.contains(&b'*') {
+        let text = String::from_utf8_lossy(prefix);
+        let meant = text.split('*').next().unwrap_or_default();
+        output::say(&format!(
+            "warning: {place}: * is no wildcard in {text:?}; the prefix of all such keys is {meant:?}"
+        ));
+    }
+}
+
+pub(super) fn check_manifest(manifest: &Manifest) {
+    let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
+    let prefixes =
+        rules.filter_map(|rule| rule.prefix.as_ref()).chain(&manifest.kv_read).chain(manifest.quota_prefixes());
+    prefixes.for_each(|prefix| check("the manifest", &prefix.0));
+}
+
+/// Looks at the strings that are named a prefix, or look like `/a/*`.
+pub(super) fn check_config(name: &str, config: &Value) {
+    match config {
+        Value::Object(fields) => fields.iter().for_each(|(name, value)| check_config(name, value)),
+        Value::Array(items) => items.iter().for_each(|item| check_config(name, item)),
+        Value::String(text) if name.contains("prefix") || (text.starts_with('/') && text.ends_with("/*")) => {
+            check("the configuration", text.as_bytes())
+        }
+        _ => {}
+    }
+}

@@ -32,7 +32,7 @@ ORACLE_OWN := walcheck mixedload registry
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: run build test lint compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
-	patroni kubernetes client-libraries oracle go-present wasm-present setup clean
+	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
 # A first start should come soon, so this program is built without optimizations. `build` makes the fast one.
 run:
@@ -69,6 +69,19 @@ SEEDS ?= 0..10000
 
 sim:
 	$(CARGO) run --profile fast -p kuorum --features sim --bin sim -- --seeds $(SEEDS)
+
+# The parsers under libFuzzer, one after the other. `make unit` runs the same targets on a few thousand mutations. Needs a C++
+# compiler and `cargo install cargo-fuzz`. An input that breaks a rule is kept in node/fuzz/artifacts.
+FUZZ ?= $(basename $(notdir $(wildcard node/fuzz/targets/*.rs)))
+FUZZ_SECONDS ?= 600
+
+# No sanitizer: the parsers have no unsafe code, and it would take a nightly compiler.
+fuzz:
+	@$(CARGO) fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is missing: run cargo install cargo-fuzz" >&2; exit 1; }
+	for target in $(FUZZ); do \
+		CARGO_PROFILE_DEV_OPT_LEVEL=0 $(CARGO) fuzz run --fuzz-dir node/fuzz --dev --sanitizer none --target-dir $(TARGET) \
+			--features programs,libfuzzer-sys/link_libfuzzer $$target -- -max_total_time=$(FUZZ_SECONDS) -timeout=20 || exit 1; \
+	done
 
 # One suite binary after the other. Two tests at a time: each drives two servers.
 blackbox:

@@ -41,6 +41,8 @@ mod taking;
 mod target;
 mod turn;
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) use increment::fuzz;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -14,6 +14,8 @@
 //!                                   <-     Taken
 //! ```
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod head;
 mod receive;
 mod send;

@@ -5,6 +5,9 @@
 //! its input. Nested transactions are the one recursive part of the interface, so this module decodes them with a
 //! bound of its own.
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+
 use std::fmt;
 
 use bytes::{Buf, Bytes};

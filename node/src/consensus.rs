@@ -12,6 +12,8 @@ pub(crate) mod answers;
 pub(crate) mod driver;
 pub(crate) mod effects;
 pub(crate) mod event;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 pub(crate) mod handle;
 pub(crate) mod inlet;
 pub(crate) mod log_writer;

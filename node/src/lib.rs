@@ -68,5 +68,7 @@ pub mod trace;
 
 #[cfg(feature = "bench")]
 pub mod bench;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;

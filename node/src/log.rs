@@ -18,6 +18,8 @@
 
 mod disk;
 mod error;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod mem_disk;
 mod place;
 mod reader;

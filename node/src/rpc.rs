@@ -30,6 +30,8 @@ mod reply;
 mod shards;
 mod unfinished;
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) use inflow::fuzz;
 use std::time::Duration;
 
 use crate::audit::Audit;

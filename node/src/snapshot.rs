@@ -24,6 +24,8 @@ mod tests;
 mod unfit;
 
 pub(crate) use bolt::Hashed;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) use bolt::fuzz;
 pub(crate) use contents::Contents;
 pub(crate) use incoming::{Incoming, Owner, Restored};
 pub(crate) use outgoing::{Failure, Outgoing};

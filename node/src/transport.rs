@@ -15,6 +15,8 @@
 mod call;
 mod conversation;
 pub(crate) mod frame;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 pub(crate) mod hello;
 mod inbound;
 mod link;

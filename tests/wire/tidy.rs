@@ -111,7 +111,7 @@ const PURE: [&str; 5] = ["apply", "mvcc", "lease", "auth", "alarm"];
 const IMPURE: [&str; 6] = ["tokio", "async", ".await", "rand", "SystemTime", "Instant"];
 
 /// Files of the node that have only tests.
-const TEST_FILES: [&str; 3] = ["/tests.rs", "/model.rs", "/golden.rs"];
+const TEST_FILES: [&str; 4] = ["/tests.rs", "/fuzz.rs", "/model.rs", "/golden.rs"];
 
 /// A source file, with its code and its unit tests apart.
 struct Source {

@@ -13,6 +13,9 @@
 //! The head also has the member's answer to HashKV at a revision in the increment, to compare a restored store with.
 //! Revision 0 stands for none.
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+
 use std::io::{self, Read as _, Write as _};
 
 use bytes::Buf as _;
@@ -98,52 +101,15 @@ impl<'a> Increment<'a> {
 #[cfg(test)]
 mod tests {
     use super::super::block::tests::block;
-    use super::super::target::{Stored, TargetError, Upload};
+    use super::fuzz::{read, written};
     use super::*;
-
-    struct Memory<'a>(&'a mut Vec<u8>);
-
-    impl Upload for Memory<'_> {
-        fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
-            self.0.extend_from_slice(chunk);
-            Ok(())
-        }
-
-        fn finish(self: Box<Self>, _: [u8; 32]) -> Result<Stored, TargetError> {
-            Ok(Stored { bytes: self.0.len() as u64, location: String::new() })
-        }
-
-        fn abort(self: Box<Self>) {}
-    }
-
-    impl Download for &[u8] {
-        fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
-            let (chunk, rest) = self.split_at(max.min(self.len()));
-            *self = rest;
-            Ok(chunk.to_vec())
-        }
-    }
-
-    fn read(bytes: &[u8]) -> io::Result<(Head, Vec<Block>)> {
-        let mut increment = Increment::open(Box::new(bytes))?;
-        let mut blocks = Vec::new();
-        while let Some(block) = increment.next_block()? {
-            blocks.push(block);
-        }
-        Ok((increment.head, blocks))
-    }
 
     #[test]
     fn an_increment_comes_back_and_every_flipped_bit_is_found() {
-        let mut bytes = Vec::new();
         let witness = Witness { revision: Revision(6), compacted: Revision(-1), hash: 9 };
         let head = Head { cluster: 7, witness: Some(witness) };
         let blocks = [block(4, 5, "a"), block(5, 6, "b")];
-        let mut out = Sink::new(Box::new(Memory(&mut bytes)), &|_| true);
-        begin(&mut out, head).unwrap();
-        blocks.iter().for_each(|block| out.write_all(&block.encode()).unwrap());
-        end(&mut out).unwrap();
-        out.finish().unwrap();
+        let bytes = written(head, &blocks);
         assert_eq!(read(&bytes).unwrap(), (head, blocks.to_vec()));
         for place in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();

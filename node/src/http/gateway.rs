@@ -8,6 +8,8 @@
 //! The gateway has no rules of its own. A request goes on as the bytes of its message, by the way of every gRPC call, and its
 //! answer comes back the same way ([`crate::rpc`] does both). Paths, codes and the shape of the JSON are those of etcd 3.7.3.
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 pub(crate) mod read;
 pub(crate) mod write;
 

@@ -112,7 +112,7 @@ impl Encoder {
     }
 
     /// Writes one frame. `data` comes in two parts so that a payload is copied only once, straight into the buffer.
-    fn frame(&mut self, kind: RecordKind, data: Option<(&[u8], &[u8])>) {
+    pub(super) fn frame(&mut self, kind: RecordKind, data: Option<(&[u8], &[u8])>) {
         let mut head = Short::default();
         head.field(1, kind as u64);
         let (first, second) = data.unwrap_or_default();

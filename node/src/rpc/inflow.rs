@@ -5,6 +5,9 @@
 //! or one that the server kept waiting, is no attack. So frames of one stream that arrive together are joined here, and after
 //! some bytes the calls get their turn before more is read. Blocks of headers go through [`HeaderBlock`].
 
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;

@@ -31,6 +31,8 @@
 mod draft;
 mod error;
 mod format;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod hash;
 mod page;
 mod plan;

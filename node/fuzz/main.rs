@@ -1,0 +1,13 @@
+// The body of each program. It runs the target of its own name, and first writes the seeds into the corpus.
+
+const NAME: &str = env!("CARGO_BIN_NAME");
+
+libfuzzer_sys::fuzz_target!(
+    init: {
+        // cargo-fuzz names the corpus, or else a single input to repeat.
+        if let Some(corpus) = std::env::args_os().skip(1).map(std::path::PathBuf::from).find(|path| path.is_dir()) {
+            kuorum::fuzz::write_seeds(NAME, &corpus).expect("the corpus can be written");
+        }
+    },
+    |input: &[u8]| kuorum::fuzz::check(NAME, input)
+);

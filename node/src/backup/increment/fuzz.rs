@@ -1,0 +1,90 @@
+//! Fuzzes the reader of increments. The input is a file.
+
+use std::io;
+
+use sha2::{Digest as _, Sha256};
+
+use super::super::block::{self, Block, FRAME_BYTES};
+use super::super::target::{Download, Stored, TargetError, Upload};
+use super::*;
+use crate::log::Index;
+
+/// A block has so many bytes before its entries.
+const BLOCK_HEAD_BYTES: usize = 32;
+
+struct Memory<'a>(&'a mut Vec<u8>);
+
+impl Upload for Memory<'_> {
+    fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        self.0.extend_from_slice(chunk);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<Stored, TargetError> {
+        Ok(Stored { bytes: self.0.len() as u64, location: String::new() })
+    }
+
+    fn abort(self: Box<Self>) {}
+}
+
+impl Download for &[u8] {
+    fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
+        let (chunk, rest) = self.split_at(max.min(self.len()));
+        *self = rest;
+        Ok(chunk.to_vec())
+    }
+}
+
+pub(super) fn written(head: Head, blocks: &[Block]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let mut out = Sink::new(Box::new(Memory(&mut bytes)), &|_| true);
+    let all = begin(&mut out, head).and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
+    all.and_then(|()| end(&mut out)).expect("memory takes a file");
+    out.finish().expect("memory takes a file");
+    bytes
+}
+
+pub(super) fn read(bytes: &[u8]) -> io::Result<(Head, Vec<Block>)> {
+    let mut increment = Increment::open(Box::new(bytes))?;
+    let mut blocks = Vec::new();
+    while let Some(block) = increment.next_block()? {
+        blocks.push(block);
+    }
+    Ok((increment.head, blocks))
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let block = |after: u64| {
+        let entries = (after + 1..after + 3).map(|index| (Index::new(index), "entry".into())).collect();
+        Block { after: Index::new(after), through: Index::new(after + 3), revision: Revision(5), at_ms: 1_000, entries }
+    };
+    let witness = Some(Witness { revision: Revision(5), compacted: Revision(-1), hash: 9 });
+    vec![written(Head { cluster: 7, witness }, &[block(4), block(7)]), written(Head { cluster: 7, witness: None }, &[])]
+}
+
+/// An accepted file comes back from what was read of it.
+pub(crate) fn check(input: &[u8]) -> bool {
+    let check_file = |file: &[u8]| {
+        read(file).map(|(head, blocks)| assert_eq!(read(&written(head, &blocks)).ok(), Some((head, blocks)))).is_ok()
+    };
+    let (magic, frames) = input.split_at(MAGIC.len().min(input.len()));
+    let file = [magic, &with_checksums(frames, true), &[0; 4]].concat();
+    check_file(&[&file[..], &Sha256::digest(&file)].concat());
+    check_file(input)
+}
+
+/// Writes the whole frames at the front anew, and the entries in them if they are blocks.
+fn with_checksums(mut bytes: &[u8], are_blocks: bool) -> Vec<u8> {
+    let mut out = Vec::new();
+    while let Some(length) =
+        bytes.first_chunk().map(|length| u32::from_le_bytes(*length) as usize).filter(|length| *length > 0)
+        && let Some(body) = bytes.get(FRAME_BYTES..FRAME_BYTES + length)
+    {
+        out.extend(match body.split_at_checked(BLOCK_HEAD_BYTES).filter(|_| are_blocks) {
+            Some((head, entries)) => block::frame(&[head, &with_checksums(entries, false)]),
+            None => block::frame(&[body]),
+        });
+        bytes = &bytes[FRAME_BYTES + length..];
+    }
+    if are_blocks { out } else { [&out, bytes].concat() }
+}

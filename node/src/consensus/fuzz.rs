@@ -1,0 +1,56 @@
+//! Fuzzes the payloads of peer frames that carry Raft messages and proposals.
+
+use raft::eraftpb::{Entry, Message, MessageType};
+
+use super::proposals::Payload;
+use super::wire;
+use crate::cluster::{Change, MemberId};
+use crate::log::EntryKind;
+use crate::transport::frame::Kind;
+
+fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut out = Vec::new();
+    write(&mut out);
+    out
+}
+
+pub(crate) fn payloads() -> Vec<(Kind, Vec<u8>)> {
+    let message = |kind, entries: std::ops::Range<u64>| {
+        let mut message = Message { to: 1, from: 2, term: 3, index: 4, context: "read".into(), ..Message::default() };
+        message.set_msg_type(kind);
+        entries
+            .for_each(|index| message.entries.push(Entry { term: 3, index, data: "entry".into(), ..Entry::default() }));
+        (Kind::Message, encoded(|out| wire::encode(&message, out)))
+    };
+    let change = Change::Update { id: MemberId(7), peer_urls: vec!["http://a:1".to_owned()] };
+    let forwarded = [
+        Payload { number: 1, kind: EntryKind::Normal, data: "command".into() },
+        Payload { number: 2, kind: EntryKind::ConfChange, data: change.encode(2) },
+    ];
+    let placement = wire::decode_placement(&[0; 25]).expect("a place, and one number");
+    vec![
+        message(MessageType::MsgAppend, 5..7),
+        message(MessageType::MsgReadIndex, 0..1),
+        message(MessageType::MsgHeartbeat, 0..0),
+        (Kind::Forward, encoded(|out| wire::encode_forward(&forwarded, out))),
+        (Kind::Placed, encoded(|out| wire::encode_placement(&placement, out))),
+    ]
+}
+
+/// Whatever is decoded comes back from its encoding.
+pub(crate) fn check(kind: Kind, payload: &[u8]) -> bool {
+    let checked = match kind {
+        Kind::Message => wire::decode(payload).map(|message| {
+            assert_eq!(encoded(|out| wire::encode(&message, out)), payload);
+            assert_eq!(wire::encoded_len(&message), payload.len());
+        }),
+        Kind::Forward => wire::decode_forward(payload).map(|entries| {
+            assert_eq!(wire::decode_forward(&encoded(|out| wire::encode_forward(&entries, out))), Ok(entries));
+        }),
+        Kind::Placed => wire::decode_placement(payload).map(|placement| {
+            assert_eq!(wire::decode_placement(&encoded(|out| wire::encode_placement(&placement, out))), Ok(placement));
+        }),
+        _ => Err("of another module"),
+    };
+    checked.is_ok()
+}

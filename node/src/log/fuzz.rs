@@ -1,0 +1,62 @@
+//! Fuzzes recovery. The input is the one segment of a WAL.
+
+use std::sync::Arc;
+
+use super::record::{self, Encoder, RecordKind};
+use super::*;
+
+const OPTIONS: LogOptions = LogOptions { segment_bytes: 1_024, unsafe_no_fsync: false };
+const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let disk = MemDisk::new();
+    let metadata = Metadata { node_id: 1, cluster_id: 2, data_dir: 3 };
+    let mut log = Log::create(Arc::new(disk.clone()), metadata, OPTIONS).expect("memory takes a log");
+    let mut seeds = Vec::new();
+    // The second append replaces an entry of the first.
+    for (term, indexes, commit) in [(1, 1..4, 2), (2, 3..6, 5), (2, 6..7, 6)] {
+        let (term, commit) = (Term::new(term), Index::new(commit));
+        let entry = |index| LogEntry { term, index: Index::new(index), kind: EntryKind::Normal, data: "entry".into() };
+        let entries: Vec<LogEntry> = indexes.map(entry).collect();
+        log.append(&entries, Some(&HardState { term, vote: 1, commit }), true).expect("memory takes entries");
+        seeds.extend(disk.contents(SEGMENT));
+        let mark = SnapshotMark { index: commit, term, voters: vec![1, 2], learners: vec![3] };
+        log.mark_snapshot(&mark).expect("memory takes a mark");
+    }
+    seeds
+}
+
+pub(crate) fn check(input: &[u8]) -> bool {
+    check_segment(with_checksums(input));
+    check_segment(input.to_vec())
+}
+
+/// A refused segment stays as it is. An accepted one has no hole, and reads the same after its tail was cut.
+fn check_segment(segment: Vec<u8>) -> bool {
+    let disk = MemDisk::new();
+    disk.replace(SEGMENT, segment.clone());
+    let Ok((log, recovered)) = Log::open(Arc::new(disk.clone()), OPTIONS) else {
+        assert_eq!(disk.contents(SEGMENT), Some(segment), "a refused segment was changed");
+        return false;
+    };
+    let mut last = recovered.snapshot.index;
+    for (entry, position) in recovered.entries.iter().zip(&recovered.positions) {
+        assert_eq!(Some(entry.index.get()), last.get().checked_add(1), "a hole");
+        assert_eq!(log.reader().read(*position).ok().as_ref(), Some(entry));
+        last = entry.index;
+    }
+    let again = Log::read(&disk).expect("a log that was opened opens again");
+    assert_eq!((again.entries, again.hard_state, again.torn_tail), (recovered.entries, recovered.hard_state, None));
+    true
+}
+
+/// Writes the well-formed records at the front anew.
+fn with_checksums(mut input: &[u8]) -> Vec<u8> {
+    let mut encoder = Encoder::default();
+    while let Some(shape) = record::outline(input).filter(|shape| shape.end <= input.len()) {
+        let data = &input[shape.data_start..shape.data_end];
+        encoder.frame(shape.kind, (shape.kind != RecordKind::Crc).then_some((data, &[])));
+        input = &input[shape.end..];
+    }
+    [&encoder.buffer, input].concat()
+}

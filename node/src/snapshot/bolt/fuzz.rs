@@ -1,0 +1,64 @@
+//! Fuzzes the reader of bbolt files. The input is a file.
+
+use std::fs::File;
+use std::io::Write as _;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::format::{Header, PAGE_HEAD_BYTES, u32_at, u64_at};
+use super::*;
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    // One leaf; leaves below a branch; a row that is longer than a page.
+    [(3, 10), (12, 500), (1, 5_000)].into_iter().map(|(rows, value_bytes)| written(rows, value_bytes)).collect()
+}
+
+fn written(rows: u8, value_bytes: usize) -> Vec<u8> {
+    let value = vec![0; value_bytes];
+    let room = Room::of(&[0; 4], &value);
+    let mut plan = Plan::default();
+    plan.bucket("key");
+    (0..rows).for_each(|_| plan.row(room));
+    let mut writer = Writer::new(plan, Vec::new()).expect("memory takes a file");
+    writer.bucket("key").expect("the plan has it");
+    (0..rows).for_each(|number| writer.row(room, &[number; 4], &value).expect("the plan has it"));
+    writer.finish().expect("the plan is fulfilled")
+}
+
+pub(crate) fn check(input: &[u8]) -> bool {
+    let mut sealed = input.to_vec();
+    if let Some(head) = sealed.get_mut(PAGE_HEAD_BYTES..PAGE_HEAD_BYTES + Header::BYTES) {
+        let (page_bytes, root, pages) = (u32_at(head, 8), u64_at(head, 16), u64_at(head, 40));
+        head.copy_from_slice(&Header { page_bytes, root, pages, transaction: u64::MAX }.encode());
+    }
+    drop(read(&sealed));
+    read(input).is_ok()
+}
+
+fn read(bytes: &[u8]) -> Result<(), ReadError> {
+    let mut file = File::from(memfd_create("bbolt", MemfdFlags::CLOEXEC).expect("Linux has files in memory"));
+    file.write_all(bytes).expect("memory takes a file");
+    let reader = Reader::open(file)?;
+    let root = reader.root()?;
+    for name in root.buckets() {
+        let Some(bucket) = root.bucket(&name?)? else { continue };
+        read_bucket(&bucket, bytes.len())?;
+        if let Some(name) = bucket.buckets().next() {
+            bucket.bucket(&name?)?.map_or(Ok(()), |inner| read_bucket(&inner, bytes.len()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Keys rise, and rows take no more bytes than the file has.
+fn read_bucket(bucket: &Bucket<'_>, file_bytes: usize) -> Result<(), ReadError> {
+    let (mut bytes, mut last) = (0, None);
+    for row in bucket.rows() {
+        let Row { key, value, .. } = row?;
+        bytes += key.len() + value.len();
+        assert!(bytes <= file_bytes, "{bytes} bytes were read of {file_bytes}");
+        bucket.get(&key)?;
+        assert!(last.replace(key.clone()).is_none_or(|last| last < key), "keys fall");
+    }
+    bucket.last().map(drop)
+}

@@ -17,7 +17,7 @@ use tonic::{Code, Request, Status};
 use tower::service_fn;
 
 use crate::config::SecurityConfig;
-use crate::tls::Credentials;
+use crate::tls::{self, Credentials};
 
 /// Connects to the server at a URL. TLS is spoken if the URL begins with `https://`.
 ///
@@ -48,7 +48,7 @@ async fn secured(
     let socket = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or(443))).await?;
     socket.set_nodelay(true)?;
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-    connector.connect(name, socket).await.map(TokioIo::new)
+    connector.connect(name, socket).await.map(TokioIo::new).map_err(tls::explain)
 }
 
 /// A channel on which a login is put on every call.

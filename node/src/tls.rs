@@ -6,21 +6,31 @@
 //!
 //! Nothing is resumed: each connection is checked anew, so that a certificate which has run out or was revoked is of no use.
 //!
-//! - [`files`]: what the files hold
-//! - [`trust`]: who is believed
-//! - [`certificate`]: what a certificate says, [`address`]: whether it comes from where it says
-//! - [`self_signed`]: certificates that a member makes itself
-//! - [`large_curve`]: keys with the curve P-521
+//! Certificates are judged by the rules of Go, and not by those of the public web, so that etcd and Kuorum accept the same.
 //!
-//! The rest of the cryptography is ring's, which builds in seconds with a C compiler alone.
+//! - [`files`]: the files that the flags name, read by [`pem`], [`keys`] and [`revoked`]
+//! - [`trust`]: the verdict on the other side of a handshake, and [`refusal`]: its words
+//! - [`chain`]: path building and validation, with [`names`], [`policies`] and [`signature`]
+//! - [`certificate`]: the parser, with [`extensions`] and [`asn1`]
+//! - [`address`]: whether a member calls from where its certificate says
+//! - [`self_signed`]: certificates that a member makes itself
+//!
+//! Most cryptography is ring's, which builds in seconds with a C compiler alone.
 
 pub(crate) mod address;
+mod asn1;
 mod certificate;
-mod der;
+mod chain;
+mod extensions;
 mod files;
-mod large_curve;
+mod keys;
+mod names;
+mod pem;
+mod policies;
+mod refusal;
+mod revoked;
 mod self_signed;
-mod signed;
+mod signature;
 mod trust;
 
 use std::net::IpAddr;
@@ -30,15 +40,18 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{AlertDescription, ClientConfig, ServerConfig, SupportedProtocolVersion, version};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
 
 use crate::config::{Scheme, SecurityConfig, TlsConfig, Url};
 pub(crate) use certificate::Certificate;
-use files::Contents;
+use files::{Contents, Identity, Warnings};
+pub(crate) use keys::{PrivateKey, public_key};
+use refusal::Refusal;
+pub(crate) use refusal::{explain, told};
 use self_signed::Made;
 use trust::{Called, Caller, Trust};
 
@@ -68,54 +81,34 @@ struct Inner {
 /// The contents of the files, ready for use.
 struct Loaded {
     contents: Contents,
-    own: Option<Arc<CertifiedKey>>,
-    when_calling: Option<Arc<CertifiedKey>>,
+    own: Option<Identity>,
+    when_calling: Option<Identity>,
     trust: Arc<Trust>,
 }
 
-/// The certificate that the other side of a connection has shown, whether or not it was believed.
+/// The certificate that a client has shown in its handshake, and why it was refused. Each is set once at most.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Shown(Arc<OnceLock<CertificateDer<'static>>>);
+pub(crate) struct Shown(Arc<(OnceLock<Certificate>, OnceLock<Refusal>)>);
 
 impl Shown {
-    fn note(&self, certificate: &CertificateDer<'_>) {
-        // Shown once in a connection.
-        self.0.get_or_init(|| certificate.clone().into_owned());
+    fn note(&self, certificate: Certificate) -> &Certificate {
+        self.0.0.get_or_init(|| certificate)
     }
 
-    /// Reads the certificate. Returns `None` if none was shown, or one that can't be read.
-    pub(crate) fn certificate(&self) -> Option<Certificate> {
-        self.0.get().and_then(|shown| Certificate::read(shown))
+    /// Keeps the words of a refusal, and returns the error that ends the handshake.
+    fn refuse(&self, refusal: Refusal) -> rustls::Error {
+        self.0.1.get_or_init(|| refusal).as_alert()
     }
-}
 
-/// The words of Go for what the other side of a connection says when it gives up, which operators search for.
-pub(crate) fn told(alert: AlertDescription) -> String {
-    let words = match alert {
-        AlertDescription::UnknownCA => "unknown certificate authority",
-        AlertDescription::CertificateExpired => "expired certificate",
-        AlertDescription::CertificateRevoked => "revoked certificate",
-        AlertDescription::CertificateUnknown => "unknown certificate",
-        AlertDescription::BadRecordMac => "bad record MAC",
-        AlertDescription::DecodeError => "error decoding message",
-        AlertDescription::DecryptError => "error decrypting message",
-        AlertDescription::ProtocolVersion => "protocol version not supported",
-        AlertDescription::InsufficientSecurity => "insufficient security level",
-        other => &spaced(&format!("{other:?}")),
-    };
-    format!("remote error: tls: {words}")
-}
-
-/// Takes a name such as `BadCertificate` apart into words.
-fn spaced(name: &str) -> String {
-    let mut words = String::new();
-    for letter in name.chars() {
-        if letter.is_ascii_uppercase() && !words.is_empty() {
-            words.push(' ');
-        }
-        words.push(letter.to_ascii_lowercase());
+    /// The certificate, whether or not it was accepted. `None` if none was shown, or one that can't be parsed.
+    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+        self.0.0.get()
     }
-    words
+
+    /// Says why the handshake has ended with this error.
+    pub(crate) fn reason(&self, error: std::io::Error) -> String {
+        self.0.1.get().map_or_else(|| explain(error).to_string(), ToString::to_string)
+    }
 }
 
 impl Security {
@@ -159,7 +152,7 @@ impl Credentials {
         let provider = Arc::new(provider(&rules.suites));
         let made = rules.self_signed.as_ref().map(Made::find_or_make).transpose()?;
         let contents = Contents::read(rules)?;
-        let loaded = RwLock::new(Arc::new(Loaded::new(contents, rules, made.as_ref(), &provider)?));
+        let loaded = RwLock::new(Arc::new(Loaded::new(contents, rules, made.as_ref())?));
         Ok(Credentials(Arc::new(Inner { rules: rules.clone(), provider, made, loaded })))
     }
 
@@ -181,14 +174,14 @@ impl Credentials {
     /// it. `None` when there is no certificate to answer with.
     pub(crate) fn for_caller(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, Shown)> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        let own = loaded.own.clone()?;
+        let own = Arc::clone(&loaded.own.as_ref()?.certified);
         let shown = Shown::default();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite");
-        let verifier: Arc<dyn ClientCertVerifier> = match loaded.trust.callers() {
-            Some(callers) => Arc::new(Caller::new(Arc::clone(&loaded.trust), Arc::clone(callers), shown.clone())),
-            None => WebPkiClientVerifier::no_client_auth(),
+        let verifier: Arc<dyn ClientCertVerifier> = match loaded.trust.has_ca_file() {
+            true => Arc::new(Caller { trust: Arc::clone(&loaded.trust), shown: shown.clone() }),
+            false => WebPkiClientVerifier::no_client_auth(),
         };
         let mut config =
             builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
@@ -201,15 +194,15 @@ impl Credentials {
     /// The settings of one connection that this member opens to another.
     pub(crate) fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        let verifier = Called::new(Arc::clone(&loaded.trust), self.0.provider.signature_verification_algorithms);
+        let verifier = Called(Arc::clone(&loaded.trust));
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match &loaded.when_calling {
-            Some(certificate) => {
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(certificate))))
+            Some(identity) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.certified))))
             }
             None => builder.with_no_client_auth(),
         };
@@ -246,19 +239,21 @@ impl Credentials {
     /// Takes over what has changed in the files. `refused` is what could not be used at the look before.
     fn look(&self, refused: &mut Option<Refused>) {
         let contents = Contents::read(&self.0.rules);
-        if contents.as_ref().is_ok_and(|contents| *contents == self.0.loaded.read().contents) {
+        let before = Arc::clone(&self.0.loaded.read());
+        if contents.as_ref().is_ok_and(|contents| *contents == before.contents) {
             *refused = None;
             return;
         }
-        let loaded =
-            contents.and_then(|contents| Loaded::new(contents, &self.0.rules, self.0.made.as_ref(), &self.0.provider));
+        let loaded = contents.and_then(|contents| {
+            contents.check_whole(&before.contents)?;
+            Loaded::new(contents, &self.0.rules, self.0.made.as_ref())
+        });
         match loaded {
             Ok(loaded) => {
                 *refused = None;
-                let own = loaded.own.as_ref().and_then(|own| Certificate::read(own.cert.first()?));
                 crate::info!(
                     "certificates have changed; new connections are secured by them",
-                    certificate = own.map_or_else(String::new, |own| own.to_string())
+                    certificate = loaded.own.as_ref().map_or_else(String::new, |own| own.leaf.to_string())
                 );
                 *self.0.loaded.write() = Arc::new(loaded);
             }
@@ -286,22 +281,22 @@ impl Refused {
 }
 
 impl Loaded {
-    fn new(
-        contents: Contents,
-        rules: &SecurityConfig,
-        made: Option<&Made>,
-        provider: &CryptoProvider,
-    ) -> Result<Loaded, String> {
+    /// Parses the files. If they can be used, it logs each part of them that is skipped.
+    fn new(contents: Contents, rules: &SecurityConfig, made: Option<&Made>) -> Result<Loaded, String> {
+        let mut warnings = Warnings::new();
         let own = match (&rules.own, made) {
-            (Some(files), _) => Some(contents.certified(files, provider)?),
-            (None, Some(made)) => Some(made.certified(provider)?),
+            (Some(files), _) => Some(contents.identity(files, &mut warnings)?),
+            (None, Some(made)) => Some(made.identity()?),
             (None, None) => None,
         };
         let when_calling = match &rules.when_calling {
-            Some(files) => Some(contents.certified(files, provider)?),
+            Some(files) => Some(contents.identity(files, &mut warnings)?),
             None => own.clone(),
         };
-        let trust = Arc::new(Trust::new(&contents, rules, provider)?);
+        let trust = Arc::new(Trust::new(&contents, rules, &mut warnings)?);
+        for warning in warnings {
+            crate::warn!("a part of a TLS file is not used", error = warning);
+        }
         Ok(Loaded { contents, own, when_calling, trust })
     }
 }
@@ -314,10 +309,9 @@ pub(crate) fn ring() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// ring and one more curve, with the suites of TLS 1.2 that these numbers name, or with all.
+/// ring, with the suites of TLS 1.2 that these numbers name, or with all.
 fn provider(suites: &[u16]) -> CryptoProvider {
     let mut provider = ring();
-    large_curve::add_to(&mut provider);
     provider
         .cipher_suites
         .retain(|suite| suites.is_empty() || suite.tls13().is_some() || suites.contains(&u16::from(suite.suite())));

@@ -16,7 +16,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::server::Acceptor;
-use rustls::{CertificateError, Error};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -26,7 +25,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::client::Client;
 use super::listen::{Entrance, Role};
-use crate::tls::{self, Credentials, Shown, address};
+use crate::tls::{Credentials, Shown, address};
 use crate::transport::{self, MAGIC};
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
@@ -128,14 +127,14 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
     let handshake = async {
         let stream = handshake(socket, credentials, client.role, &mut known).await?;
         if let Some(certificate) = known.shown.certificate() {
-            let (shown, from) = (certificate.clone(), client.address.ip());
+            let (shown, from) = (certificate.names().clone(), client.address.ip());
             // Nobody calls a unix socket from elsewhere.
             if client.role == Role::Peer && credentials.checks_address() && !from.is_unspecified() {
                 // Asks the name server.
                 let checked = tokio::task::spawn_blocking(move || address::check(&shown, from)).await?;
                 checked.map_err(io::Error::other)?;
             }
-            client.identify(certificate.common_name);
+            client.identify(certificate.subject.common_name.clone());
         }
         Ok::<_, io::Error>(stream)
     };
@@ -152,7 +151,7 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
             None
         }
         Ok(Err(error)) => {
-            refuse(client, &known, &words(&error));
+            refuse(client, &known, &known.shown.reason(error));
             None
         }
         Err(_) => {
@@ -205,43 +204,6 @@ async fn in_turns<T>(work: impl Future<Output = T>) -> T {
     }
 }
 
-/// Why a handshake has failed, for the log.
-fn words(error: &io::Error) -> String {
-    let Some(reason) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
-        return error.to_string();
-    };
-    let words = match reason {
-        Error::NoCertificatesPresented => "it shows no certificate, and has to",
-        Error::AlertReceived(alert) => {
-            return format!("it refuses this member's certificate or settings: {}", tls::told(*alert));
-        }
-        Error::InvalidCertificate(reason) => match reason {
-            CertificateError::UnknownIssuer => "no authority that is trusted has signed its certificate",
-            CertificateError::Expired | CertificateError::ExpiredContext { .. } => "its certificate has expired",
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-                "its certificate is not valid yet; compare the clocks"
-            }
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-                "its certificate is not made for those who connect (extended key usage)"
-            }
-            CertificateError::Revoked => "its certificate was revoked",
-            CertificateError::NotValidForName => {
-                "client certificate authentication failed: it carries no name that is allowed"
-            }
-            CertificateError::BadSignature => {
-                "no authority that is trusted has signed its certificate, or its key is too weak (RSA below 2048 bits)"
-            }
-            CertificateError::Other(words) if words.to_string() == "EndEntityUsedAsCa" => {
-                "its certificate was signed with one that is not an authority's"
-            }
-            CertificateError::Other(words) => return words.to_string(),
-            other => return other.to_string(),
-        },
-        other => return other.to_string(),
-    };
-    words.to_owned()
-}
-
 thread_local! {
     /// Since when lines are counted, and how many there were.
     static LINES: Cell<(Option<Instant>, u32)> = const { Cell::new((None, 0)) };
@@ -267,10 +229,10 @@ fn refuse(client: &Client, known: &Known, error: &str) {
             words,
             "remote-addr" = address,
             "server-name" = known.server_name,
-            subject = certificate.subject,
-            "not-after" = certificate.not_after,
-            "ip-addresses" = certificate.ip_addresses.iter().map(ToString::to_string).collect::<Vec<_>>(),
-            "dns-names" = certificate.dns_names,
+            subject = certificate.subject.text,
+            "not-after" = certificate.not_after(),
+            "ip-addresses" = certificate.names().ips.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "dns-names" = certificate.names().dns,
             error = error
         ),
     }

@@ -23,7 +23,7 @@ use crate::clock::Stopwatch;
 use crate::cluster::{ClusterId, Identity, MemberId};
 use crate::config::{Config, Scheme, Url};
 use crate::http::{CLUSTER_ID, REPLACE, Replacement};
-use crate::tls::Credentials;
+use crate::tls::{self, Credentials};
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 const PATIENCE_TO_JOIN: Duration = Duration::from_secs(10);
@@ -284,7 +284,7 @@ pub(super) async fn page(
         Scheme::Https | Scheme::Unixs => {
             let host = credentials.name_at(url).map_err(anyhow::Error::msg)?;
             let connector = TlsConnector::from(credentials.for_called(&[b"http/1.1"]));
-            page_over(connector.connect(host, connection).await?, url, request).await
+            page_over(connector.connect(host, connection).await.map_err(tls::explain)?, url, request).await
         }
         Scheme::Http | Scheme::Unix => page_over(connection, url, request).await,
     }

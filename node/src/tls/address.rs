@@ -2,17 +2,17 @@
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
-use super::Certificate;
+use super::names::AltNames;
 use crate::dns;
 
 /// Asks the name server where the certificate names hosts and no addresses, and so may take seconds.
 ///
 /// # Errors
 /// A sentence with the names, when none of them is this address.
-pub(crate) fn check(certificate: &Certificate, address: IpAddr) -> Result<(), String> {
-    let Certificate { ip_addresses, dns_names, .. } = certificate;
+pub(crate) fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
+    let dns_names = &names.dns;
     let address = address.to_canonical();
-    if ip_addresses.contains(&address) || (ip_addresses.is_empty() && dns_names.is_empty()) {
+    if names.has_address(address) || (names.ips.is_empty() && dns_names.is_empty()) {
         return Ok(());
     }
     // A wildcard can't be looked up, so the names of the address are asked for. Where there is no name server, that takes longer
@@ -31,13 +31,11 @@ pub(crate) fn check(certificate: &Certificate, address: IpAddr) -> Result<(), St
     {
         return Ok(());
     }
-    let addresses = ip_addresses.iter().map(ToString::to_string);
-    let known: Vec<String> = addresses.chain(dns_names.iter().cloned()).collect();
     // The first words are Go's.
     Err(format!(
         "x509: certificate is valid for {}, not {address}, from where it calls; name that address in it, or set \
          --peer-skip-client-san-verification",
-        known.join(", ")
+        names.hosts()
     ))
 }
 
@@ -56,10 +54,10 @@ mod tests {
     #[test]
     fn a_certificate_comes_from_where_it_says() {
         let check = |addresses: &[&str], names: &[&str]| {
-            let dns_names = names.iter().map(ToString::to_string).collect();
-            let ip_addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-            let certificate = Certificate { dns_names, ip_addresses, ..Certificate::default() };
-            check(&certificate, "127.0.0.1".parse().unwrap())
+            let mut own = AltNames::default();
+            own.dns.extend(names.iter().map(ToString::to_string));
+            own.ips.extend(addresses.iter().map(|address| address.parse::<IpAddr>().unwrap()));
+            check(&own, "127.0.0.1".parse().unwrap())
         };
         assert_eq!(check(&[], &[]), Ok(()), "it names nobody");
         assert_eq!(check(&["10.0.0.1", "127.0.0.1"], &[]), Ok(()));

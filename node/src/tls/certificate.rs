@@ -1,157 +1,184 @@
-//! What a certificate says about whoever holds it.
+//! A parsed X.509 certificate. A certificate that Go's parser refuses is refused here too.
 
 use std::fmt;
-use std::net::IpAddr;
 
-use super::der::{INTEGER, OCTETS, OID, SEQUENCE, SET, VERSION, Values};
+use x509_cert::Version;
+use x509_cert::certificate::Raw;
+use x509_cert::der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
+use x509_cert::der::oid::db::rfc4519;
+use x509_cert::der::{Decode as _, Encode as _, Tag, Tagged as _};
+use x509_cert::serial_number::SerialNumber;
 
-/// Types of names, and how they are written in front of them.
-const NAME_TYPES: [(&[u8], &str); 7] = [
-    (COMMON_NAME, "CN"),
-    (&[0x55, 4, 6], "C"),
-    (&[0x55, 4, 7], "L"),
-    (&[0x55, 4, 8], "ST"),
-    (&[0x55, 4, 10], "O"),
-    (&[0x55, 4, 11], "OU"),
-    (&[0x55, 4, 5], "serialNumber"),
+use super::asn1;
+use super::extensions::Extensions;
+use super::names::AltNames;
+use super::signature::{Algorithm, PublicKey};
+use crate::clock::date;
+
+/// The attributes of a name that the log shows.
+const ATTRIBUTES: [(ObjectIdentifier, &str); 7] = [
+    (rfc4519::CN, "CN"),
+    (rfc4519::C, "C"),
+    (rfc4519::L, "L"),
+    (rfc4519::ST, "ST"),
+    (rfc4519::O, "O"),
+    (rfc4519::OU, "OU"),
+    (rfc4519::SERIAL_NUMBER, "serialNumber"),
 ];
-const COMMON_NAME: &[u8] = &[0x55, 4, 3];
-/// Tags the extensions of a certificate.
-const EXTENSIONS: u8 = 0xa3;
-/// The extension with other names of the holder, and the tags of those that count.
-const OTHER_NAMES: &[u8] = &[0x55, 0x1d, 17];
-const DNS_NAME: u8 = 0x82;
-const IP_ADDRESS: u8 = 0x87;
-/// The extension with what the holder may do, and what that may be.
-const USAGES: &[u8] = &[0x55, 0x1d, 37];
-const ANYTHING: &[u8] = &[0x55, 0x1d, 37, 0];
-const IS_CALLED: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
-const CALLS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
-/// A text of two bytes a letter.
-const WIDE_TEXT: u8 = 0x1e;
-/// A moment whose year has two digits.
-const SHORT_TIME: u8 = 0x17;
 
-/// The holder of a certificate, as far as it is of use here.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Certificate {
+    pub(crate) subject: Name,
+    pub(super) issuer: Name,
+    /// Big-endian, without leading zeros.
+    pub(super) serial: Vec<u8>,
+    /// The first and the last valid second, since 1970.
+    pub(super) validity: [i64; 2],
+    pub(super) key: PublicKey,
+    /// The key as SubjectPublicKeyInfo.
+    pub(super) key_der: Vec<u8>,
+    /// Only version 3 has extensions.
+    pub(super) is_version_3: bool,
+    pub(super) extensions: Extensions,
+    pub(super) signature: Signature,
+}
+
+/// A distinguished name.
+#[derive(Clone, Debug)]
+pub(crate) struct Name {
     /// The whole name, such as `CN=root,O=etcd`.
-    pub(crate) subject: String,
+    pub(crate) text: String,
     /// Empty when it has none.
     pub(crate) common_name: String,
-    pub(crate) dns_names: Vec<String>,
-    pub(crate) ip_addresses: Vec<IpAddr>,
-    /// The last moment at which it is valid, such as `2027-01-31T12:00:00Z`.
-    pub(crate) not_after: String,
-    /// The bytes of the serial number.
-    pub(super) serial: Vec<u8>,
-    /// Who signed it, as bytes.
-    pub(super) issuer: Vec<u8>,
-    /// `None` when its holder may do anything.
-    pub(super) usages: Option<Vec<Vec<u8>>>,
+    /// Names are compared by their bytes, as in Go.
+    pub(super) der: Vec<u8>,
+}
+
+/// The issuer's signature. Two certificates are the same if these are equal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Signature {
+    pub(super) bytes: Vec<u8>,
+    pub(super) algorithm: Algorithm,
+    /// The signed part of the certificate.
+    pub(super) message: Vec<u8>,
 }
 
 impl Certificate {
-    /// `None` when these bytes are no certificate.
-    pub(crate) fn read(der: &[u8]) -> Option<Certificate> {
-        let mut certificate = Certificate::default();
-        let mut fields = Values(Values(Values(der).value(SEQUENCE)?).value(SEQUENCE)?);
-        fields.value(VERSION);
-        certificate.serial = fields.value(INTEGER)?.to_vec();
-        let _algorithm = fields.value(SEQUENCE)?;
-        certificate.issuer = fields.value(SEQUENCE)?.to_vec();
-        let (tag, moment) = Values(fields.value(SEQUENCE)?).nth(1)?;
-        certificate.not_after = time(tag, moment);
-        certificate.read_subject(fields.value(SEQUENCE)?);
-        let extensions = fields.find(|(tag, _)| *tag == EXTENSIONS).map_or(&[][..], |(_, extensions)| extensions);
-        for (_, extension) in Values(Values(extensions).value(SEQUENCE).unwrap_or_default()) {
-            let mut parts = Values(extension);
-            let name = parts.value(OID)?;
-            let contents = Values(parts.find(|(tag, _)| *tag == OCTETS)?.1).value(SEQUENCE);
-            match (name, contents) {
-                (OTHER_NAMES, Some(names)) => certificate.read_other_names(names),
-                (USAGES, Some(usages)) => {
-                    certificate.usages = Some(Values(usages).map(|(_, usage)| usage.to_vec()).collect());
-                }
-                _ => {}
+    /// # Errors
+    /// A clause that says which part is wrong.
+    pub(super) fn parse(der: &[u8]) -> Result<Certificate, String> {
+        let unreadable = || "it is not X.509 in DER".to_owned();
+        let parts = AnyRef::from_der(der).ok().and_then(asn1::fields).ok_or_else(unreadable)?;
+        let [signed, outer_algorithm, signature, ..] = parts[..] else { return Err(unreadable()) };
+        let fields = asn1::fields(signed).ok_or_else(unreadable)?;
+        let (version, fields) = match fields.split_first() {
+            Some((version, rest)) if version.tag() == asn1::explicit(0) => {
+                (asn1::first(version.value()).ok_or_else(|| malformed("version"))?, rest)
             }
+            _ => (Version::V1, &fields[..]),
+        };
+        let [serial, algorithm, issuer, validity, subject, key, ref optional @ ..] = *fields else {
+            return Err(unreadable());
+        };
+        if algorithm != outer_algorithm {
+            return Err("it names two different signature algorithms".to_owned());
         }
-        Some(certificate)
-    }
-
-    /// A name is a sequence of sets of pairs.
-    fn read_subject(&mut self, subject: &[u8]) {
-        let sets = Values(subject).filter(|(tag, _)| *tag == SET);
-        for (_, pair) in sets.flat_map(|(_, set)| Values(set)) {
-            let mut pair = Values(pair);
-            let (Some(name_type), Some((tag, value))) = (pair.value(OID), pair.next()) else { continue };
-            let value = text(tag, value);
-            if let Some((_, letters)) = NAME_TYPES.iter().find(|(known, _)| *known == name_type) {
-                let comma = if self.subject.is_empty() { "" } else { "," };
-                self.subject += &format!("{comma}{letters}={value}");
-            }
-            if name_type == COMMON_NAME {
-                // Go takes the last if there are several.
-                self.common_name = value;
-            }
+        let serial: SerialNumber<Raw> = serial.decode_as().map_err(|_| malformed("serial number"))?;
+        if serial.as_bytes().first().is_some_and(|byte| *byte >= 0x80) {
+            return Err("its serial number is negative".to_owned());
         }
+        let is_version_3 = version == Version::V3;
+        let extensions = optional.iter().find(|field| is_version_3 && field.tag() == asn1::explicit(3));
+        let key_der = key.to_der().map_err(|_| unreadable())?;
+        let signature: BitStringRef<'_> = signature.decode_as().map_err(|_| malformed("signature"))?;
+        Ok(Certificate {
+            subject: Name::parse(subject).ok_or_else(|| malformed("subject"))?,
+            issuer: Name::parse(issuer).ok_or_else(|| malformed("issuer"))?,
+            serial: asn1::trimmed(serial.as_bytes()).to_vec(),
+            validity: parse_validity(validity).ok_or_else(|| malformed("validity"))?,
+            key: PublicKey::parse(&key_der)?,
+            key_der,
+            is_version_3,
+            extensions: extensions.map(|list| Extensions::parse(list.value())).transpose()?.unwrap_or_default(),
+            signature: Signature {
+                bytes: signature.as_bytes().unwrap_or_default().to_vec(),
+                algorithm: Algorithm::of(algorithm.decode_as().map_err(|_| malformed("signature algorithm"))?),
+                message: signed.to_der().map_err(|_| unreadable())?,
+            },
+        })
     }
 
-    fn read_other_names(&mut self, names: &[u8]) {
-        for (tag, name) in Values(names) {
-            match tag {
-                DNS_NAME => self.dns_names.push(text(tag, name)),
-                IP_ADDRESS => self.ip_addresses.extend(address(name)),
-                _ => {}
-            }
-        }
+    /// The subject alternative names (SAN).
+    pub(crate) fn names(&self) -> &AltNames {
+        &self.extensions.names
     }
 
-    /// Whether the holder may connect to others.
-    pub(super) fn may_call(&self) -> bool {
-        self.may(CALLS)
+    /// The first valid moment, such as `2027-01-31T12:00:00Z`.
+    pub(super) fn not_before(&self) -> String {
+        time_text(self.validity[0])
     }
 
-    /// Whether others may connect to the holder.
-    pub(super) fn may_be_called(&self) -> bool {
-        self.may(IS_CALLED)
+    /// The last valid moment.
+    pub(crate) fn not_after(&self) -> String {
+        time_text(self.validity[1])
     }
-
-    fn may(&self, usage: &[u8]) -> bool {
-        self.usages.as_ref().is_none_or(|usages| usages.iter().any(|known| *known == usage || *known == ANYTHING))
-    }
-}
-
-fn text(tag: u8, bytes: &[u8]) -> String {
-    if tag != WIDE_TEXT {
-        return String::from_utf8_lossy(bytes).into_owned();
-    }
-    let letters: Vec<u16> = bytes.chunks_exact(2).map(|pair| u16::from_be_bytes([pair[0], pair[1]])).collect();
-    String::from_utf16_lossy(&letters)
-}
-
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let of_4 = || <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    let of_16 = || <[u8; 16]>::try_from(bytes).map(IpAddr::from);
-    of_4().or_else(|_| of_16()).ok()
-}
-
-/// `YYMMDDhhmmssZ` or `YYYYMMDDhhmmssZ` in a form that people read.
-pub(super) fn time(tag: u8, moment: &[u8]) -> String {
-    let digits = String::from_utf8_lossy(moment);
-    let century = match (tag, digits.get(..2)) {
-        (SHORT_TIME, Some(year)) if year >= "50" => "19",
-        (SHORT_TIME, _) => "20",
-        _ => "",
-    };
-    let digits = format!("{century}{digits}");
-    let part = |from: usize, to: usize| digits.get(from..to).unwrap_or_default();
-    let (date, clock) = ([part(0, 4), part(4, 6), part(6, 8)], [part(8, 10), part(10, 12), part(12, 14)]);
-    format!("{}T{}Z", date.join("-"), clock.join(":"))
 }
 
 impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, valid until {}", self.subject, self.not_after)
+        write!(f, "{}, valid until {}", self.subject.text, self.not_after())
+    }
+}
+
+impl Name {
+    fn parse(name: AnyRef<'_>) -> Option<Name> {
+        let mut shown = Vec::new();
+        let mut common_name = String::new();
+        for attribute in name.decode_as::<x509_cert::name::Name>().ok()?.iter() {
+            let value = string(attribute.value.to_ref())?;
+            if let Some((_, label)) = ATTRIBUTES.iter().find(|(oid, _)| *oid == attribute.oid) {
+                shown.push(format!("{label}={value}"));
+            }
+            if attribute.oid == rfc4519::CN {
+                // Go takes the last if there are several.
+                common_name = value;
+            }
+        }
+        Some(Name { text: shown.join(","), common_name, der: name.to_der().ok()? })
+    }
+}
+
+pub(super) fn malformed(part: &str) -> String {
+    format!("its {part} is malformed")
+}
+
+fn parse_validity(validity: AnyRef<'_>) -> Option<[i64; 2]> {
+    let [from, until, ..] = asn1::fields(validity)?[..] else { return None };
+    Some([asn1::time(from)?, asn1::time(until)?])
+}
+
+fn time_text(unix_s: i64) -> String {
+    date::text(u64::try_from(unix_s).unwrap_or(0).saturating_mul(1_000))
+}
+
+/// Decodes the value of an attribute. The common name is a user's name, so nothing is replaced or guessed.
+fn string(value: AnyRef<'_>) -> Option<String> {
+    let bytes = value.value();
+    let latin_1 = |is_allowed: fn(&u8) -> bool| {
+        bytes.iter().all(is_allowed).then(|| bytes.iter().copied().map(char::from).collect())
+    };
+    match value.tag() {
+        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
+        // `*` and `&` are against the standard, and common.
+        Tag::PrintableString => latin_1(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),
+        Tag::Ia5String => latin_1(u8::is_ascii),
+        Tag::NumericString => latin_1(|byte| byte.is_ascii_digit() || *byte == b' '),
+        Tag::TeletexString => latin_1(|_| true),
+        Tag::BmpString => {
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else { return None };
+            let units = units.iter().map(|unit| u32::from(u16::from_be_bytes(*unit)));
+            units.map(|unit| char::from_u32(unit).filter(|_| !matches!(unit, 0xfdd0..=0xfdef | 0xfffe..))).collect()
+        }
+        _ => None,
     }
 }

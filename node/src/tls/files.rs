@@ -1,28 +1,33 @@
-//! What the files hold: certificates, keys, authorities, and lists of what was revoked.
+//! The files that the flags name: certificates, keys, CAs and CRLs. Every error and warning names its file.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use rustls::{Error, InconsistentKeys};
 
-use super::certificate::Certificate;
-use super::der::{INTEGER, SEQUENCE, Values};
-use super::signed::Signed;
-use super::trust::is;
+use super::pem::{Block, Pem};
+use super::revoked::Revoked;
+use super::{Certificate, PrivateKey};
 use crate::config::{CertificateFiles, SecurityConfig};
 use crate::files;
 
-/// Tags of moments.
-const TIMES: [u8; 2] = [0x17, 0x18];
+const CERTIFICATE: &str = "CERTIFICATE";
 
 /// The bytes of all files that a configuration names.
 #[derive(PartialEq, Eq)]
 pub(super) struct Contents(BTreeMap<PathBuf, Vec<u8>>);
+
+/// Sentences about parts of files that are not used. They are logged once the files are in use.
+pub(super) type Warnings = Vec<String>;
+
+/// A certificate chain with its key.
+#[derive(Clone)]
+pub(super) struct Identity {
+    pub(super) leaf: Certificate,
+    pub(super) certified: Arc<CertifiedKey>,
+}
 
 impl Contents {
     /// # Errors
@@ -38,48 +43,95 @@ impl Contents {
         self.0.get(path).expect("all files that the configuration names were read")
     }
 
-    /// All certificates of a file.
-    ///
-    /// # Errors
-    /// When there is none.
-    pub(super) fn certificates(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-        certificates(self.of(path)).map_err(|words| named(path, &words))
+    /// Refuses a file that has begun to end inside a block. It may be half written, and lack CAs that are in use.
+    pub(super) fn check_whole(&self, before: &Contents) -> Result<(), String> {
+        let is_cut = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_cut);
+        match self.0.iter().find(|(path, file)| is_cut(file) && !is_cut(before.of(path))) {
+            Some((path, _)) => Err(named(path, "its last block has no END line; the file was cut short")),
+            None => Ok(()),
+        }
     }
 
-    /// A certificate with its key.
-    ///
     /// # Errors
-    /// When they can't be used, or don't belong together.
-    pub(super) fn certified(
-        &self,
-        files: &CertificateFiles,
-        provider: &CryptoProvider,
-    ) -> Result<Arc<CertifiedKey>, String> {
-        let chain = self.certificates(&files.certificate)?;
-        certified(chain, self.of(&files.key), provider).map(Arc::new).map_err(|words| match words {
-            Unfit::Key(words) => named(&files.key, &words),
-            Unfit::Pair => format!(
-                "the key in {} is not that of the certificate in {}; name files that belong together",
-                files.key.display(),
-                files.certificate.display()
-            ),
-        })
+    /// When a file can't be used, or the two don't belong together.
+    pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut Warnings) -> Result<Identity, String> {
+        Identity::parse(files, self.of(&files.certificate), self.of(&files.key), warnings)
     }
 
-    /// A file with lists of revoked certificates.
+    /// The certificates of a CA file.
     ///
     /// # Errors
-    /// When it holds none.
+    /// When it has none, or one that can't be parsed. etcd does not start with the latter either.
+    pub(super) fn authorities(&self, path: &Path, warnings: &mut Warnings) -> Result<Vec<Certificate>, String> {
+        let pem = Pem::parse(self.of(path)).map_err(|words| named(path, &words))?;
+        let mut warn = |words: &str| warnings.push(named(path, words));
+        pem.damaged.iter().for_each(|damage| warn(damage));
+        let mut certificates = Vec::new();
+        for block in &pem.blocks {
+            match Certificate::parse(&block.der) {
+                Ok(certificate) => {
+                    if let Some(flaw) = certificate.key.flaw() {
+                        warn(&format!("the certificate at line {} has {flaw}", block.line));
+                    }
+                    certificates.push(certificate);
+                }
+                Err(flaw) if block.label == CERTIFICATE => return Err(named(path, &unusable(block, &flaw))),
+                Err(_) => {
+                    warn(&format!("the block {:?} at line {} is not a plain certificate", block.label, block.line))
+                }
+            }
+        }
+        match certificates.is_empty() {
+            true => Err(named(path, &pem.lacks("certificate"))),
+            false => Ok(certificates),
+        }
+    }
+
+    /// # Errors
+    /// When the file holds no CRL, or a damaged one.
     pub(super) fn revoked(&self, path: &Path) -> Result<Revoked, String> {
-        revoked(self.of(path)).map_err(|words| named(path, &words))
+        Revoked::parse(self.of(path)).map_err(|words| named(path, &words))
     }
 }
 
-/// Why a certificate and a key are of no use.
-#[derive(Debug)]
-pub(super) enum Unfit {
-    Key(String),
-    Pair,
+impl Identity {
+    /// Parses the contents of a certificate file and a key file. `files` names them in messages.
+    pub(super) fn parse(
+        files: &CertificateFiles,
+        chain: &[u8],
+        key: &[u8],
+        warnings: &mut Warnings,
+    ) -> Result<Identity, String> {
+        let of_chain = |words: &str| named(&files.certificate, words);
+        let pem = Pem::parse(chain).map_err(|words| of_chain(&words))?;
+        let blocks: Vec<&Block> = pem.blocks.iter().filter(|block| block.label == CERTIFICATE).collect();
+        let (first, others) = blocks.split_first().ok_or_else(|| of_chain(&pem.lacks("certificate")))?;
+        let leaf = Certificate::parse(&first.der).map_err(|flaw| of_chain(&unusable(first, &flaw)))?;
+        if let Some(flaw) = leaf.key.flaw() {
+            return Err(of_chain(&format!("the certificate at line {} has {flaw}", first.line)));
+        }
+        let key = PrivateKey::from_pem(key).map_err(|words| named(&files.key, &words))?;
+        if !key.belongs_to(&leaf) {
+            // A damaged leaf was skipped, and the certificate of its CA has taken its place.
+            return Err(pem.damaged.first().map(|damage| of_chain(damage)).unwrap_or_else(|| {
+                format!(
+                    "the key in {} is not that of the first certificate in {}; name files that belong together",
+                    files.key.display(),
+                    files.certificate.display()
+                )
+            }));
+        }
+        warnings.extend(pem.damaged.iter().map(|damage| of_chain(damage)));
+        for block in others {
+            warnings.extend(Certificate::parse(&block.der).err().map(|flaw| of_chain(&unusable(block, &flaw))));
+        }
+        let chain = blocks.iter().map(|block| CertificateDer::from(block.der.clone())).collect();
+        Ok(Identity { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
+    }
+}
+
+fn unusable(block: &Block, flaw: &str) -> String {
+    format!("the certificate at line {} can't be used: {flaw}; replace it", block.line)
 }
 
 fn named(path: &Path, words: &str) -> String {
@@ -88,94 +140,4 @@ fn named(path: &Path, words: &str) -> String {
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
     files::named::read(path).map_err(|error| named(path, &format!("{error}; name a readable file")))
-}
-
-/// The certificates in a text.
-pub(super) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(pem).collect();
-    match certificates {
-        // The library shows the missing line as numbers.
-        Err(pem::Error::MissingSectionEnd { .. }) => {
-            Err("a certificate in it has no end; the file was cut short".to_owned())
-        }
-        Err(error) => Err(format!("{error}; a file of certificates is PEM")),
-        Ok(none) if none.is_empty() => Err("no certificate is in it; a file of certificates is PEM".to_owned()),
-        Ok(some) => Ok(some),
-    }
-}
-
-/// A certificate with the key in a text.
-pub(super) fn certified(
-    chain: Vec<CertificateDer<'static>>,
-    key: &[u8],
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, Unfit> {
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| {
-        let words = "no key is in it that can be read; it must be PEM and not encrypted";
-        Unfit::Key(format!("{words} ({error})"))
-    })?;
-    let unfit = |error| Unfit::Key(format!("{error}; keys are RSA, ECDSA with P-256, P-384 or P-521, or Ed25519"));
-    let certified = CertifiedKey::new(chain, provider.key_provider.load_private_key(key).map_err(unfit)?);
-    match certified.keys_match() {
-        Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(certified),
-        Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(Unfit::Pair),
-        Err(error) if is(&error, &webpki::Error::UnsupportedCertVersion) => {
-            let own = certified.key.public_key();
-            let signed = Signed::read(&certified.cert[0]);
-            match own.zip(signed).is_none_or(|(own, signed)| *own == *signed.key()) {
-                true => Ok(certified),
-                false => Err(Unfit::Pair),
-            }
-        }
-        Err(other) => Err(unfit(other)),
-    }
-}
-
-/// The certificates that authorities have revoked.
-#[derive(Default, Debug)]
-pub(super) struct Revoked {
-    /// Serial numbers. Those of a single list count for whatever authority, as etcd has it.
-    of_anyone: HashSet<Vec<u8>>,
-    /// Authorities and serial numbers, where each authority has its own list.
-    of: HashSet<(Vec<u8>, Vec<u8>)>,
-}
-
-impl Revoked {
-    pub(super) fn contains(&self, certificate: &Certificate) -> bool {
-        let Certificate { issuer, serial, .. } = certificate;
-        self.of_anyone.contains(serial) || (!self.of.is_empty() && self.of.contains(&(issuer.clone(), serial.clone())))
-    }
-}
-
-/// etcd takes one list, and in DER alone.
-fn revoked(list: &[u8]) -> Result<Revoked, String> {
-    let unfit = || "is no list of revoked certificates; write one with `openssl ca -gencrl`".to_owned();
-    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(list).collect();
-    let mut revoked = Revoked::default();
-    if lists.len() < 2 {
-        let read = lists.into_iter().next().transpose().map_err(|_| unfit())?;
-        revoked.of_anyone = serials(read.as_deref().unwrap_or(list)).ok_or_else(unfit)?.1;
-        return Ok(revoked);
-    }
-    for list in lists {
-        let (issuer, serials) = serials(list.map_err(|_| unfit())?.as_ref()).ok_or_else(unfit)?;
-        revoked.of.extend(serials.into_iter().map(|serial| (issuer.clone(), serial)));
-    }
-    Ok(revoked)
-}
-
-/// The authority of a list and the serial numbers in it, which stand behind its version, algorithm and times. `None` when it is
-/// none.
-fn serials(der: &[u8]) -> Option<(Vec<u8>, HashSet<Vec<u8>>)> {
-    let mut fields = Values(Values(Values(der).value(SEQUENCE)?).value(SEQUENCE)?);
-    fields.value(INTEGER);
-    let _algorithm = fields.value(SEQUENCE)?;
-    let issuer = fields.value(SEQUENCE)?.to_vec();
-    // A certificate goes on with a sequence here.
-    let _this_update = fields.next().filter(|(tag, _)| TIMES.contains(tag))?;
-    if let Some((_, revoked)) = fields.find(|(tag, _)| !TIMES.contains(tag)).filter(|(tag, _)| *tag == SEQUENCE) {
-        let serials = Values(revoked).map(|(_, entry)| Values(entry).value(INTEGER).map(<[u8]>::to_vec));
-        return Some((issuer, serials.collect::<Option<_>>()?));
-    }
-    Some((issuer, HashSet::new()))
 }

@@ -5,19 +5,13 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::UnixTime;
-use rustls::server::ParsedCertificate;
-use rustls::sign::CertifiedKey;
-use rustls::{Error, RootCertStore};
 use time::{Duration, OffsetDateTime};
 
-use super::files::{Unfit, certificates, certified};
-use crate::config::SelfSigned;
+use super::chain::check_alone;
+use super::files::{Identity, Warnings};
+use crate::config::{CertificateFiles, SelfSigned};
 
 /// The names that etcd gives them.
 const CERTIFICATE_FILE: &str = "cert.pem";
@@ -40,7 +34,8 @@ impl Made {
         let read = |file| fs::read_to_string(rules.dir.join(file)).ok();
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
             let found = Made { certificate, key, is_kept: true };
-            if found.certified(&super::ring()).is_ok_and(|own| is_valid(&own).is_ok()) {
+            let now_unix_s = OffsetDateTime::now_utc().unix_timestamp();
+            if found.identity().is_ok_and(|own| check_alone(&own.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
                 return Ok(found);
             }
         }
@@ -66,12 +61,9 @@ impl Made {
 
     /// # Errors
     /// When it can't be used.
-    pub(super) fn certified(&self, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
-        let chain = certificates(self.certificate.as_bytes())?;
-        certified(chain, self.key.as_bytes(), provider).map(Arc::new).map_err(|unfit| match unfit {
-            Unfit::Key(words) => words,
-            Unfit::Pair => "the key is of another certificate".to_owned(),
-        })
+    pub(super) fn identity(&self) -> Result<Identity, String> {
+        let files = CertificateFiles { certificate: CERTIFICATE_FILE.into(), key: KEY_FILE.into() };
+        Identity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut Warnings::new())
     }
 
     /// Writes it to a directory, unless it was found there.
@@ -94,14 +86,4 @@ impl Made {
         crate::warn!("automatically generate certificates", path = dir.display().to_string());
         Ok(())
     }
-}
-
-/// Whether a certificate that its holder has signed is believed now by one who knows it.
-fn is_valid(own: &CertifiedKey) -> Result<(), Error> {
-    let certificate = own.end_entity_cert()?;
-    let mut roots = RootCertStore::empty();
-    roots.add(certificate.clone().into_owned())?;
-    let algorithms = super::ring().signature_verification_algorithms.all;
-    let parsed = ParsedCertificate::try_from(certificate)?;
-    verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), algorithms)
 }

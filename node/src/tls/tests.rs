@@ -1,5 +1,8 @@
 //! Handshakes in memory between one who calls and one who is called.
 
+mod chains;
+mod loading;
+
 use std::path::{Path, PathBuf};
 
 use rcgen::{
@@ -8,7 +11,7 @@ use rcgen::{
     date_time_ymd,
 };
 use rustls::pki_types::ServerName;
-use rustls::{ClientConnection, ServerConnection};
+use rustls::{AlertDescription, ClientConnection, Connection, ServerConnection};
 
 use super::*;
 use crate::config::{CertificateFiles, SelfSigned};
@@ -91,25 +94,46 @@ impl Authority {
     }
 }
 
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/wire/keys").join(name)
+}
+
+fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) -> PathBuf {
+    std::fs::write(dir.join(name), contents).unwrap();
+    dir.join(name)
+}
+
+fn write_pair(dir: &Path, name: &str, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> CertificateFiles {
+    let certificate = write(dir, &format!("{name}.pem"), chain);
+    CertificateFiles { certificate, key: write(dir, &format!("{name}.key"), key) }
+}
+
 /// Connects the two. Returns the certificate that the server has seen, or the words of whoever refuses first.
 fn meet(caller: &Credentials, called: &Credentials) -> Result<Option<Certificate>, String> {
+    meet_with(caller.for_called(&[b"h2"]), called)
+}
+
+fn meet_with(caller: Arc<ClientConfig>, called: &Credentials) -> Result<Option<Certificate>, String> {
     let (config, shown) = called.for_caller(&[b"h2"]).unwrap();
-    let mut server = ServerConnection::new(config).unwrap();
-    let host = ServerName::try_from("localhost").unwrap();
-    let mut client = ClientConnection::new(caller.for_called(&[b"h2"]), host).unwrap();
-    let mut wire = Vec::new();
+    let mut server = Connection::from(ServerConnection::new(config).unwrap());
+    let mut client =
+        Connection::from(ClientConnection::new(caller, ServerName::try_from("localhost").unwrap()).unwrap());
+    let carry = |from: &mut Connection, to: &mut Connection| {
+        let mut wire = Vec::new();
+        while from.write_tls(&mut wire).unwrap() > 0 {}
+        let mut rest = &wire[..];
+        while !rest.is_empty() {
+            to.read_tls(&mut rest)?;
+            to.process_new_packets().map_err(std::io::Error::other)?;
+        }
+        Ok(())
+    };
     while client.is_handshaking() || server.is_handshaking() {
-        client.write_tls(&mut wire).unwrap();
-        server.read_tls(&mut &wire[..]).unwrap();
-        server.process_new_packets().map_err(|error| format!("server: {error}"))?;
-        wire.clear();
-        server.write_tls(&mut wire).unwrap();
-        client.read_tls(&mut &wire[..]).unwrap();
-        client.process_new_packets().map_err(|error| format!("client: {error}"))?;
-        wire.clear();
+        carry(&mut client, &mut server).map_err(|error| format!("server: {}", shown.reason(error)))?;
+        carry(&mut server, &mut client).map_err(|error| format!("client: {}", explain(error)))?;
     }
     assert_eq!(client.alpn_protocol(), Some(&b"h2"[..]));
-    Ok(shown.certificate())
+    Ok(shown.certificate().cloned())
 }
 
 fn caller(authority: &Authority, when_calling: Option<CertificateFiles>) -> Credentials {
@@ -130,14 +154,15 @@ fn only_those_with_a_good_certificate_are_let_in() {
     let called = Credentials::load(&rules).unwrap();
     let try_with = |files| meet(&caller(&authority, files), &called);
     let certificate = try_with(Some(authority.signs(FINE))).unwrap().unwrap();
-    assert_eq!((certificate.common_name.as_str(), &certificate.dns_names[..]), ("fine", &["localhost".to_owned()][..]));
-    assert!(certificate.subject.contains("CN=fine") && certificate.not_after.contains("4000"), "{certificate}");
+    assert_eq!(certificate.subject.common_name, "fine");
+    assert_eq!(certificate.names().dns, ["localhost"]);
+    assert_eq!(certificate.to_string(), "CN=fine, valid until 4000-01-01T00:00:00Z");
     for (files, words) in [
-        (None, "no certificates"),
-        (Some(other.signs(FINE)), "UnknownIssuer"),
+        (None, "no certificate"),
+        (Some(other.signs(FINE)), "no authority that is trusted"),
         (Some(authority.signs(Says { name: "late", until_year: 2020, ..FINE })), "expired"),
         (Some(authority.server()), "extended key usage"),
-        (Some(authority.signs(Says { name: "revoked", serial: 99, ..FINE })), "Revoked"),
+        (Some(authority.signs(Says { name: "revoked", serial: 99, ..FINE })), "revoked"),
     ] {
         let refused = try_with(files).unwrap_err();
         assert!(refused.starts_with("server: ") && refused.contains(words), "{words}: {refused}");
@@ -162,14 +187,17 @@ fn a_certificate_has_to_carry_a_name_that_is_allowed() {
     assert!(try_with(&["a", "fine"], &[]).is_ok() && try_with(&[], &["a", "localhost"]).is_ok());
     for refused in [try_with(&["a"], &[]), try_with(&[], &["a", "127.0.0.1"])] {
         let refused = refused.unwrap_err();
-        assert!(refused.contains("NotValidForName"), "{refused}");
+        assert!(refused.contains("no name that is allowed"), "{refused}");
     }
 }
 
 /// A member that is refused for its name learns that by this alert. Its log has the words that etcd's would have.
 #[test]
 fn whoever_is_refused_is_told_in_the_words_of_go() {
-    let alert = AlertDescription::from(rustls::CertificateError::NotValidForName);
+    let alert = AlertDescription::from(match Refusal::bad("").as_alert() {
+        rustls::Error::InvalidCertificate(reason) => reason,
+        other => panic!("{other}"),
+    });
     assert_eq!(told(alert), "remote error: tls: bad certificate");
     assert_eq!(told(AlertDescription::CertificateRequired), "remote error: tls: certificate required");
     assert_eq!(told(AlertDescription::UnknownCA), "remote error: tls: unknown certificate authority");
@@ -221,11 +249,10 @@ fn clients_may_have_certificates_that_openssl_makes_without_being_told_more() {
     parameters.not_after = date_time_ymd(2020, 1, 1);
     assert!(meet(&signs(&authority, &parameters), &called(authority.file(), false, None)).is_err());
     // Version 1.
-    let file = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/wire/keys").join(name);
-    let client = caller(&authority, Some(CertificateFiles { certificate: file("v1.pem"), key: file("v1.key") }));
+    let client = caller(&authority, Some(CertificateFiles { certificate: fixture("v1.pem"), key: fixture("v1.key") }));
     for is_tls13_off in [false, true] {
-        let seen = meet(&client, &called(Some(file("v1-ca.pem")), is_tls13_off, None)).unwrap();
-        assert_eq!(seen.unwrap().common_name, "old");
+        let seen = meet(&client, &called(Some(fixture("v1-ca.pem")), is_tls13_off, None)).unwrap();
+        assert_eq!(seen.unwrap().subject.common_name, "old");
         assert!(meet(&client, &called(authority.file(), is_tls13_off, None)).is_err());
     }
 }
@@ -240,7 +267,7 @@ fn each_authority_revokes_its_own_certificates() {
     std::fs::write(&lists, revoked.concat()).unwrap();
     let (own, authorities, revoked) = (Some(one.server()), Some(authorities), Some(lists));
     let called = Credentials::load(&SecurityConfig { own, authorities, revoked, ..SecurityConfig::default() }).unwrap();
-    assert!(meet(&caller(&one, Some(one.signs(FINE))), &called).unwrap_err().contains("Revoked"));
+    assert!(meet(&caller(&one, Some(one.signs(FINE))), &called).unwrap_err().contains("revoked"));
     assert!(meet(&caller(&one, Some(other.signs(FINE))), &called).is_ok());
     assert!(meet(&caller(&one, Some(other.signs(Says { serial: 99, ..FINE }))), &called).is_err());
 }
@@ -249,17 +276,16 @@ fn each_authority_revokes_its_own_certificates() {
 fn keys_with_a_large_curve_are_believed_and_others_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let other = Authority::new(dir.path(), "other");
-    let file = |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/wire/keys").join(name);
-    let files = CertificateFiles { certificate: file("p521.pem"), key: file("p521.key") };
+    let files = CertificateFiles { certificate: fixture("p521.pem"), key: fixture("p521.key") };
     for is_tls13_off in [false, true] {
         let rules = SecurityConfig {
             own: Some(files.clone()),
-            authorities: Some(file("p521-ca.pem")),
+            authorities: Some(fixture("p521-ca.pem")),
             is_tls13_off,
             ..SecurityConfig::default()
         };
         let both = Credentials::load(&rules).unwrap();
-        assert_eq!(meet(&both, &both).unwrap().unwrap().common_name, "p521");
+        assert_eq!(meet(&both, &both).unwrap().unwrap().subject.common_name, "p521");
         assert!(meet(&caller(&other, Some(other.signs(FINE))), &both).is_err());
     }
 }
@@ -315,7 +341,7 @@ fn a_certificate_of_its_own_making_is_kept() {
         let rules = SecurityConfig { self_signed, believes_anyone: true, ..SecurityConfig::default() };
         Credentials::load(&rules).unwrap()
     };
-    let shown = |credentials: &Credentials| credentials.0.loaded.read().own.as_ref().unwrap().cert[0].clone();
+    let shown = |credentials: &Credentials| credentials.0.loaded.read().own.as_ref().unwrap().certified.cert[0].clone();
     let first = made(1);
     assert!(meet(&made(1), &first).is_ok());
     assert_ne!(shown(&first), shown(&made(1)), "nothing is on disk yet");

@@ -1,192 +1,148 @@
-//! Who is believed: whoever shows a certificate that an authority has signed, that is not revoked, and that carries a name which
-//! is allowed.
+//! The verdict on the other side of a handshake. Its certificate needs a valid chain, must not be revoked, and must carry an
+//! allowed name. It must also prove that it holds the key.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::HashSet;
+use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-    verify_tls13_signature_with_raw_key,
-};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
-};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion, SignatureScheme};
 
-use super::Shown;
-use super::certificate::Certificate;
-use super::files::{Contents, Revoked};
-use super::signed::Signed;
+use super::chain::{Pool, Search, Side};
+use super::files::{Contents, Warnings};
+use super::refusal::{Alert, Refusal};
+use super::revoked::Revoked;
+use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
+use super::{Certificate, Shown};
 use crate::config::SecurityConfig;
+
+/// The most bytes of CA names in a handshake. Java refuses messages above 32 KiB, and Go those above 64 KiB.
+const CA_NAMES_BYTES_MAX: usize = 32_000;
+
+/// The CAs of the system, for connections without a CA file. Go also leaves out those that it cannot parse.
+static SYSTEM: LazyLock<Pool> = LazyLock::new(|| {
+    rustls_native_certs::load_native_certs().certs.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
+});
 
 /// The rules by which a certificate is checked.
 #[derive(Debug)]
 pub(super) struct Trust {
-    authorities: Option<Authorities>,
+    /// `None` without a CA file.
+    roots: Option<Pool>,
+    /// The subjects of the CA file. A client with several certificates chooses by them.
+    ca_names: Vec<DistinguishedName>,
     revoked: Revoked,
     names: Vec<String>,
-    hosts: Vec<ServerName<'static>>,
+    hosts: Vec<String>,
     believes_anyone: bool,
-}
-
-#[derive(Debug)]
-struct Authorities {
-    certificates: Vec<CertificateDer<'static>>,
-    roots: Arc<RootCertStore>,
-    callers: Arc<dyn ClientCertVerifier>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-/// The authorities of the system, for those who name none. Read when first needed.
-static SYSTEM: OnceLock<RootCertStore> = OnceLock::new();
-
-/// The side of a connection on which a certificate is shown.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Holder {
-    Calls,
-    IsCalled,
 }
 
 impl Trust {
     /// # Errors
     /// A sentence that names the file, and what is wrong with it.
-    pub(super) fn new(contents: &Contents, rules: &SecurityConfig, provider: &CryptoProvider) -> Result<Trust, String> {
-        let authorities = match &rules.authorities {
-            None => None,
-            Some(path) => {
-                let certificates = contents.certificates(path)?;
-                let authorities = Authorities::new(certificates, provider);
-                Some(authorities.map_err(|words| format!("{}: {words}", path.display()))?)
-            }
-        };
-        let host = |text: &String| {
-            let bare = text.trim_start_matches('[').trim_end_matches(']').to_owned();
-            ServerName::try_from(bare)
-                .map_err(|_| format!("{text:?} is allowed in certificates, but it is no host name"))
-        };
+    pub(super) fn new(contents: &Contents, rules: &SecurityConfig, warnings: &mut Warnings) -> Result<Trust, String> {
+        let roots = rules.authorities.as_ref().map(|path| contents.authorities(path, warnings)).transpose()?;
+        let mut seen = HashSet::new();
+        let mut subjects: Vec<&[u8]> = roots.iter().flatten().map(|root| &root.subject.der[..]).collect();
+        subjects.retain(|subject| seen.insert(*subject));
+        // Each name has two bytes for its length. With only a part of the list, clients of the other CAs would send nothing.
+        if subjects.iter().map(|subject| subject.len() + 2).sum::<usize>() > CA_NAMES_BYTES_MAX {
+            let is_served = rules.own.is_some() || rules.self_signed.is_some();
+            warnings.extend(rules.authorities.iter().filter(|_| is_served).map(|path| {
+                let (path, count) = (path.display(), subjects.len());
+                format!(
+                    "{path}: the names of its {count} CAs do not fit into a handshake; all are trusted, none is named"
+                )
+            }));
+            subjects.clear();
+        }
         Ok(Trust {
-            authorities,
-            revoked: rules.revoked.as_ref().map_or_else(|| Ok(Revoked::default()), |path| contents.revoked(path))?,
+            ca_names: subjects.into_iter().map(|subject| subject.to_vec().into()).collect(),
+            roots: roots.map(Pool::from_iter),
+            revoked: rules.revoked.as_ref().map(|path| contents.revoked(path)).transpose()?.unwrap_or_default(),
             names: rules.names.clone(),
-            hosts: rules.hosts.iter().map(host).collect::<Result<_, _>>()?,
+            hosts: rules.hosts.clone(),
             believes_anyone: rules.believes_anyone,
         })
     }
 
-    /// Who checks certificates of those who connect; `None` when they need not show any.
-    pub(super) fn callers(&self) -> Option<&Arc<dyn ClientCertVerifier>> {
-        self.authorities.as_ref().map(|authorities| &authorities.callers)
+    /// Whether those who connect have to show a certificate.
+    pub(super) fn has_ca_file(&self) -> bool {
+        self.roots.is_some()
     }
 
-    /// Checks a certificate further, on which the library has said its verdict.
     fn check(
         &self,
-        shown: &CertificateDer<'_>,
+        leaf: &Certificate,
         others: &[CertificateDer<'_>],
-        verdict: Result<(), Error>,
-        (holder, now): (Holder, UnixTime),
-    ) -> Result<(), Error> {
-        let read = |der: &CertificateDer<'_>| Certificate::read(der).ok_or(CertificateError::BadEncoding);
-        let certificate = read(shown)?;
-        if let Err(error) = verdict
-            && !self.is_good_for_go(shown, &certificate, &error, (holder, now))
-        {
-            return Err(error);
+        side: Side,
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
+        let others = others.iter().map(|der| parse_sent(der, "a certificate of its chain"));
+        let others = others.collect::<Result<Vec<_>, _>>()?;
+        let revoked = std::iter::once(leaf).chain(&others).find(|sent| self.revoked.contains(sent));
+        let revoked = revoked.map(|sent| format!("its certificate was revoked: the CRL lists {:?}", sent.subject.text));
+        let roots = self.roots.as_ref().unwrap_or_else(|| &*SYSTEM);
+        let now_unix_s = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        Search::new(roots, &Pool::from_iter(others), side, now_unix_s).verify(leaf)?;
+        if let Some(words) = revoked {
+            return Err(Refusal::new(Alert::Revoked, words));
         }
-        for other in others {
-            if self.revoked.contains(&read(other)?) {
-                return Err(CertificateError::Revoked.into());
-            }
+        let is_allowed = (self.names.is_empty() && self.hosts.is_empty())
+            || self.names.contains(&leaf.subject.common_name)
+            || self.hosts.iter().any(|host| leaf.names().match_host(host));
+        if is_allowed {
+            return Ok(());
         }
-        if self.revoked.contains(&certificate) {
-            return Err(CertificateError::Revoked.into());
-        }
-        let has_host = || {
-            let parsed = ParsedCertificate::try_from(shown);
-            parsed.is_ok_and(|parsed| self.hosts.iter().any(|host| verify_server_name(&parsed, host).is_ok()))
-        };
-        let is_any_allowed = self.names.is_empty() && self.hosts.is_empty();
-        match is_any_allowed || self.names.contains(&certificate.common_name) || has_host() {
-            true => Ok(()),
-            false => Err(CertificateError::NotValidForName.into()),
-        }
-    }
-
-    /// Whether Go believes a certificate that the library does not take because of its form: one of version 1, or one that says
-    /// it is an authority's. It has to be in the file of authorities, or signed by one of them.
-    fn is_good_for_go(
-        &self,
-        shown: &CertificateDer<'_>,
-        certificate: &Certificate,
-        error: &Error,
-        (holder, now): (Holder, UnixTime),
-    ) -> bool {
-        let may = match holder {
-            Holder::Calls => certificate.may_call(),
-            Holder::IsCalled => certificate.may_be_called(),
-        };
-        let (Some(known), Some(signed)) = (&self.authorities, Signed::read(shown)) else { return false };
-        let is_of_form =
-            is(error, &webpki::Error::CaUsedAsEndEntity) || is(error, &webpki::Error::UnsupportedCertVersion);
-        is_of_form
-            && may
-            && signed.is_valid(now)
-            && (known.certificates.contains(shown) || signed.is_by(&known.roots.roots, &known.algorithms))
+        // The first words are etcd's.
+        let allowed = [&self.names[..], &self.hosts].concat().join(", ");
+        Err(Refusal::bad(format!(
+            "client certificate authentication failed: it carries no name that is allowed ({allowed})"
+        )))
     }
 }
 
-/// Whether the library has refused a certificate for this reason, of which there is no word in TLS.
-pub(super) fn is(error: &Error, of_library: &webpki::Error) -> bool {
-    let Error::InvalidCertificate(CertificateError::Other(OtherError(reason))) = error else { return false };
-    reason.downcast_ref() == Some(of_library)
+/// Parses a certificate of a handshake. `name` stands for it in the refusal.
+fn parse_sent(der: &[u8], name: &str) -> Result<Certificate, Refusal> {
+    let certificate =
+        Certificate::parse(der).map_err(|flaw| Refusal::bad(format!("{name} can't be parsed: {flaw}")))?;
+    match certificate.key.rsa_bits() {
+        ..=RSA_BITS_SENT_MAX => Ok(certificate),
+        bits => Err(Refusal::bad(format!("{name} has an RSA key of {bits} bits; the most is {RSA_BITS_SENT_MAX}"))),
+    }
 }
 
-impl Authorities {
-    fn new(certificates: Vec<CertificateDer<'static>>, provider: &CryptoProvider) -> Result<Authorities, String> {
-        let mut roots = RootCertStore::empty();
-        for certificate in &certificates {
-            roots.add(certificate.clone()).map_err(|error| format!("an authority in it can't be used: {error}"))?;
-        }
-        let roots = Arc::new(roots);
-        let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::new(provider.clone()));
-        let callers = callers.build().map_err(|error| error.to_string())?;
-        let algorithms = provider.signature_verification_algorithms;
-        Ok(Authorities { certificates, roots, callers, algorithms })
+/// Checks that the holder of a certificate has signed the handshake.
+fn check_handshake(
+    version: ProtocolVersion,
+    message: &[u8],
+    certificate: &[u8],
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = parse_sent(certificate, "its certificate").map_err(Refusal::into_error)?.key;
+    let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);
+    let algorithm = algorithm.filter(|algorithm| version == ProtocolVersion::TLSv1_2 || key.fits_tls13(*algorithm));
+    if algorithm.is_some_and(|algorithm| key.verifies(algorithm, message, signed.signature())) {
+        return Ok(HandshakeSignatureValid::assertion());
     }
+    let words = match key.flaw() {
+        Some(flaw) => format!("its certificate has {flaw}"),
+        None => "it has not signed the handshake with the key of its certificate".to_owned(),
+    };
+    Err(Refusal::bad(words).into_error())
 }
 
 /// Checks the certificate of one who connects to this member.
 #[derive(Debug)]
 pub(super) struct Caller {
-    trust: Arc<Trust>,
-    callers: Arc<dyn ClientCertVerifier>,
-    shown: Shown,
-}
-
-impl Caller {
-    pub(super) fn new(trust: Arc<Trust>, callers: Arc<dyn ClientCertVerifier>, shown: Shown) -> Caller {
-        Caller { trust, callers, shown }
-    }
-
-    /// The parts of a certificate whose version the library does not take, with the algorithms to check signatures by.
-    fn of_version_1<'a>(
-        &'a self,
-        certificate: &'a CertificateDer<'_>,
-        verified: &Result<HandshakeSignatureValid, Error>,
-    ) -> Option<(Signed<'a>, &'a WebPkiSupportedAlgorithms)> {
-        let error = verified.as_ref().err()?;
-        let signed = Signed::read(certificate).filter(|_| is(error, &webpki::Error::UnsupportedCertVersion))?;
-        Some((signed, &self.trust.authorities.as_ref()?.algorithms))
-    }
+    pub(super) trust: Arc<Trust>,
+    pub(super) shown: Shown,
 }
 
 impl ClientCertVerifier for Caller {
-    /// None are named. Otherwise a client with a certificate of a wrong authority shows none, and nobody learns which it has.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        &self.trust.ca_names
     }
 
     fn verify_client_cert(
@@ -195,10 +151,9 @@ impl ClientCertVerifier for Caller {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.shown.note(certificate);
-        let verdict = self.callers.verify_client_cert(certificate, others, now).map(drop);
-        let checked = self.trust.check(certificate, others, verdict, (Holder::Calls, now));
-        checked.map(|()| ClientCertVerified::assertion())
+        let leaf = parse_sent(certificate, "its certificate");
+        let verdict = leaf.and_then(|leaf| self.trust.check(self.shown.note(leaf), others, Side::Client, now));
+        verdict.map(|()| ClientCertVerified::assertion()).map_err(|refusal| self.shown.refuse(refusal))
     }
 
     fn verify_tls12_signature(
@@ -207,13 +162,7 @@ impl ClientCertVerifier for Caller {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verified = self.callers.verify_tls12_signature(message, certificate, signature);
-        match self.of_version_1(certificate, &verified) {
-            Some((signed, algorithms)) => {
-                signed.check_12(message, signature, algorithms).map(|()| HandshakeSignatureValid::assertion())
-            }
-            None => verified,
-        }
+        check_handshake(ProtocolVersion::TLSv1_2, message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -222,30 +171,27 @@ impl ClientCertVerifier for Caller {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verified = self.callers.verify_tls13_signature(message, certificate, signature);
-        match self.of_version_1(certificate, &verified) {
-            Some((signed, algorithms)) => {
-                verify_tls13_signature_with_raw_key(message, &signed.key(), signature, algorithms)
-            }
-            None => verified,
-        }
+        check_handshake(ProtocolVersion::TLSv1_3, message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.callers.supported_verify_schemes()
+        SCHEMES.map(|(scheme, _)| scheme).to_vec()
     }
 }
 
 /// Checks the certificate of one to whom this member connects.
 #[derive(Debug)]
-pub(super) struct Called {
-    trust: Arc<Trust>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
+pub(super) struct Called(pub(super) Arc<Trust>);
 
 impl Called {
-    pub(super) fn new(trust: Arc<Trust>, algorithms: WebPkiSupportedAlgorithms) -> Called {
-        Called { trust, algorithms }
+    fn check(&self, leaf: &[u8], others: &[CertificateDer<'_>], host: &str, now: UnixTime) -> Result<(), Refusal> {
+        let leaf = parse_sent(leaf, "its certificate")?;
+        self.0.check(&leaf, others, Side::Server, now)?;
+        match leaf.names().match_host(host) {
+            true => Ok(()),
+            // The words are Go's.
+            false => Err(Refusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts()))),
+        }
     }
 }
 
@@ -258,18 +204,10 @@ impl ServerCertVerifier for Called {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.trust.believes_anyone {
-            return Ok(ServerCertVerified::assertion());
+        if !self.0.believes_anyone {
+            self.check(certificate, others, &host.to_str(), now).map_err(Refusal::into_error)?;
         }
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let roots = match &self.trust.authorities {
-            Some(authorities) => &*authorities.roots,
-            None => SYSTEM.get_or_init(system),
-        };
-        let algorithms = self.algorithms.all;
-        let verdict = verify_server_cert_signed_by_trust_anchor(&parsed, roots, others, now, algorithms);
-        self.trust.check(certificate, others, verdict, (Holder::IsCalled, now))?;
-        verify_server_name(&parsed, host).map(|()| ServerCertVerified::assertion())
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -278,7 +216,7 @@ impl ServerCertVerifier for Called {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        check_handshake(ProtocolVersion::TLSv1_2, message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -287,17 +225,10 @@ impl ServerCertVerifier for Called {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        check_handshake(ProtocolVersion::TLSv1_3, message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        SCHEMES.map(|(scheme, _)| scheme).to_vec()
     }
-}
-
-/// Those that can't be read are left out: what they signed is then not believed.
-fn system() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    roots
 }

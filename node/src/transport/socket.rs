@@ -164,7 +164,7 @@ fn plainly(error: io::Error) -> io::Error {
         Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => NO_MEMBER.to_owned(),
         Some(Error::AlertReceived(alert)) => format!("the member there refuses the connection: {}", tls::told(*alert)),
         Some(Error::InvalidMessage(_)) => "no TLS is spoken there; correct the URL to http://".to_owned(),
-        _ => return error,
+        _ => return tls::explain(error),
     };
     io::Error::new(io::ErrorKind::InvalidData, words)
 }

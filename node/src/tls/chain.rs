@@ -1,0 +1,244 @@
+//! Path building and validation by the rules of Go's crypto/x509.
+//!
+//! A leaf is accepted if it stands in the CA file itself, or if any path leads from it to a certificate of that file and passes
+//! every check. Such a root is checked like any other signer, except for its own signature. The other certificates of a handshake
+//! are only candidates: their order does not matter, and unused ones do no harm.
+
+use std::collections::HashMap;
+
+use x509_cert::der::asn1::ObjectIdentifier;
+use x509_cert::der::oid::db::rfc5280;
+
+use super::refusal::{Alert, Refusal};
+use super::signature::Algorithm;
+use super::{Certificate, policies};
+
+/// The most issuers that are tried for one leaf (Go: maxChainSignatureChecks).
+const CANDIDATES_MAX: usize = 100;
+/// The most pairs of a name and a name constraint that are compared for one leaf: some ten milliseconds.
+const COMPARISONS_MAX: usize = 1_000_000;
+
+/// The side of a connection on which a certificate is shown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Side {
+    Client,
+    Server,
+}
+
+/// Certificates by their subject.
+#[derive(Default, Debug)]
+pub(super) struct Pool(HashMap<Vec<u8>, Vec<Certificate>>);
+
+impl FromIterator<Certificate> for Pool {
+    fn from_iter<I: IntoIterator<Item = Certificate>>(certificates: I) -> Pool {
+        let mut pool = Pool::default();
+        for certificate in certificates {
+            if !pool.contains(&certificate) {
+                pool.0.entry(certificate.subject.der.clone()).or_default().push(certificate);
+            }
+        }
+        pool
+    }
+}
+
+impl Pool {
+    fn contains(&self, certificate: &Certificate) -> bool {
+        self.0.get(&certificate.subject.der).into_iter().flatten().any(|own| own.signature == certificate.signature)
+    }
+
+    /// The certificates with the name of this one's issuer. Those whose key id fits come first.
+    fn issuers_of(&self, child: &Certificate) -> Vec<&Certificate> {
+        let wanted = &child.extensions.issuer_key_id;
+        let mut issuers: Vec<_> = self.0.get(&child.issuer.der).into_iter().flatten().collect();
+        issuers.sort_by_key(|issuer| {
+            let id = &issuer.extensions.key_id;
+            (id != wanted, !id.is_empty() && !wanted.is_empty())
+        });
+        issuers
+    }
+}
+
+/// A search for one valid path.
+pub(super) struct Search<'a> {
+    roots: &'a Pool,
+    intermediates: &'a Pool,
+    side: Side,
+    now_unix_s: i64,
+    candidates: usize,
+    comparisons: usize,
+    /// The reason to report if no path is valid: that of the attempt which came furthest.
+    refusal: Option<(Stage, Refusal)>,
+}
+
+/// The point at which an attempt failed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Issuer,
+    Signature,
+    Signer,
+    Path,
+}
+
+impl<'a> Search<'a> {
+    pub(super) fn new(roots: &'a Pool, intermediates: &'a Pool, side: Side, now_unix_s: i64) -> Search<'a> {
+        Search { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
+    }
+
+    /// # Errors
+    /// When no valid path leads from the leaf to a root.
+    pub(super) fn verify(mut self, leaf: &'a Certificate) -> Result<(), Refusal> {
+        check_alone(leaf, "its certificate", self.now_unix_s)?;
+        if self.roots.contains(leaf) {
+            return self.check_path(&[leaf]);
+        }
+        if self.extend(&mut vec![leaf]) {
+            return Ok(());
+        }
+        Err(self.refusal.map_or_else(|| Refusal::unknown_issuer(&leaf.issuer.text), |(_, refusal)| refusal))
+    }
+
+    /// Tries every issuer of the path's last certificate, roots first. Returns whether a valid path was found.
+    fn extend(&mut self, path: &mut Vec<&'a Certificate>) -> bool {
+        let child = path[path.len() - 1];
+        let (roots, intermediates) = (self.roots.issuers_of(child), self.intermediates.issuers_of(child));
+        let roots = roots.into_iter().map(|issuer| (issuer, Place::Root));
+        for (issuer, place) in roots.chain(intermediates.into_iter().map(|issuer| (issuer, Place::Intermediate))) {
+            self.candidates += 1;
+            if self.candidates > CANDIDATES_MAX {
+                let words = format!("no valid chain was found among the first {CANDIDATES_MAX} possible issuers");
+                return self.fail(Stage::Path, Refusal::bad(words));
+            }
+            if path.iter().any(|known| is_same_subject(known, issuer)) {
+                continue;
+            }
+            let checked = check_signature(path, issuer).map_err(|refusal| (Stage::Signature, refusal));
+            let checked = checked.and_then(|()| {
+                check_signer(issuer, place, path.len() - 1, self.now_unix_s).map_err(|refusal| (Stage::Signer, refusal))
+            });
+            path.push(issuer);
+            let is_valid = match (checked, place) {
+                (Err((stage, refusal)), _) => self.fail(stage, refusal),
+                (Ok(()), Place::Intermediate) => self.extend(path),
+                (Ok(()), Place::Root) => match self.check_path(path) {
+                    Ok(()) => true,
+                    Err(refusal) => self.fail(Stage::Path, refusal),
+                },
+            };
+            path.pop();
+            if is_valid {
+                return true;
+            }
+        }
+        self.fail(Stage::Issuer, Refusal::unknown_issuer(&child.issuer.text))
+    }
+
+    /// Notes why an attempt failed. Returns false.
+    fn fail(&mut self, stage: Stage, refusal: Refusal) -> bool {
+        if self.refusal.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
+            self.refusal = Some((stage, refusal));
+        }
+        false
+    }
+
+    /// Checks the rules that span a whole path: extended key usage, policies and name constraints.
+    fn check_path(&mut self, path: &[&Certificate]) -> Result<(), Refusal> {
+        let (usage, holders): (ObjectIdentifier, _) = match self.side {
+            Side::Client => (rfc5280::ID_KP_CLIENT_AUTH, "those who connect (extended key usage lacks clientAuth)"),
+            Side::Server => (rfc5280::ID_KP_SERVER_AUTH, "servers (extended key usage lacks serverAuth)"),
+        };
+        if let Some(at) = path.iter().position(|certificate| !certificate.extensions.allows(usage)) {
+            return Err(Refusal::bad(format!("{} is not made for {holders}", named(&path[..=at]))));
+        }
+        if !policies::are_valid(path) {
+            return Err(Refusal::bad("its chain requires a certificate policy, and has none that is valid throughout"));
+        }
+        for (at, ca) in path.iter().enumerate() {
+            let Some(constraints) = &ca.extensions.name_constraints else { continue };
+            for below in &path[..at] {
+                self.comparisons += constraints.count().max(1) * below.names().count();
+                if self.comparisons > COMPARISONS_MAX {
+                    return Err(Refusal::bad("its chain has too many names and name constraints to compare"));
+                }
+                if let Some(name) = constraints.first_violation(below.names()) {
+                    let ca = signer(ca);
+                    return Err(Refusal::bad(format!("the name constraints of {ca} do not allow the name {name}")));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The place of a signer in a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Intermediate,
+    Root,
+}
+
+/// Whether two certificates stand for the same CA, as cross-signed ones do. A path has each CA once.
+fn is_same_subject(one: &Certificate, other: &Certificate) -> bool {
+    one.subject.der == other.subject.der && one.key_der == other.key_der && one.names() == other.names()
+}
+
+/// Checks the rules that hold for every certificate of a path. `name` stands for it in the refusal.
+pub(super) fn check_alone(certificate: &Certificate, name: &str, now_unix_s: i64) -> Result<(), Refusal> {
+    if let Some(extension) = &certificate.extensions.unhandled {
+        return Err(Refusal::bad(format!("{name} has an unhandled critical {extension}")));
+    }
+    let words = match certificate.validity {
+        [from, _] if now_unix_s < from => {
+            format!("{name} is not valid yet; it begins at {}, so compare the clocks", certificate.not_before())
+        }
+        [_, until] if now_unix_s > until => format!("{name} has expired; it ended at {}", certificate.not_after()),
+        _ => return Ok(()),
+    };
+    Err(Refusal::new(Alert::Expired, words))
+}
+
+/// Checks that `issuer` has signed the path's last certificate.
+fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), Refusal> {
+    let signature = &path[path.len() - 1].signature;
+    if issuer.key.verifies(signature.algorithm, &signature.message, &signature.bytes) {
+        return Ok(());
+    }
+    let words = match (signature.algorithm, issuer.key.flaw()) {
+        (Algorithm::Refused(algorithm), _) => format!("{} is signed with {algorithm}", named(path)),
+        (_, Some(flaw)) => format!("{} has {flaw}", signer(issuer)),
+        (_, None) => format!(
+            "no authority that is trusted has signed {}: a CA has the issuer's name {:?}, but another key",
+            named(path),
+            issuer.subject.text
+        ),
+    };
+    Err(Refusal::new(Alert::UnknownCa, words))
+}
+
+/// Checks that a certificate may sign another, with so many intermediate CAs below it.
+fn check_signer(issuer: &Certificate, place: Place, cas_below: usize, now_unix_s: i64) -> Result<(), Refusal> {
+    let (name, extensions) = (signer(issuer), &issuer.extensions);
+    // Versions 1 and 2 cannot say that they are a CA. They count as one in the CA file only.
+    let is_old_root = place == Place::Root && !issuer.is_version_3;
+    let flaw = if !extensions.is_ca.unwrap_or(is_old_root) {
+        "is not a CA (its basic constraints lack CA:TRUE)".to_owned()
+    } else if extensions.lacks_cert_sign {
+        "may not sign certificates (its key usage lacks keyCertSign)".to_owned()
+    } else if let Some(length) = extensions.path_length.filter(|length| cas_below as u64 > *length) {
+        format!("allows {length} intermediate CAs below it (path length), and the chain has {cas_below}")
+    } else {
+        return check_alone(issuer, &name, now_unix_s);
+    };
+    Err(Refusal::new(Alert::UnknownCa, format!("{name} {flaw}")))
+}
+
+/// Names the last certificate of a path in a refusal.
+fn named(path: &[&Certificate]) -> String {
+    match path {
+        [_, .., last] => signer(last),
+        _ => "its certificate".to_owned(),
+    }
+}
+
+fn signer(certificate: &Certificate) -> String {
+    format!("the signer {:?}", certificate.subject.text)
+}

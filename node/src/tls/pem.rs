@@ -1,0 +1,145 @@
+//! PEM files, read as Go's encoding/pem reads them, in any encoding that [`crate::files::text`] knows.
+//!
+//! Go skips a damaged block without a word. Here each one is reported with its line.
+
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine as _, alphabet};
+
+use crate::files;
+
+const BEGIN: &str = "-----BEGIN ";
+const END: &str = "-----END ";
+const DASHES: &str = "-----";
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+
+#[derive(Default)]
+pub(super) struct Pem {
+    pub(super) blocks: Vec<Block>,
+    /// One clause for each damaged block.
+    pub(super) damaged: Vec<String>,
+    /// The file ends inside a block, as one does that is still being written.
+    pub(super) is_cut: bool,
+}
+
+pub(super) struct Block {
+    /// The line of its BEGIN, from 1.
+    pub(super) line: usize,
+    pub(super) label: String,
+    /// It has the header of a key that OpenSSL has encrypted.
+    pub(super) is_encrypted: bool,
+    pub(super) der: Vec<u8>,
+}
+
+/// A block whose END has not been seen yet.
+struct Open<'a> {
+    line: usize,
+    /// The rest of the BEGIN line.
+    head: &'a str,
+    is_encrypted: bool,
+    base64: String,
+}
+
+impl Pem {
+    /// # Errors
+    /// When the file is broken UTF-16.
+    pub(super) fn parse(file: &[u8]) -> Result<Pem, String> {
+        let text = files::text::normalize(file).map_err(|error| error.to_string())?;
+        let text = String::from_utf8_lossy(&text);
+        let mut pem = Pem::default();
+        let mut open = None;
+        for (number, line) in (1..).zip(text.lines()) {
+            // `cat` joins two files in one line if the first lacks its last newline.
+            let joint = line.find(BEGIN).filter(|_| line.starts_with(END)).unwrap_or(0);
+            for part in [&line[..joint], &line[joint..]] {
+                pem.add_line(&mut open, number, part.trim_end_matches([' ', '\t', '\u{feff}']));
+            }
+        }
+        pem.is_cut = open.is_some();
+        pem.abandon(open);
+        Ok(pem)
+    }
+
+    fn add_line<'a>(&mut self, open: &mut Option<Open<'a>>, number: usize, line: &'a str) {
+        if let Some(head) = line.strip_prefix(BEGIN) {
+            self.abandon(open.replace(Open { line: number, head, is_encrypted: false, base64: String::new() }));
+        } else if line.contains(END) {
+            let unopened = || format!("the block that ends at line {number} has no line that starts with -----BEGIN");
+            match open.take().ok_or_else(unopened).and_then(|open| open.close(line)) {
+                Ok(block) => self.blocks.push(block),
+                Err(damage) => self.damaged.push(damage),
+            }
+        } else if let Some(open) = open {
+            match open.base64.is_empty() && line.contains(':') {
+                true => open.is_encrypted |= line.contains("ENCRYPTED"),
+                false => open.base64.extend(line.chars().filter(|letter| !matches!(letter, ' ' | '\t'))),
+            }
+        }
+    }
+
+    fn abandon(&mut self, open: Option<Open<'_>>) {
+        self.damaged
+            .extend(open.map(|open| format!("the block at line {} has no END line; it was cut short", open.line)));
+    }
+
+    /// Says why something that was looked for is missing.
+    pub(super) fn lacks(&self, wanted: &str) -> String {
+        match (self.damaged.first(), self.blocks.first()) {
+            (Some(damage), _) => format!("no {wanted} is in it: {damage}"),
+            (None, Some(block)) => format!("no {wanted} is in it: its first block is {:?}", block.label),
+            (None, None) => {
+                format!("no {wanted} is in it: the file must be PEM, with a line that starts with -----BEGIN")
+            }
+        }
+    }
+}
+
+impl Open<'_> {
+    fn close(self, end_line: &str) -> Result<Block, String> {
+        let Open { line, head, is_encrypted, base64 } = self;
+        let label = head.strip_suffix(DASHES).filter(|_| end_line.strip_prefix(END) == Some(head));
+        let label = label.ok_or_else(|| format!("the BEGIN and END lines of the block at line {line} do not match"))?;
+        let der = BASE64.decode(base64).map_err(|_| format!("the block at line {line} is not valid base64"))?;
+        Ok(Block { line, label: label.to_owned(), is_encrypted, der })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "-----BEGIN X-----\nYWJj\nZA==\n-----END X-----\n";
+
+    fn check(text: &str) -> (usize, Vec<String>) {
+        let pem = Pem::parse(text.as_bytes()).unwrap();
+        assert!(pem.blocks.iter().all(|block| block.label == "X" && block.der == b"abcd"), "{text}");
+        (pem.blocks.len(), pem.damaged)
+    }
+
+    #[test]
+    fn blocks_are_read_however_they_were_pasted() {
+        for text in [
+            GOOD.replace('\n', " \t\r\n"),
+            GOOD.replace("\nY", "\nComment: one\n\n  Y"),
+            format!("\u{feff}{}", GOOD.trim_end()),
+            format!("Bag Attributes\n{GOOD}more text"),
+        ] {
+            assert_eq!(check(&text), (1, Vec::new()), "{text}");
+        }
+        assert_eq!(check(&format!("{}{GOOD}", GOOD.trim_end())), (2, Vec::new()));
+    }
+
+    #[test]
+    fn a_damaged_block_is_reported_and_its_neighbors_are_read() {
+        for (damaged, words) in [
+            (GOOD.replace("-----END X-----\n", ""), "line 5 has no END line"),
+            (GOOD.replace("END X", "END Y"), "line 5 do not match"),
+            (GOOD.replace("YWJj", "YW*j"), "line 5 is not valid base64"),
+            (format!("  {GOOD}"), "ends at line 8 has no line that starts with"),
+            (GOOD.replace('\n', " ") + "\n", "line 5 has no END line"),
+        ] {
+            let (count, reports) = check(&format!("{GOOD}{damaged}{GOOD}"));
+            assert!(count == 2 && reports.len() == 1 && reports[0].contains(words), "{damaged}: {reports:?}");
+        }
+    }
+}

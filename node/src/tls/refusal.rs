@@ -1,0 +1,131 @@
+//! The reasons for a failed handshake, in words for the log and as alerts for the other side.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
+
+/// A certificate of the other side is not accepted. The words call that side "it".
+#[derive(Clone)]
+pub(super) struct Refusal {
+    alert: Alert,
+    words: String,
+}
+
+/// The alerts that Go sends for a certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Alert {
+    UnknownCa,
+    Expired,
+    Revoked,
+    BadCertificate,
+}
+
+impl Refusal {
+    pub(super) fn new(alert: Alert, words: impl Into<String>) -> Refusal {
+        Refusal { alert, words: words.into() }
+    }
+
+    pub(super) fn bad(words: impl Into<String>) -> Refusal {
+        Refusal::new(Alert::BadCertificate, words)
+    }
+
+    pub(super) fn unknown_issuer(issuer: &str) -> Refusal {
+        let words = format!(
+            "no authority that is trusted has signed its certificate: its chain ends at the issuer {issuer:?}, which is \
+             not a trusted CA"
+        );
+        Refusal::new(Alert::UnknownCa, words)
+    }
+
+    /// An error for which rustls sends the right alert. It has no room for the words.
+    pub(super) fn as_alert(&self) -> Error {
+        Error::InvalidCertificate(match self.alert {
+            Alert::UnknownCa => CertificateError::UnknownIssuer,
+            Alert::Expired => CertificateError::Expired,
+            Alert::Revoked => CertificateError::Revoked,
+            Alert::BadCertificate => CertificateError::BadEncoding,
+        })
+    }
+
+    /// An error that carries the words to [`explain`]. rustls sends the alert "unknown certificate" for it.
+    pub(super) fn into_error(self) -> Error {
+        Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(self))))
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.words)
+    }
+}
+
+// rustls displays a foreign error by its `Debug`.
+impl fmt::Debug for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.words)
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+/// Replaces an error of rustls, which has Rust names for most causes, by one in words. Other errors stay as they are.
+pub(crate) fn explain(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(reason) => io::Error::new(error.kind(), words(reason)),
+        None => error,
+    }
+}
+
+pub(super) fn words(error: &Error) -> String {
+    match error {
+        Error::NoCertificatesPresented => "it shows no certificate, and has to".to_owned(),
+        Error::AlertReceived(alert) => format!("it refuses this member's certificate or settings: {}", told(*alert)),
+        Error::InvalidCertificate(CertificateError::Other(refusal)) => refusal.to_string(),
+        Error::InvalidCertificate(reason) => format!("its certificate is refused: {}", spaced(reason)),
+        Error::PeerIncompatible(
+            PeerIncompatible::Tls12NotOffered
+            | PeerIncompatible::Tls12NotOfferedOrEnabled
+            | PeerIncompatible::SupportedVersionsExtensionRequired
+            | PeerIncompatible::SignatureAlgorithmsExtensionRequired
+            | PeerIncompatible::ServerDoesNotSupportTls12Or13
+            | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
+        ) => "it offers no TLS version that is allowed; see --tls-min-version and --tls-max-version".to_owned(),
+        Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", spaced(reason)),
+        Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", spaced(reason)),
+        Error::InvalidMessage(reason) => format!("it sends something that is not valid TLS: {}", spaced(reason)),
+        Error::InappropriateMessage { .. } | Error::InappropriateHandshakeMessage { .. } => {
+            "it sends a TLS message out of order".to_owned()
+        }
+        other => other.to_string(),
+    }
+}
+
+/// The words of Go for an alert of the other side, which operators search for.
+pub(crate) fn told(alert: AlertDescription) -> String {
+    let words = match alert {
+        AlertDescription::UnknownCA => "unknown certificate authority",
+        AlertDescription::CertificateExpired => "expired certificate",
+        AlertDescription::CertificateRevoked => "revoked certificate",
+        AlertDescription::CertificateUnknown => "unknown certificate",
+        AlertDescription::BadRecordMac => "bad record MAC",
+        AlertDescription::DecodeError => "error decoding message",
+        AlertDescription::DecryptError => "error decrypting message",
+        AlertDescription::ProtocolVersion => "protocol version not supported",
+        AlertDescription::InsufficientSecurity => "insufficient security level",
+        other => &spaced(&other),
+    };
+    format!("remote error: tls: {words}")
+}
+
+/// Takes the name of a variant such as `BadCertificate` apart into words, and drops its fields.
+fn spaced(variant: &impl fmt::Debug) -> String {
+    let mut words = String::new();
+    for letter in format!("{variant:?}").chars().take_while(char::is_ascii_alphanumeric) {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.push(letter.to_ascii_lowercase());
+    }
+    words
+}

@@ -1,0 +1,74 @@
+//! Certificate revocation lists (CRL). As in etcd, the file is trusted as it is: signatures and dates are not checked.
+
+use std::collections::HashSet;
+
+use x509_cert::der::asn1::AnyRef;
+use x509_cert::der::{Encode as _, Reader as _, SliceReader, Tag, Tagged as _};
+
+use super::pem::Pem;
+use super::{Certificate, asn1};
+
+/// The CRLs of one file.
+#[derive(Default, Debug)]
+pub(super) struct Revoked(Vec<List>);
+
+#[derive(Debug)]
+struct List {
+    issuer: Vec<u8>,
+    serials: HashSet<Vec<u8>>,
+}
+
+impl Revoked {
+    /// Reads CRLs in DER or PEM.
+    ///
+    /// # Errors
+    /// A clause about the file. A damaged list is never skipped, since that would let revoked certificates in.
+    pub(super) fn parse(file: &[u8]) -> Result<Revoked, String> {
+        let lists = match from_der(file) {
+            Some(lists) => Some(lists),
+            None => {
+                let pem = Pem::parse(file)?;
+                if let Some(damage) = pem.damaged.first() {
+                    return Err(format!("{damage}; write the CRL again"));
+                }
+                let blocks = pem.blocks.iter().filter(|block| block.label.ends_with("CRL"));
+                blocks.map(|block| List::parse(asn1::first(&block.der)?)).collect()
+            }
+        };
+        let lists = lists.filter(|lists| !lists.is_empty());
+        lists
+            .map(Revoked)
+            .ok_or_else(|| "is no list of revoked certificates; write one with `openssl ca -gencrl`".to_owned())
+    }
+
+    /// A single list counts for every issuer, as in etcd. Several lists count each for its own.
+    pub(super) fn contains(&self, certificate: &Certificate) -> bool {
+        let mut lists = self.0.iter().filter(|list| self.0.len() == 1 || list.issuer == certificate.issuer.der);
+        lists.any(|list| list.serials.contains(&certificate.serial))
+    }
+}
+
+/// Reads one list in DER, or several that were joined. `None` if the file is something else.
+fn from_der(file: &[u8]) -> Option<Vec<List>> {
+    let mut reader = SliceReader::new(file).ok()?;
+    let mut lists = vec![List::parse(reader.decode().ok()?)?];
+    while Tag::peek(&reader).is_ok_and(|tag| tag == Tag::Sequence) {
+        lists.push(List::parse(reader.decode().ok()?)?);
+    }
+    Some(lists)
+}
+
+impl List {
+    fn parse(list: AnyRef<'_>) -> Option<List> {
+        let fields = asn1::fields(*asn1::fields(list)?.first()?)?;
+        // Version 1 has no field for its version.
+        let versions = usize::from(fields.first()?.tag() == Tag::Integer);
+        let [_algorithm, issuer, this_update, ref rest @ ..] = fields[versions..] else { return None };
+        asn1::time(this_update)?;
+        let entries = rest.iter().find(|field| field.tag() == Tag::Sequence);
+        let serial =
+            |entry| Some(asn1::trimmed(asn1::contents(*asn1::fields(entry)?.first()?, Tag::Integer)?).to_vec());
+        let serials = entries.map_or(Some(Vec::new()), |entries| asn1::fields(*entries))?.into_iter().map(serial);
+        Some(List { issuer: issuer.to_der().ok()?, serials: serials.collect::<Option<_>>()? })
+    }
+}

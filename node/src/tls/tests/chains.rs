@@ -1,0 +1,134 @@
+//! Verdicts on chains, in both directions, with their words. `tests/wire/chains.rs` compares many more with etcd's.
+
+use rcgen::{CustomExtension, GeneralSubtree, Issuer, NameConstraints};
+
+use super::*;
+
+/// A certificate that may sign others, whatever it says about itself.
+struct Signer {
+    issuer: Issuer<'static, KeyPair>,
+    pem: String,
+    key: String,
+}
+
+type Change = fn(&mut CertificateParams);
+
+/// Makes a CA for localhost, changes it, and has `by` sign it.
+fn issue(name: &str, by: Option<&Signer>, change: Change) -> Signer {
+    let mut parameters = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    parameters.distinguished_name.push(DnType::CommonName, name);
+    change(&mut parameters);
+    let key = KeyPair::generate().unwrap();
+    let certificate = by.map_or_else(|| parameters.self_signed(&key), |by| parameters.signed_by(&key, &by.issuer));
+    Signer { pem: certificate.unwrap().pem(), key: key.serialize_pem(), issuer: Issuer::new(parameters, key) }
+}
+
+/// Shows a chain to a member that trusts `roots`. Returns the verdicts on it as a client and as a server.
+fn check(chain: &[&Signer], roots: &[&Signer]) -> [Result<(), String>; 2] {
+    let dir = tempfile::tempdir().unwrap();
+    let joined = |list: &[&Signer]| list.iter().map(|one| one.pem.as_str()).collect::<String>();
+    let good = issue("good", None, |_| {});
+    let load = |name: &str, chain: &[&Signer], roots: &[&Signer]| {
+        let own = Some(write_pair(dir.path(), name, joined(chain), &chain[0].key));
+        let authorities = Some(write(dir.path(), &format!("{name}-ca.pem"), joined(roots)));
+        Credentials::load(&SecurityConfig { own, authorities, ..SecurityConfig::default() }).unwrap()
+    };
+    let (holder, judge) = (load("holder", chain, &[&good]), load("judge", &[&good], roots));
+    [meet(&holder, &judge).map(drop), meet(&judge, &holder).map(drop)]
+}
+
+fn assert_refused(verdicts: [Result<(), String>; 2], words: &str) {
+    for verdict in verdicts {
+        assert!(verdict.as_ref().is_err_and(|refusal| refusal.contains(words)), "{words}: {verdict:?}");
+    }
+}
+
+#[test]
+fn a_flawed_signer_vouches_for_nobody_as_root_or_as_intermediate() {
+    let flaws: [(Change, &str); 9] = [
+        (|ca| ca.is_ca = IsCa::ExplicitNoCa, "\"CN=flawed\" is not a CA"),
+        (|ca| ca.is_ca = IsCa::NoCa, "\"CN=flawed\" is not a CA"),
+        (|ca| ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), "\"CN=flawed\" allows 0 intermediate CAs"),
+        (|ca| ca.key_usages = vec![KeyUsagePurpose::DigitalSignature], "lacks keyCertSign"),
+        (|ca| ca.not_after = date_time_ymd(2020, 1, 1), "\"CN=flawed\" has expired; it ended at 2020-01-01"),
+        (|ca| ca.not_before = date_time_ymd(3000, 1, 1), "\"CN=flawed\" is not valid yet"),
+        (|ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning], "\"CN=flawed\" is not made for"),
+        (
+            |ca| {
+                ca.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0])];
+                ca.custom_extensions[0].set_criticality(true);
+            },
+            "\"CN=flawed\" has an unhandled critical extension 1.2.3.4",
+        ),
+        (
+            |ca| {
+                let permitted_subtrees = vec![GeneralSubtree::DnsName("other.test".to_owned())];
+                ca.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+            },
+            "\"CN=flawed\" do not allow the name localhost",
+        ),
+    ];
+    let root = issue("root", None, |_| {});
+    for (flaw, words) in flaws {
+        let flawed = issue("flawed", Some(&root), flaw);
+        let below = issue("below", Some(&flawed), |_| {});
+        let leaf = issue("leaf", Some(&below), |_| {});
+        assert_refused(check(&[&leaf, &below], &[&flawed]), words);
+        assert_refused(check(&[&leaf, &below, &flawed], &[&root]), words);
+        assert_eq!(check(&[&leaf], &[&below]), [Ok(()), Ok(())], "a path ends at the first trusted certificate");
+    }
+}
+
+#[test]
+fn a_pinned_leaf_admits_its_holder_alone() {
+    let root = issue("root", None, |_| {});
+    let [ann, bob] = ["ann", "bob"].map(|name| issue(name, Some(&root), |leaf| leaf.is_ca = IsCa::NoCa));
+    assert_eq!(check(&[&ann], &[&ann]), [Ok(()), Ok(())]);
+    assert_refused(check(&[&bob], &[&ann]), "ends at the issuer \"CN=root\"");
+    assert_refused(check(&[&issue("root", Some(&ann), |_| {})], &[&ann]), "\"CN=ann\" is not a CA");
+}
+
+#[test]
+fn a_server_must_carry_the_name_by_which_it_is_called() {
+    let root = issue("root", None, |_| {});
+    let leaf = issue("localhost", Some(&root), |leaf| leaf.subject_alt_names.clear());
+    let [as_client, as_server] = check(&[&leaf], &[&root]);
+    assert_eq!(as_client, Ok(()));
+    assert!(as_server.unwrap_err().ends_with("the common name does not count), not localhost"));
+}
+
+#[test]
+fn the_search_among_many_possible_issuers_is_bounded() {
+    let root = issue("root", None, |_| {});
+    let ca = issue("ca", Some(&root), |_| {});
+    let leaf = issue("leaf", Some(&ca), |_| {});
+    let namesakes: Vec<Signer> = (0..100).map(|_| issue("ca", None, |_| {})).collect();
+    let behind = |count| [&leaf].into_iter().chain(&namesakes[..count]).chain([&ca]).collect::<Vec<_>>();
+    assert_eq!(check(&behind(98), &[&root]), [Ok(()), Ok(())]);
+    assert_refused(check(&behind(100), &[&root]), "among the first 100 possible issuers");
+}
+
+#[test]
+fn no_damage_to_a_certificate_panics_or_leaves_it_valid() {
+    let root = issue("root", None, |_| {});
+    let der_of = |one: &Signer| pem::Pem::parse(one.pem.as_bytes()).unwrap().blocks.remove(0).der;
+    let der = der_of(&issue("leaf", Some(&root), |leaf| {
+        let subtrees = vec![GeneralSubtree::DnsName("a.test".to_owned()), GeneralSubtree::Rfc822Name("a@b".to_owned())];
+        leaf.name_constraints = Some(NameConstraints { permitted_subtrees: subtrees, excluded_subtrees: Vec::new() });
+    }));
+    let roots = chain::Pool::from_iter([Certificate::parse(&der_of(&root)).unwrap()]);
+    let is_valid = |der: &[u8]| {
+        let Ok(leaf) = Certificate::parse(der) else { return false };
+        chain::Search::new(&roots, &chain::Pool::default(), chain::Side::Client, 1_800_000_000).verify(&leaf).is_ok()
+    };
+    assert!(is_valid(&der));
+    for at in 0..der.len() {
+        assert!(!is_valid(&der[..at]));
+        for bits in [0x01, 0x20, 0x80] {
+            let mut damaged = der.clone();
+            damaged[at] ^= bits;
+            assert!(!is_valid(&damaged), "byte {at}, bits {bits}");
+        }
+    }
+}

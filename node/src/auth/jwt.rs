@@ -7,27 +7,23 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use ed25519_dalek::pkcs8::{DecodePrivateKey as _, DecodePublicKey as _};
 use hmac::Hmac;
 use quick_cache::sync::Cache;
-use rsa::pkcs1::{DecodeRsaPrivateKey as _, DecodeRsaPublicKey as _};
-use rsa::pkcs8::{Document, LineEnding};
+use rsa::pkcs1::DecodeRsaPublicKey as _;
+use rsa::pkcs8::DecodePublicKey as _;
 use rsa::signature::{SignatureEncoding, Signer, Verifier};
 use rsa::{pkcs1v15, pss};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
 
 use super::author::ANY_REVISION;
 use super::{Author, Refused};
+use crate::tls::{self, PrivateKey};
 
 /// Tokens that are remembered. Each was signed, so its size is no stranger's choice.
 const REMEMBERED_MAX: usize = 4_096;
 /// A message to try both keys of a pair on.
 const SAMPLE: &[u8] = b"kuorum";
-/// Letters of a line in PEM.
-const LINE_CHARS: usize = 64;
 
 type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
@@ -53,13 +49,21 @@ struct Header {
     typ: String,
 }
 
-/// Numbers are floats, as in all JSON of Go.
-#[derive(Clone, Serialize, Deserialize)]
+/// The claims that a member writes. Numbers are integers, as in etcd's tokens.
+#[derive(Serialize)]
+struct Issued<'a> {
+    exp: u64,
+    revision: u64,
+    username: &'a str,
+}
+
+/// The claims that a member reads. Numbers may be floats, as for etcd.
+#[derive(Clone, Deserialize)]
 struct Claims {
     /// Seconds since 1970. Others may give tokens that never end.
-    #[serde(default, deserialize_with = "number", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "number")]
     exp: Option<f64>,
-    #[serde(default, deserialize_with = "number", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "number")]
     nbf: Option<f64>,
     revision: f64,
     username: String,
@@ -79,8 +83,7 @@ impl Jwt {
         public: Option<&[u8]>,
         ttl_seconds: u64,
     ) -> Result<Jwt, String> {
-        let certified = public.and_then(certified_key);
-        let keys = keys_of(method, private, certified.as_deref().or(public))?;
+        let keys = keys_of(method, private, public)?;
         if let Some(sign) = &keys.sign
             && !sign(SAMPLE).is_some_and(|signature| (keys.verify)(SAMPLE, &signature))
         {
@@ -92,10 +95,8 @@ impl Jwt {
     /// Gives a user a token.
     pub(crate) fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, Refused> {
         let sign = self.keys.sign.as_ref().ok_or(Refused::CannotSign)?;
-        #[expect(clippy::cast_precision_loss, reason = "both are far below 2^53")]
-        let [exp, revision] =
-            [now_unix_s.saturating_add(self.ttl_seconds), author.revision].map(|number| number as f64);
-        let claims = Claims { exp: Some(exp), nbf: None, revision, username: author.user.clone() };
+        let exp = now_unix_s.saturating_add(self.ttl_seconds);
+        let claims = Issued { exp, revision: author.revision, username: &author.user };
         let header = Header { alg: self.method.clone(), typ: "JWT".to_owned() };
         let mut token = format!("{}.{}", encode(&header), encode(&claims));
         let signature = sign(token.as_bytes()).ok_or(Refused::CannotSign)?;
@@ -151,23 +152,14 @@ fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
     serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-/// The public key of a certificate, as PEM. `None` for a file that holds no certificate.
-fn certified_key(file: &[u8]) -> Option<Vec<u8>> {
-    let certificate = CertificateDer::from_pem_slice(file).ok()?;
-    let key = webpki::EndEntityCert::try_from(&certificate).ok()?.subject_public_key_info();
-    let key = Document::try_from(key.as_ref()).ok()?.to_pem("PUBLIC KEY", LineEnding::LF).ok()?;
-    Some(key.into_bytes())
-}
-
 /// The keys of an elliptic curve, whose crates have the same names for different types.
 macro_rules! curve {
-    ($curve:ident, $private:expr, $public:expr) => {{
-        let private = |text: &str| {
-            let key = $curve::SecretKey::from_sec1_pem(text).ok();
-            key.or_else(|| $curve::SecretKey::from_pkcs8_pem(text).ok()).map($curve::ecdsa::SigningKey::from)
-        };
-        let public = |text: &str| $curve::ecdsa::VerifyingKey::from_public_key_pem(text).ok();
-        let (private, public) = (read($private, private)?, read($public, public)?);
+    ($curve:ident, $kind:ident, $private:expr, $public:expr) => {{
+        let private = private_key($private, |key| match key {
+            PrivateKey::$kind(key) => Some($curve::ecdsa::SigningKey::from(key)),
+            _ => None,
+        })?;
+        let public = public_key($public, |der| $curve::ecdsa::VerifyingKey::from_public_key_der(der).ok())?;
         let public = public.or_else(|| private.as_ref().map(|key| *key.verifying_key()));
         pair::<$curve::ecdsa::Signature>(private, public)
     }};
@@ -179,12 +171,15 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
         "HS256" => secret::<Hmac<Sha256>>(private),
         "HS384" => secret::<Hmac<Sha384>>(private),
         "HS512" => secret::<Hmac<Sha512>>(private),
-        "ES256" => curve!(p256, private, public),
-        "ES384" => curve!(p384, private, public),
-        "ES512" => curve!(p521, private, public),
+        "ES256" => curve!(p256, P256, private, public),
+        "ES384" => curve!(p384, P384, private, public),
+        "ES512" => curve!(p521, P521, private, public),
         "EdDSA" => {
-            let private = read(private, |text| ed25519_dalek::SigningKey::from_pkcs8_pem(text).ok())?;
-            let public = read(public, |text| ed25519_dalek::VerifyingKey::from_public_key_pem(text).ok())?;
+            let private = private_key(private, |key| match key {
+                PrivateKey::Ed25519(key) => Some(*key),
+                _ => None,
+            })?;
+            let public = public_key(public, |der| ed25519_dalek::VerifyingKey::from_public_key_der(der).ok())?;
             let public = public.or_else(|| private.as_ref().map(ed25519_dalek::SigningKey::verifying_key));
             pair::<ed25519_dalek::Signature>(private, public)
         }
@@ -206,13 +201,12 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
 type RsaKeys = (Option<rsa::PrivateKey>, Option<rsa::PublicKey>);
 
 fn rsa_keys(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<RsaKeys, String> {
-    let private = read(private, |text| {
-        let key = rsa::PrivateKey::from_pkcs1_pem(text).ok();
-        key.or_else(|| rsa::PrivateKey::from_pkcs8_pem(text).ok())
+    let private = private_key(private, |key| match key {
+        PrivateKey::Rsa(key) => Some(*key),
+        _ => None,
     })?;
-    let public = read(public, |text| {
-        let key = rsa::PublicKey::from_public_key_pem(text).ok();
-        key.or_else(|| rsa::PublicKey::from_pkcs1_pem(text).ok())
+    let public = public_key(public, |der| {
+        rsa::PublicKey::from_public_key_der(der).ok().or_else(|| rsa::PublicKey::from_pkcs1_der(der).ok())
     })?;
     let public = public.or_else(|| private.as_ref().map(rsa::PrivateKey::to_public_key));
     Ok((private, public))
@@ -236,7 +230,7 @@ where
     pair(private.map(pss::SigningKey::<D>::from), public.map(pss::VerifyingKey::<D>::new_with_auto_salt_len))
 }
 
-/// One key for both halves.
+/// One key for both halves. The secret is the file's bytes as they are, with any BOM and newline, as in etcd.
 fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<Keys, String> {
     let key = key.filter(|key| !key.is_empty()).ok_or("priv-key names no file with a secret")?;
     let signing = <M as hmac::KeyInit>::new_from_slice(key).map_err(|error| error.to_string())?;
@@ -251,22 +245,16 @@ fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Opt
     })
 }
 
-fn read<K>(file: Option<&[u8]>, parse: impl Fn(&str) -> Option<K>) -> Result<Option<K>, String> {
-    let Some(file) = file else { return Ok(None) };
-    let key = std::str::from_utf8(file).ok().and_then(|text| parse(&first_block(text)?));
-    key.map(Some).ok_or_else(|| "a key is no key in PEM of the kind that the sign-method needs".to_owned())
+/// Reads the file of `priv-key`. `of_kind` returns the key if the sign-method can use it.
+fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>, String> {
+    let read = |file| {
+        of_kind(PrivateKey::from_pem(file)?).ok_or("its key is not of the kind that the sign-method needs".to_owned())
+    };
+    file.map(read).transpose().map_err(|words: String| format!("the file of priv-key: {words}"))
 }
 
-/// The first part of a file in PEM, with lines of the usual length. The parsers take nothing else, and Go's does.
-fn first_block(text: &str) -> Option<String> {
-    let block = &text[text.find("-----BEGIN ")?..];
-    let (head, rest) = block.split_once('\n')?;
-    let (body, tail) = rest.split_at(rest.find("-----END ")?);
-    let letters: Vec<char> = body.chars().filter(|letter| !letter.is_whitespace()).collect();
-    let lines = letters.chunks(LINE_CHARS).map(|line| line.iter().collect::<String>());
-    let ends = [head, tail.lines().next()?].map(|line| line.trim_end().to_owned());
-    let [head, tail] = ends;
-    Some([head].into_iter().chain(lines).chain([tail]).map(|line| line + "\n").collect())
+fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>, String> {
+    file.map(|file| tls::public_key(file, parse)).transpose().map_err(|words| format!("the file of pub-key: {words}"))
 }
 
 fn pair<S: SignatureEncoding + 'static>(
@@ -304,16 +292,42 @@ mod tests {
         };
         assert_eq!(user(r#"{"username":"ann","revision":5}"#).as_deref(), Some("ann"));
         assert_eq!(user(r#"{"username":"ann","revision":5,"exp":2}"#).as_deref(), Some("ann"));
+        assert_eq!(user(r#"{"username":"ann","revision":5.0,"exp":2.0}"#).as_deref(), Some("ann"));
         assert_eq!(user(r#"{"username":"ann","revision":5,"exp":null}"#), None);
         assert_eq!(user(r#"{"username":"ann","revision":5,"exp":0}"#).as_deref(), Some("ann"), "it has no end");
     }
 
     #[test]
-    fn keys_in_pem_may_have_lines_of_any_length_and_more_behind() {
-        let letters = "A".repeat(65);
-        let expected = format!("-----BEGIN X-----\n{}\nA\n-----END X-----\n", &letters[1..]);
-        let written = format!("note\n-----BEGIN X-----\r\n{letters}\r\n-----END X-----\n\n-----BEGIN Y-----\n");
-        assert_eq!(first_block(&written), Some(expected));
-        assert_eq!(first_block("-----BEGIN X-----\nAA"), None);
+    fn claims_are_written_as_integers() {
+        let jwt = Jwt::new("HS256", Some(b"secret"), None, 60).unwrap();
+        let token = jwt.sign(&Author { user: "ann".to_owned(), revision: 5 }, 1_800_000_000).unwrap();
+        let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1).unwrap()).unwrap();
+        assert_eq!(claims, br#"{"exp":1800000060,"revision":5,"username":"ann"}"#);
+    }
+
+    #[test]
+    fn key_files_are_read_however_they_were_saved() {
+        let saved = |text: &str| -> Vec<u8> {
+            let text = text.replace("RSA PRIVATE", "PRIVATE").replace("EC PRIVATE", "PRIVATE").replace('\n', " \r\n");
+            format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+        };
+        macro_rules! pair {
+            ($name:literal) => {
+                [
+                    include_str!(concat!("../../../tests/wire/keys/", $name, ".pem")),
+                    include_str!(concat!("../../../tests/wire/keys/", $name, ".pub")),
+                ]
+                .map(saved)
+            };
+        }
+        for (method, [private, public]) in
+            [("RS256", pair!("rsa")), ("ES256", pair!("es256")), ("ES512", pair!("es512")), ("EdDSA", pair!("ed25519"))]
+        {
+            assert_eq!(Jwt::new(method, Some(&private), Some(&public), 60).err(), None, "{method}");
+            let swapped = Jwt::new(method, Some(&public), None, 60).err().unwrap();
+            assert!(swapped.starts_with("the file of priv-key: no key is in it"), "{swapped}");
+            let other = Jwt::new("ES384", None, Some(&public), 60).err().unwrap();
+            assert!(other.starts_with("the file of pub-key: no public key of the right kind"), "{other}");
+        }
     }
 }

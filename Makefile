@@ -27,8 +27,9 @@ KUORUM_BACKUP_MOMENTS ?= 5
 # Times that a plugin is replaced under load; some twenty a second.
 KUORUM_PLUGIN_RELOADS ?= 60
 
-# The oracle's programs that are ours: a reader of log directories, a load made with etcd's client, a registry of images.
-ORACLE_OWN := walcheck mixedload registry
+# The oracle's programs that are ours: a reader of log directories, a load made with etcd's client, a registry of images, a
+# generator of certificate chains.
+ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
 .PHONY: run build test lint compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \

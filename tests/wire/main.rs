@@ -5,10 +5,12 @@
 //! certificates are accepted, and `users` makes every call for every kind of user. `doctored` proves
 //! that a wrong answer is noticed. `tidy` has the rules about the source, and `documents` those about the
 //! documentation. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
+//! `chains` compares the verdicts on generated certificate chains.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod audit;
+mod chains;
 mod directed;
 mod doctored;
 mod documents;

@@ -17,8 +17,7 @@ use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags, Resource, Rlimit, Signal, pidfd_open, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
 
@@ -34,6 +33,8 @@ const WHEN_IDLE: &str = "when-idle";
 const NICER: &str = "nicer";
 /// The path of the running program. It works even after the file was replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
+/// How often the node looks whether the process has ended. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Address space of the process. Components of 18 MB, made from Python, need some 1.5 GiB, also on small machines. Where
 /// memory runs out, the system ends this process first.
@@ -169,19 +170,15 @@ fn wait(child: &mut Child, wall: Duration) -> io::Result<Option<ExitStatus>> {
     Ok(ended_in_time?.then_some(status))
 }
 
-fn wait_for_end(child: &Child, wall: Duration) -> io::Result<bool> {
-    let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;
-    let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
+fn wait_for_end(child: &mut Child, wall: Duration) -> io::Result<bool> {
     let deadline = engine::now() + wall;
-    loop {
-        let left = deadline.saturating_duration_since(engine::now());
-        let timeout = Timespec::try_from(left).map_err(|_| io::ErrorKind::InvalidInput)?;
-        match poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&timeout)) {
-            Ok(ready) => return Ok(ready > 0),
-            Err(rustix::io::Errno::INTR) => {}
-            Err(errno) => return Err(errno.into()),
+    while child.try_wait()?.is_none() {
+        if engine::now() >= deadline {
+            return Ok(false);
         }
+        std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(true)
 }
 
 fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<Vec<u8>, CompileError> {

@@ -43,6 +43,7 @@ pub use mem_disk::MemDisk;
 pub use place::{Index, Term};
 pub use reader::{Position, Reader};
 use record::Encoder;
+pub(crate) use recovery::Passed;
 use recovery::Recent;
 pub use recovery::{Recovered, TornTail};
 use segment::SegmentName;
@@ -239,7 +240,17 @@ impl Log {
     /// Reads a log whose entries are applied up to `applied`, without changing anything. Of those it holds only the newest,
     /// as many as fit into `bytes_max`.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
-        recovery::recover(disk, Some(Recent { applied, bytes_max })).map(|resume| resume.recovered)
+        Log::read_passing(disk, applied, bytes_max, &mut |_| {})
+    }
+
+    /// Does the same as [`Log::read_behind`], and shows `visit` all that the result leaves out.
+    pub(crate) fn read_passing(
+        disk: &dyn Disk,
+        applied: Index,
+        bytes_max: u64,
+        visit: &mut dyn FnMut(Passed<'_>),
+    ) -> Result<Recovered, LogError> {
+        recovery::recover(disk, Some(Recent { applied, bytes_max, visit })).map(|resume| resume.recovered)
     }
 
     /// Opens the log for appending. Cuts off a torn tail. Refuses a damaged log, and then changes nothing.

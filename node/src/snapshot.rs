@@ -22,6 +22,7 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 mod unfit;
+mod v2;
 
 pub(crate) use bolt::Hashed;
 #[cfg(any(test, feature = "fuzz"))]

@@ -62,15 +62,26 @@ pub(super) struct Resume {
 }
 
 /// How many applied entries are held, for a reader that needs the others.
-pub(super) struct Recent {
+pub(super) struct Recent<'a> {
     /// Entries up to here are applied.
     pub(super) applied: Index,
     /// Memory for the newest of them.
     pub(super) bytes_max: u64,
+    /// Sees what is not held.
+    pub(super) visit: &'a mut dyn FnMut(Passed<'_>),
+}
+
+/// A part of the log that the reader has passed.
+#[derive(Clone, Copy)]
+pub(crate) enum Passed<'a> {
+    /// An entry that [`Recovered`] does not hold. Entries come in their order.
+    Entry(&'a LogEntry),
+    /// A confirmed mark. It follows the entries up to it.
+    Mark(&'a SnapshotMark),
 }
 
 /// Reads the whole log and changes nothing.
-pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent>) -> Result<Resume, LogError> {
+pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent<'_>>) -> Result<Resume, LogError> {
     let (names, foreign) = list(disk)?;
     let mut replay = Replay { recent, ..Replay::default() };
     let mut segments = BTreeMap::new();
@@ -125,7 +136,7 @@ fn corrupt(scanner: &Scanner, damage: &'static str, evidence: String) -> LogErro
 fn judge_tail(
     scanner: &mut Scanner,
     damage: Option<&'static str>,
-    replay: &Replay,
+    replay: &Replay<'_>,
 ) -> Result<Option<TornTail>, LogError> {
     let used = scanner.last_used()?;
     if !replay.head_is_read {
@@ -205,7 +216,7 @@ enum Misfit {
 }
 
 #[derive(Default)]
-struct Replay {
+struct Replay<'a> {
     metadata: Option<Metadata>,
     newest: Newest,
     snapshot: Option<SnapshotMark>,
@@ -220,14 +231,14 @@ struct Replay {
     /// Where the last crc record of the current segment begins.
     synced: u64,
     /// Which applied entries are held. All of them without it.
-    recent: Option<Recent>,
+    recent: Option<Recent<'a>>,
     /// Index and term of the last entry that was let go of because of that.
     before: (Index, Term),
     /// Memory for the entries read since entries were let go of.
     read_bytes: u64,
 }
 
-impl Replay {
+impl Replay<'_> {
     /// Reads a segment to its end or to the first damage. Returns a description of that damage.
     fn segment(&mut self, scanner: &mut Scanner, sequence: u64) -> Result<Option<&'static str>, LogError> {
         self.head_is_read = false;
@@ -328,6 +339,10 @@ impl Replay {
     /// Makes this mark the new start. The entries up to it are no longer needed.
     fn confirm(&mut self, mark: SnapshotMark, sequence: u64) {
         let first_kept = self.entries.partition_point(|entry| entry.index <= mark.index);
+        if let Some(Recent { visit, .. }) = &mut self.recent {
+            self.entries[..first_kept].iter().for_each(|entry| visit(Passed::Entry(entry)));
+            visit(Passed::Mark(&mark));
+        }
         self.entries.drain(..first_kept);
         self.positions.drain(..first_kept);
         self.newest.mark_index = mark.index;
@@ -382,7 +397,7 @@ impl Replay {
     /// Drops applied entries that are too many to hold. Only those that the log calls committed, since others may still be
     /// replaced by later records.
     fn let_go(&mut self) {
-        let Some(Recent { applied, bytes_max }) = self.recent else { return };
+        let Some(Recent { applied, bytes_max, ref mut visit }) = self.recent else { return };
         if self.read_bytes <= bytes_max / 2 {
             return;
         }
@@ -400,6 +415,7 @@ impl Replay {
             self.before = (self.entries[last].index, self.entries[last].term);
             for entry in self.entries.drain(..=last) {
                 self.snapshot.iter_mut().for_each(|mark| mark.follow(&entry));
+                visit(Passed::Entry(&entry));
             }
             self.positions.drain(..=last);
         }

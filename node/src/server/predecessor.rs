@@ -126,7 +126,7 @@ pub(super) fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) 
 
 fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
     let stopped = Stopped::open(&from.snap_dir, &from.wal_dir, OLD_ENTRIES_BYTES_MAX)?;
-    let (applied, members) = (stopped.applied()?, stopped.members()?);
+    let (applied, members) = stopped.applied_and_members()?;
     let Stopped { database, log, .. } = stopped;
     let Recovered { metadata, hard_state, snapshot, entries, .. } = log;
     let last = entries.last().map_or(snapshot.index, |entry| entry.index);

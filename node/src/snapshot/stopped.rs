@@ -3,6 +3,7 @@
 //! ```text
 //! db        the store as of some entry of the log. etcd writes it ten times a second.
 //! wal       the entries since etcd's last snapshot. An entry is there before its write is confirmed.
+//! T-N.snap  the v2 store as of entry N, which has the members up to etcd 3.5 (see `v2`)
 //! N.snap.db another member's store as of entry N, which etcd was to take in the place of `db` when it was killed
 //! ```
 
@@ -12,10 +13,11 @@ use super::etcd::{self, InForce};
 use super::incoming::Incoming;
 use super::replay::Replay;
 use super::unfit::Unfit;
+use super::v2::{self, History};
 use crate::admission::shape;
 use crate::cluster::{Member, MemberId, Members, Version, VersionChange};
 use crate::command::Command;
-use crate::log::{EntryKind, FileDisk, Index, Log, LogEntry, Recovered, SnapshotMark};
+use crate::log::{EntryKind, FileDisk, Index, Log, LogEntry, Passed, Recovered, SnapshotMark};
 use crate::mvcc::AppliedMark;
 
 /// The name of the database in `member/snap`.
@@ -30,6 +32,20 @@ pub(crate) struct Stopped {
     /// The last entry in the database.
     index: Index,
     pub(crate) log: Recovered,
+    pub(super) v2: v2::Store,
+}
+
+/// The rows about the cluster. After a restore by etcd 3.4 they also name the members of the old one.
+struct MemberRows {
+    members: Vec<Member>,
+    removed: Vec<MemberId>,
+    versions: Vec<VersionChange>,
+}
+
+impl MemberRows {
+    fn ids(&self) -> Vec<MemberId> {
+        self.members.iter().map(|member| member.id).chain(self.removed.iter().copied()).collect()
+    }
 }
 
 impl Stopped {
@@ -44,10 +60,19 @@ impl Stopped {
             ))
         };
         let disk = FileDisk::open_to_read(wal_dir).map_err(unreadable)?;
-        let log = Log::read_behind(&disk, index, bytes_max).map_err(|error| {
+        let mut history = History::default();
+        let log = Log::read_passing(&disk, index, bytes_max, &mut |passed| history.pass(passed)).map_err(|error| {
             let text = format!("{}, {error}", wal_dir.display());
             if error.is_damage() || error.is_unreadable() { Unfit::Log(text) } else { Unfit::NoLog(text) }
         })?;
+        if log.metadata.data_dir != 0 {
+            return Err(Unfit::NoLog(format!(
+                "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and restore with the \
+                 --wal-dir that the member is started with",
+                wal_dir.display()
+            )));
+        }
+        log.entries.iter().for_each(|entry| history.pass(Passed::Entry(entry)));
         let first = log.snapshot.index;
         if first > index {
             let received = snap_dir.join(format!("{:016x}.snap.db", first.get()));
@@ -59,7 +84,9 @@ impl Stopped {
         if first > index {
             return Err(Unfit::Log(format!("it begins after entry {first}, and the database ends with entry {index}")));
         }
-        Stopped { database, index, log }.without_unlike()
+        let v2 = history.into_store(snap_dir, index);
+        v2.warn_of_keys(snap_dir);
+        Stopped { database, index, log, v2 }.without_unlike()
     }
 
     /// Leaves out the entries up to the last one that is carried out otherwise here. The database has it, and other members get the
@@ -77,8 +104,31 @@ impl Stopped {
         Ok(self)
     }
 
+    /// The last entry that a store made of the database stands for, and the members as of that entry.
+    pub(crate) fn applied_and_members(&self) -> Result<(AppliedMark, Members), Unfit> {
+        let (mut applied, rows) = (self.applied()?, self.member_rows()?);
+        let reaches = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index) >= self.index;
+        let members = if reaches && self.v2.is_whole() && !self.has_storage_version()? {
+            // etcd 3.4 notes the index only with a write, so its database also stands for the committed entries behind it that
+            // would not change it.
+            let later = self.log.entries.iter().skip_while(|entry| entry.index <= self.index);
+            let idle = later.take_while(|entry| entry.index <= self.log.hard_state.commit && v2::is_not_for_v3(entry));
+            applied = idle.last().map_or(applied, |last| AppliedMark { index: last.index, term: last.term });
+            self.v2.members(applied.index, &rows.ids())
+        } else {
+            self.members_by_rows(rows.members, rows.removed, &rows.versions)?
+        };
+        rows.versions.into_iter().for_each(|change| drop(members.change_version(change)));
+        Ok((applied, members))
+    }
+
+    /// Whether etcd 3.6 or a later one wrote the database. Those have the members there.
+    fn has_storage_version(&self) -> Result<bool, Unfit> {
+        Ok(self.database.rows(etcd::META)?.iter().any(|(key, _)| key == etcd::STORAGE_VERSION))
+    }
+
     /// The entry that the database stands for.
-    pub(crate) fn applied(&self) -> Result<AppliedMark, Unfit> {
+    fn applied(&self) -> Result<AppliedMark, Unfit> {
         let (index, first) = (self.index, &self.log.snapshot);
         let logged = match index == first.index {
             true => Some(first.term),
@@ -94,8 +144,7 @@ impl Stopped {
         Ok(AppliedMark { index, term })
     }
 
-    /// The members of the cluster as the database has them.
-    pub(crate) fn members(&self) -> Result<Members, Unfit> {
+    fn member_rows(&self) -> Result<MemberRows, Unfit> {
         let unreadable = |bucket, key: &[u8]| Unfit::Row { bucket, key: bytes::Bytes::copy_from_slice(key) };
         let mut members: Vec<Member> = Vec::new();
         for (key, value) in self.database.rows(etcd::MEMBERS)? {
@@ -105,15 +154,30 @@ impl Stopped {
         for (key, _) in self.database.rows(etcd::MEMBERS_REMOVED)? {
             removed.push(etcd::parse_member_key(&key).ok_or_else(|| unreadable(etcd::MEMBERS_REMOVED, &key))?);
         }
-        let mut changes = Vec::new();
+        let mut versions = Vec::new();
         for (key, value) in self.database.rows(etcd::CLUSTER)? {
-            changes.extend(etcd::parse_version(&key, &value).ok_or_else(|| unreadable(etcd::CLUSTER, &key))?);
+            versions.extend(etcd::parse_version(&key, &value).ok_or_else(|| unreadable(etcd::CLUSTER, &key))?);
         }
+        Ok(MemberRows { members, removed, versions })
+    }
+
+    /// The members of the cluster as the database has them.
+    fn members_by_rows(
+        &self,
+        mut members: Vec<Member>,
+        mut removed: Vec<MemberId>,
+        versions: &[VersionChange],
+    ) -> Result<Members, Unfit> {
         // An earlier etcd leaves the row as a later one had it.
         let is_earlier =
             |change: &VersionChange| matches!(change, VersionChange::Cluster(version) if *version < IN_FORCE_SINCE);
         let in_force = match self.in_force_by_log() {
-            None if !changes.iter().any(is_earlier) => self.database.in_force()?,
+            None if versions.iter().any(is_earlier) => {
+                let wrong =
+                    "no intact .snap file says who the members are, and the WAL does not begin with the first entry";
+                return Err(Unfit::Log(wrong.to_owned()));
+            }
+            None => self.database.in_force()?,
             by_log => by_log,
         };
         // After a restore the row is the old cluster's.
@@ -123,9 +187,7 @@ impl Stopped {
         {
             correct(&mut members, &mut removed, &in_force);
         }
-        let members = Members::with_removed(members, removed);
-        changes.into_iter().for_each(|change| drop(members.change_version(change)));
-        Ok(members)
+        Ok(Members::with_removed(members, removed))
     }
 
     /// Who votes and who learns by the log, as of the database. `None` where that can't be told.
@@ -152,7 +214,7 @@ impl Stopped {
 
 /// Corrects rows of members that etcd 3.5 wrote once and never again. A learner that was promoted is still one there, and some
 /// members that were removed are still members.
-fn correct(members: &mut Vec<Member>, removed: &mut Vec<MemberId>, in_force: &InForce) {
+pub(super) fn correct(members: &mut Vec<Member>, removed: &mut Vec<MemberId>, in_force: &InForce) {
     for member in members.iter_mut() {
         let (votes, learns) = (in_force.voters.contains(&member.id.0), in_force.learners.contains(&member.id.0));
         member.is_learner = learns || (member.is_learner && !votes);

@@ -1,0 +1,345 @@
+//! etcd's v2 store. Up to etcd 3.5 it says who the members are, and it has the keys of the v2 API.
+//!
+//! ```text
+//! /0/members/ID/raftAttributes   peer URLs, as JSON
+//! /0/members/ID/attributes       name and client URLs, as JSON
+//! /0/removed_members/ID
+//! /1/...                         the keys of clients
+//! ```
+//!
+//! The store is in no database. It follows from the newest intact `.snap` file, which has it as JSON, and the WAL's entries behind
+//! that. Without such a file it follows from a WAL that begins with the first entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use bytes::Bytes;
+use kuorum_proto::{raftpb, snappb};
+use prost::Message;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::etcd::{self, InForce};
+use super::stopped::correct;
+use crate::cluster::{Change, Member, MemberId, Members};
+use crate::log::{EntryKind, Index, LogEntry, Passed, Term};
+
+const KEYS_PREFIX: &str = "/1";
+const MEMBERS_PREFIX: &str = "/0/members/";
+/// How many keys a warning names.
+const KEYS_SHOWN_MAX: usize = 20;
+/// How many learners etcd 3.4 admits. So does 3.5, unless a flag says more.
+const LEARNERS_MAX: usize = 1;
+
+/// The newest part of a WAL that has no gap, as far as it concerns the v2 store.
+#[derive(Default)]
+pub(super) struct History {
+    /// The entry before that part.
+    start: Index,
+    last: (Index, Term),
+    /// The entries at which etcd has saved the store.
+    marks: Vec<(Index, Term)>,
+    events: Vec<(Index, Event)>,
+}
+
+enum Event {
+    Change(Change),
+    Published(MemberId, Attributes),
+    Set(String),
+    Deleted { key: String, is_recursive: bool },
+}
+
+#[derive(Deserialize, Clone, Default)]
+struct Attributes {
+    #[serde(default)]
+    name: String,
+    #[serde(rename = "clientURLs", default)]
+    client_urls: Option<Vec<String>>,
+}
+
+/// The store as of some entry, and what happened to it since.
+pub(super) struct Store {
+    /// `None` if no file has it and the WAL does not reach back far enough.
+    saved: Option<Saved>,
+    events: Vec<(Index, Event)>,
+}
+
+#[derive(Default)]
+struct Saved {
+    members: Vec<Member>,
+    removed: Vec<MemberId>,
+    keys: BTreeSet<String>,
+}
+
+impl History {
+    pub(super) fn pass(&mut self, passed: Passed<'_>) {
+        match passed {
+            Passed::Entry(entry) => {
+                if entry.index != self.last.0.next() {
+                    *self = History { start: Index::new(entry.index.get() - 1), ..History::default() };
+                }
+                self.last = (entry.index, entry.term);
+                self.events.extend(Event::of(entry).map(|event| (entry.index, event)));
+            }
+            Passed::Mark(mark) => {
+                let at = (mark.index, mark.term);
+                if mark.index >= self.last.0 && at != self.last {
+                    // The leader has sent a snapshot in the place of entries.
+                    *self = History { start: mark.index, last: at, ..History::default() };
+                }
+                if mark.index >= self.start {
+                    self.marks.push(at);
+                }
+            }
+        }
+    }
+
+    /// Finds the newest state up to entry `applied` from which the WAL leads on.
+    pub(super) fn into_store(mut self, snap_dir: &Path, applied: Index) -> Store {
+        let mut marks = self.marks.iter().rev().filter(|(index, _)| *index <= applied);
+        let found = marks.find_map(|&(index, term)| Some((index, Saved::read(snap_dir, index, term)?)));
+        let found = found.or_else(|| (self.start == Index::new(0)).then(|| (self.start, Saved::default())));
+        if let Some((saved_at, _)) = found {
+            self.events.retain(|(index, _)| *index > saved_at);
+        }
+        Store { saved: found.map(|(_, saved)| saved), events: self.events }
+    }
+}
+
+impl Store {
+    pub(super) fn is_whole(&self) -> bool {
+        self.saved.is_some()
+    }
+
+    /// The members as of an entry. `written` are the ids of which etcd has written rows in its database.
+    pub(super) fn members(&self, applied: Index, written: &[MemberId]) -> Members {
+        let saved = self.saved.as_ref().expect("only a whole store is asked");
+        let members = Members::with_removed(saved.members.clone(), saved.removed.clone());
+        for (_, event) in self.events.iter().take_while(|(index, _)| *index <= applied) {
+            match event {
+                Event::Change(change) => {
+                    let mut change = change.clone();
+                    if let Change::Add { id, learners_max, .. } = &mut change
+                        && !written.contains(id)
+                    {
+                        *learners_max = LEARNERS_MAX;
+                    }
+                    // The WAL also has the changes that etcd refused, for the same reasons.
+                    members.change(&change).ok();
+                }
+                Event::Published(id, attributes) => {
+                    if let Some(member) = members.get(*id) {
+                        members.put(attributes.clone().of(member));
+                    }
+                }
+                Event::Set(_) | Event::Deleted { .. } => {}
+            }
+        }
+        members
+    }
+
+    /// The keys of clients. Those whose TTL has run out since the last `.snap` file are among them.
+    fn keys(&self) -> BTreeSet<String> {
+        let mut keys = self.saved.as_ref().map(|saved| saved.keys.clone()).unwrap_or_default();
+        for (_, event) in &self.events {
+            match event {
+                Event::Set(key) => drop(keys.insert(key.clone())),
+                Event::Deleted { key, is_recursive } => {
+                    keys.remove(key);
+                    if *is_recursive {
+                        let below = format!("{key}/");
+                        keys.retain(|key| !key.starts_with(&below));
+                    }
+                }
+                Event::Change(_) | Event::Published(..) => {}
+            }
+        }
+        keys
+    }
+
+    pub(super) fn warn_of_keys(&self, snap_dir: &Path) {
+        let keys = self.keys();
+        if keys.is_empty() {
+            return;
+        }
+        crate::warn!(
+            "etcd has keys of the v2 API, which Kuorum does not serve; they are left behind in etcd's files",
+            path = snap_dir.display().to_string(),
+            count = keys.len() as u64,
+            keys = keys.iter().take(KEYS_SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(",")
+        );
+    }
+}
+
+impl Attributes {
+    fn of(self, member: Member) -> Member {
+        Member { name: self.name, client_urls: self.client_urls.unwrap_or_default(), ..member }
+    }
+}
+
+/// The fields of a request to the v2 store that matter here.
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    path: Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    value: Bytes,
+    #[prost(bytes = "bytes", tag = "6")]
+    previous_value: Bytes,
+    #[prost(uint64, tag = "7")]
+    previous_index: u64,
+    #[prost(bool, tag = "8")]
+    must_exist: bool,
+    #[prost(bool, tag = "12")]
+    is_recursive: bool,
+}
+
+/// An entry of the v3 API, which may hold a request to the v2 store.
+#[derive(Clone, PartialEq, Message)]
+struct Wrapped {
+    #[prost(message, optional, tag = "2")]
+    request: Option<Request>,
+}
+
+impl Request {
+    fn of(entry: &LogEntry) -> Option<Request> {
+        let is_request = |request: &Request| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
+        let bare = Request::decode(entry.data.clone()).ok().filter(is_request);
+        bare.or_else(|| Wrapped::decode(entry.data.clone()).ok()?.request.filter(is_request))
+    }
+}
+
+/// Whether an entry leaves the keys, leases, users and alarms of the v3 API as they are.
+pub(super) fn is_not_for_v3(entry: &LogEntry) -> bool {
+    entry.kind == EntryKind::ConfChange || entry.data.is_empty() || Request::of(entry).is_some()
+}
+
+impl Event {
+    fn of(entry: &LogEntry) -> Option<Event> {
+        if entry.kind == EntryKind::ConfChange {
+            return Change::decode(&entry.data).ok().map(Event::Change);
+        }
+        let request = Request::of(entry)?;
+        let path = String::from_utf8_lossy(&request.path);
+        if let Some(id) = path.strip_prefix(MEMBERS_PREFIX).and_then(|rest| rest.strip_suffix("/attributes")) {
+            let attributes = serde_json::from_slice(&request.value).ok()?;
+            return Some(Event::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
+        }
+        let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
+        // Such a request makes no key. Whether it deletes one is not worked out, and the key is then named once too often.
+        let has_condition = request.must_exist || request.previous_index > 0 || !request.previous_value.is_empty();
+        match &*request.method {
+            "PUT" | "POST" if !has_condition => Some(Event::Set(key)),
+            "DELETE" if !has_condition => Some(Event::Deleted { key, is_recursive: request.is_recursive }),
+            _ => None,
+        }
+    }
+}
+
+/// The JSON of a store, with the keys of clients as `K`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Json<K> {
+    root: Root<K>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Root<K> {
+    children: Halves<K>,
+}
+
+#[derive(Deserialize)]
+struct Halves<K> {
+    #[serde(rename = "0")]
+    cluster: Option<Node>,
+    #[serde(rename = "1")]
+    keys: Option<K>,
+}
+
+/// A key, or a directory.
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Node {
+    value: String,
+    children: Option<BTreeMap<String, Node>>,
+}
+
+impl Node {
+    fn child(&self, name: &str) -> Option<&Node> {
+        self.children.as_ref()?.get(name)
+    }
+
+    fn children(&self) -> impl Iterator<Item = (&String, &Node)> {
+        self.children.iter().flatten()
+    }
+
+    /// Adds the keys and the empty directories below this one.
+    fn add_keys(&self, path: &str, keys: &mut BTreeSet<String>) {
+        for (name, node) in self.children() {
+            let path = format!("{path}/{name}");
+            node.add_keys(&path, keys);
+            if node.children().next().is_none() {
+                keys.insert(path);
+            }
+        }
+    }
+}
+
+impl Saved {
+    /// Reads the file of an entry. Passes over one that is missing or damaged, as etcd does.
+    fn read(snap_dir: &Path, index: Index, term: Term) -> Option<Saved> {
+        let path = snap_dir.join(format!("{:016x}-{:016x}.snap", term.get(), index.get()));
+        if !path.is_file() {
+            return None;
+        }
+        let saved = fs::read(&path).ok().and_then(|file| Saved::decode(file.into()));
+        if saved.is_none() {
+            crate::warn!("a snapshot file of etcd can't be read; it is passed over", path = path.display().to_string());
+        }
+        saved
+    }
+
+    fn decode(file: Bytes) -> Option<Saved> {
+        let frame = snappb::Snapshot::decode(file).ok()?;
+        let content = frame.data.filter(|content| Some(crc32c::crc32c(content)) == frame.crc)?;
+        let snapshot = raftpb::Snapshot::decode(content).ok()?;
+        let (json, in_force) = (snapshot.data?, snapshot.metadata?.conf_state?);
+        let cluster = serde_json::from_slice::<Json<IgnoredAny>>(&json).ok()?.root.children.cluster?;
+        let mut saved = Saved::default();
+        for (id, node) in cluster.child("members")?.children() {
+            saved.members.push(member(etcd::parse_member_key(id.as_bytes())?, node)?);
+        }
+        for (id, _) in cluster.child("removed_members").into_iter().flat_map(Node::children) {
+            saved.removed.push(etcd::parse_member_key(id.as_bytes())?);
+        }
+        // An update of a learner's URLs makes it a voter in the store, and not for Raft.
+        let in_force = InForce { voters: in_force.voters, learners: in_force.learners };
+        correct(&mut saved.members, &mut saved.removed, &in_force);
+        match serde_json::from_slice::<Json<Node>>(&json) {
+            Ok(all) => all.root.children.keys.unwrap_or_default().add_keys("", &mut saved.keys),
+            Err(_) => drop(saved.keys.insert("(directories nested too deep to list)".to_owned())),
+        }
+        Some(saved)
+    }
+}
+
+fn member(id: MemberId, node: &Node) -> Option<Member> {
+    #[derive(Deserialize)]
+    struct RaftAttributes {
+        #[serde(rename = "peerURLs", default)]
+        peer_urls: Option<Vec<String>>,
+    }
+    let RaftAttributes { peer_urls } = serde_json::from_str(&node.child("raftAttributes")?.value).ok()?;
+    let attributes = match node.child("attributes") {
+        Some(attributes) => serde_json::from_str(&attributes.value).ok()?,
+        None => Attributes::default(),
+    };
+    Some(attributes.of(Member::unstarted(id, peer_urls.unwrap_or_default(), false)))
+}
+
+#[cfg(test)]
+mod tests;

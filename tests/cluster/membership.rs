@@ -11,6 +11,8 @@ use tonic::{Code, Status};
 
 use crate::{block_on, get, put};
 
+/// The words of etcd's that start scripts wait for.
+const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// An action that takes longer counts as a hang. All of them normally take a second or two.
 const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
@@ -112,8 +114,22 @@ fn a_removed_leader_hands_over_ends_and_stays_out() {
         let status = cluster.members[leader].exited_within(DONE_WITHIN).expect("a removed member is refused");
         assert!(!status.success());
         let log = cluster.members[leader].log();
-        assert!(log.contains("has been permanently removed from the cluster"), "{log}");
+        assert!(log.lines().last().unwrap().contains(REMOVED), "{log}");
         put(&mut cluster.client(other), "k", "still").await.unwrap();
+    });
+}
+
+#[test]
+fn a_member_that_was_removed_while_it_was_down_says_so() {
+    block_on(async {
+        let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[STRICT_OFF]).await;
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let id = id_of(&cluster, follower).await;
+        cluster.members[follower].kill();
+        remove(&cluster, leader, id).await.unwrap();
+        cluster.members[follower].start();
+        cluster.members[follower].exited_within(DONE_WITHIN).expect("a removed member ends");
+        assert!(cluster.members[follower].log().contains(REMOVED));
     });
 }
 

@@ -123,6 +123,14 @@ impl transport::Inlet for Inlet {
             }
             Reason::Stranger | Reason::Protocol => false,
         };
+        if for_good && reason == Reason::Removed {
+            // Start scripts wait for these words of etcd's.
+            crate::fatal!(
+                "the member has been permanently removed from the cluster",
+                by = by.to_string(),
+                reason = sentence
+            );
+        }
         if for_good {
             crate::fatal!("another member refuses this one for good", by = by.to_string(), reason = sentence);
         }

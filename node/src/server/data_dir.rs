@@ -148,9 +148,10 @@ impl DataDir {
             }
         };
         if members.was_removed(logged.member_id) {
+            // Start scripts wait for etcd's words.
             bail!(
-                "{}: member {} has been permanently removed from the cluster: the data directory is of no more use; to run the \
-                 member again, add it anew (member add) and start it with an empty directory",
+                "{}: the member has been permanently removed from the cluster: the data directory of member {} is of no more use; \
+                 to run the member again, add it anew (member add) and start it with an empty directory",
                 path.display(),
                 logged.member_id
             );

@@ -20,6 +20,7 @@ mod front;
 mod hashes;
 mod join;
 mod logins;
+mod move_in;
 mod plugins;
 mod predecessor;
 mod raft;
@@ -69,8 +70,8 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let audit = config.audit.as_ref().map(Audit::start).transpose().map_err(anyhow::Error::msg)?;
     let signals = signals::watch(audit.clone())?;
     say_what_starts(config);
-    let (config, _etcd) = &predecessor::find(config)?;
-    let data = damage::open(config)?;
+    let (place, data) = damage::open(config)?;
+    let config = &place.config;
     security.keep().map_err(anyhow::Error::msg)?;
     let data_dir = data.number;
     start_metrics(config, &data);

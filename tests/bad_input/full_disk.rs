@@ -156,7 +156,7 @@ fn an_etcd_is_replaced_only_where_there_is_room() {
         let refusal = |member: &mut Member| {
             member.start();
             let status = member.exited_within(ENDED_WITHIN).expect("it does not start");
-            assert!(!status.success() && !member.data_dir().join("kuorum").exists(), "{}", member.log_tail());
+            assert!(!status.success() && !member.data_dir().join("member/takeover").exists(), "{}", member.log_tail());
             let said: Vec<String> =
                 member.log().lines().filter(|line| line.starts_with("kuorum: ")).map(str::to_owned).collect();
             said.last().expect("it says why").clone()

@@ -5,6 +5,7 @@
 //! could harm others, and `leases` the holders of leases. `secured` has members that show certificates, and
 //! `strangers` connections that the peer URL must refuse.
 //! `damage` has members whose data is damaged or wrong. `predecessor` has members in the place of a real etcd.
+//! `run_books` restores, deletes and moves a member's directory.
 //! `users` checks that all members judge alike. `discovery` has members that look for each other.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -19,6 +20,7 @@ mod leases;
 mod loss;
 mod membership;
 mod predecessor;
+mod run_books;
 mod secured;
 mod strangers;
 mod users;

@@ -122,13 +122,20 @@ fn the_data_of_an_etcd_is_taken_at_the_next_start() {
         in_place.subject = Subject::kuorum();
         let from = format!("--restore-from={}", in_place.data_dir().display());
         let mut elsewhere = Member::new(&Subject::kuorum(), &[&from]);
-        for (member, own_dir) in [(&mut elsewhere, "member"), (&mut in_place, "kuorum")] {
-            for moment in moments_of(async || assert_eq!(start(member).await, expected)).await {
-                member.kill();
-                std::fs::remove_dir_all(member.data_dir().join(own_dir)).unwrap();
-                kill_while_it_starts(moment, member).await;
-                assert_eq!(start(member).await, expected);
-            }
+        for moment in moments_of(async || assert_eq!(start(&mut elsewhere).await, expected)).await {
+            elsewhere.kill();
+            std::fs::remove_dir_all(elsewhere.data_dir().join("member")).unwrap();
+            kill_while_it_starts(moment, &mut elsewhere).await;
+            assert_eq!(start(&mut elsewhere).await, expected);
+        }
+        let (member_dir, used) = (in_place.data_dir().join("member"), in_place.home().join("used"));
+        for moment in moments_of(async || assert_eq!(start(&mut in_place).await, expected)).await {
+            in_place.kill();
+            std::fs::rename(&member_dir, &used).unwrap();
+            std::fs::rename(used.join("before-takeover"), &member_dir).unwrap();
+            std::fs::remove_dir_all(&used).unwrap();
+            kill_while_it_starts(moment, &mut in_place).await;
+            assert_eq!(start(&mut in_place).await, expected);
         }
     });
 }

@@ -92,7 +92,7 @@ pub(super) fn find(member_dir: &Path) -> anyhow::Result<Current> {
 }
 
 /// Whether a name is that of a store's directory.
-fn is_store(name: &str) -> bool {
+pub(super) fn is_store(name: &str) -> bool {
     name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
 }
 
@@ -109,6 +109,9 @@ fn store_of_dump(name: &str) -> Option<String> {
 
 /// Whether a member has a store there, in use or not.
 pub(super) fn has_stores(member_dir: &Path) -> io::Result<bool> {
+    if !member_dir.is_dir() {
+        return Ok(false);
+    }
     let mut entries = fs::read_dir(member_dir)?;
     Ok(entries.any(|entry| entry.is_ok_and(|entry| entry.file_name().to_str().is_some_and(is_store))))
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::data_dir::DataDir;
 use super::front::patience;
 use super::hashes::{self, OtherMembers};
+use super::predecessor::{self, Place};
 use super::raft::hand_over;
 use super::rebuild::{self, NOTE};
 use crate::config::Config;
@@ -56,7 +57,7 @@ impl std::error::Error for Damage {}
 ///
 /// # Errors
 /// One sentence that says what is wrong, where, and what to do.
-pub(super) fn open(config: &Config) -> anyhow::Result<DataDir> {
+pub(super) fn open(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     let error = match open_once(config) {
         Err(error) if is_damage(&error) || is_unreadable(&error) => error,
         opened => return opened,
@@ -78,7 +79,9 @@ pub(super) fn open(config: &Config) -> anyhow::Result<DataDir> {
     open_once(config)
 }
 
-fn open_once(config: &Config) -> anyhow::Result<DataDir> {
+fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
+    let place = predecessor::settle(config)?;
+    let config = &place.config;
     if !config.cluster.force_new {
         rebuild::finish(config)?;
     }
@@ -101,7 +104,7 @@ fn open_once(config: &Config) -> anyhow::Result<DataDir> {
         rebuild::forget(config);
     }
     hashes::check_at_start(config, &data, patience(config))?;
-    Ok(data)
+    Ok((place, data))
 }
 
 /// Whether other members may have the data.

@@ -9,8 +9,8 @@
 //! The log is made before the store, and says in its metadata whose it is; the store says the same in a row of its own.
 //! The log of a member that founds a cluster begins with the members being added, as in etcd, each by an entry of its own;
 //! that of a member that joins is empty, and gets these entries, or a snapshot, from the others.
-//! Both may also be made of a snapshot, see `restore`: then the log begins behind the entry that the store stands for. In the data
-//! directory of an etcd all this lies in a directory of its own, see `predecessor`.
+//! Both may also be made of a snapshot, see `restore`: then the log begins behind the entry that the store stands for. Or
+//! of the data of an etcd, see `predecessor`.
 //! A log without a store is a first start that was cut short, or a store that was lost and is built again from a log
 //! that reaches back to the first entry. A store without its log is refused: what was acknowledged may be missing.
 
@@ -25,7 +25,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 
 use super::current::{self, Current};
-use super::{backups, damage, discovery, join, predecessor, rebuild, recovery, restore};
+use super::{backups, damage, discovery, join, move_in, predecessor, rebuild, recovery, restore};
 use crate::catch_up;
 use crate::clock::Stopwatch;
 use crate::cluster::{self, ClusterId, FOUNDING_TERM, Identity, Member, MemberId, Members, founding_entries};
@@ -43,8 +43,12 @@ const SELF_SIGNED_DIR: &str = "fixtures";
 pub(super) const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
-const MEMBER_ENTRIES: [&str; 6] = ["lock", "wal", STORE_HALF_MADE, "index.tmp", "plugins", backups::DIR];
+const MEMBER_ENTRIES: [&str; 6] = ["lock", "wal", STORE_HALF_MADE, "index.tmp", PLUGINS, backups::DIR];
+/// The directory of compiled plugins.
+pub(super) const PLUGINS: &str = "plugins";
 
+/// The content of `lock` after a restore. Each start empties the file.
+pub(super) const NEVER_STARTED: &[u8] = b"restored\n";
 /// How a store is called until it is whole. One that stays behind is made anew.
 pub(super) const STORE_HALF_MADE: &str = "store.new";
 
@@ -90,6 +94,7 @@ impl DataDir {
         let [is_made, is_wal_made] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
         make_dir(path)?;
         make_dir(&member_dir)?;
+        check_is_not_overlaid(&member_dir)?;
         let lock = lock(&member_dir.join("lock"), LOCK_PATIENCE)?;
         // Nobody else writes here from now on.
         let held = lock.try_clone().with_context(|| member_dir.display().to_string())?;
@@ -123,6 +128,7 @@ impl DataDir {
                 || rebuild::is_known(name)
                 || discovery::is_known(name)
                 || predecessor::is_known(name)
+                || move_in::is_known(name)
         })?;
 
         let Current { store: store_name, mark } = current::find(&member_dir)?;
@@ -178,6 +184,26 @@ impl DataDir {
             lock,
         })
     }
+}
+
+/// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
+fn check_is_not_overlaid(member_dir: &Path) -> anyhow::Result<()> {
+    let path = member_dir.join("lock");
+    if !path.is_file() || !fs::read(&path).is_ok_and(|content| content == NEVER_STARTED) {
+        return Ok(());
+    }
+    let is_of_start = |name: &str| name == backups::DIR || (current::is_known(name) && name != current::FIRST);
+    for entry in fs::read_dir(member_dir).with_context(|| member_dir.display().to_string())? {
+        let entry = entry.with_context(|| member_dir.display().to_string())?;
+        if entry.file_name().to_str().is_some_and(is_of_start) {
+            bail!(
+                "{}: left from the data that a restored directory was copied over: remove {}, and put the restored one in its place",
+                entry.path().display(),
+                member_dir.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// This member's id and its cluster's, which follow from the flags by etcd's rules.
@@ -361,6 +387,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
         drop(Log::create(Arc::clone(&disk), metadata, options).with_context(place)?);
     }
     let (mut log, mut recovered) = recovery::open_log(&disk, options, mark).with_context(place)?;
+    check_no_restored_log(config, recovered.metadata)?;
     let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default() && !store_exists;
     if is_new && recovered.metadata.node_id == identity_from_flags(config).member_id.0 && !config.cluster.joins_existing
     {
@@ -376,10 +403,27 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
             damage = torn.damage
         );
     }
-    for name in &recovered.foreign {
+    for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ASIDE)) {
         crate::warn!("found a file that is no segment of the log; it is left alone", path = wal_dir.join(name));
     }
     Ok((log, recovered))
+}
+
+/// Refuses the log in --wal-dir where `member` was restored without that flag. It would write all over the restored store again.
+fn check_no_restored_log(config: &Config, used: Metadata) -> anyhow::Result<()> {
+    let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
+    let unused_dir = config.member.data_dir.join("member").join("wal");
+    // As a rule there is none.
+    let unused = FileDisk::open_to_read(&unused_dir).ok().and_then(|disk| Log::read(&disk).ok());
+    if unused.is_some_and(|log| log.metadata != used && log.entries.is_empty() && log.snapshot.index > Index::new(0)) {
+        bail!(
+            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files there by these, or restore with \
+             --wal-dir",
+            unused_dir.display(),
+            wal_dir.display()
+        );
+    }
+    Ok(())
 }
 
 /// Reads the dump of the key index while the log and the engine are opened.

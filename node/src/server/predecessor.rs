@@ -1,83 +1,245 @@
 //! A member in the place of an etcd, with the same flags and in the same data directory.
 //!
 //! ```text
-//! <data-dir>/member/snap    etcd's store, which is read once
-//! <data-dir>/member/wal     etcd's log (or --wal-dir), which is read once
-//! <data-dir>/kuorum/        a data directory in which this member keeps its files (with --wal-dir its log is in <wal-dir>/kuorum)
+//! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
+//! member/takeover/           a data directory in which Kuorum's store and WAL are made (the WAL may be in <wal-dir>/takeover)
+//! kuorum/                    the same, as builds up to 01855d9 made and used it (the WAL may be in <wal-dir>/kuorum)
 //! ```
+//!
+//! Operators and their tools know only `member`. So before anything is served, Kuorum's files take the place of etcd's there, see
+//! `move_in`. Until then etcd's files are not changed, and no etcd can start on them while this member works.
 //!
 //! The member goes on as the one that etcd was. It has the same id, term, vote and log, and its store stands at the entry at which
 //! etcd's database stood. So it is no other member to Raft, and Raft brings the members together: an entry that only some of
 //! them have is kept or replaced as it would have been by etcd. None of them decides by itself what was committed.
-//!
-//! etcd's files are never changed, and no etcd can start on them while this member runs.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{ErrorKind, Write as _};
-use std::path::Path;
+use std::io::{self, ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
 use super::damage::Damage;
+use super::move_in::{self, Move};
 use super::restore::{self, Beginning, Source};
-use super::{current, data_dir};
+use super::{current, data_dir, rebuild};
 use crate::cluster::{ClusterId, Identity, MemberId};
 use crate::config::{Config, Predecessor};
 use crate::log::{HardState, Recovered};
 use crate::mvcc::AppliedMark;
 use crate::snapshot::{self, DATABASE, Incoming, Restored, Stopped, Unfit};
 
-/// The name of this member's directory in etcd's.
+/// The name of a data directory of Kuorum beside `member`.
 pub(super) const DIR: &str = "kuorum";
+/// The name of the data directory in `member` that a takeover fills.
+const STAGING: &str = "takeover";
 /// The file that says in which state etcd's database was read.
-const NOTE: &str = "predecessor";
+pub(super) const NOTE: &str = "predecessor";
 /// Memory for entries that etcd's database has already. They are kept for members that were stopped earlier. A log of a running
 /// member may have as much.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
+
+/// The directories that have a member's files.
+pub(super) struct Place {
+    /// Names them. Has a `predecessor` while they are not those of the flags.
+    pub(super) config: Config,
+    /// Keep etcd and other processes out for so long.
+    _locks: Vec<File>,
+}
+
+impl Place {
+    fn of_flags(config: &Config) -> Place {
+        Place { config: config.clone(), _locks: Vec::new() }
+    }
+}
 
 /// Whether an entry of the directory has to do with an etcd.
 pub(super) fn is_known(name: &str) -> bool {
     name == NOTE
 }
 
-/// Looks whether the data directory is that of an etcd. If so, completes the configuration, and keeps etcd from starting for as
-/// long as the file is held.
+/// Brings the member's data into `member`. Takes over an etcd's, if that is what the directory has.
 ///
 /// # Errors
-/// A sentence, when that etcd runs, or when somebody has put a store of Kuorum beside its data or in its place.
-pub(super) fn find(config: &Config) -> anyhow::Result<(Config, Option<File>)> {
-    let mut config = config.clone();
-    let data_dir = &config.member.data_dir;
-    let (member_dir, own_dir) = (data_dir.join("member"), data_dir.join(DIR));
-    let snap_dir = member_dir.join("snap");
-    let database = snap_dir.join(DATABASE);
-    let has_own = own_dir.join("member").exists();
-    if !database.exists() && !has_own {
-        return Ok((config, None));
+/// A sentence that says what hinders it, where, and what to do.
+pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
+    let place = find(config)?;
+    let own = &place.config;
+    let Some(etcd) = &own.predecessor else { return Ok(place) };
+    if !own.cluster.force_new {
+        rebuild::finish(own)?;
     }
-    if member_dir.exists() && current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
-        bail!(
-            "{}: a store of Kuorum was put here, and there is other data in {}: remove the one that is not to be served",
-            member_dir.join(current::FIRST).display(),
-            if has_own { own_dir } else { snap_dir }.display()
+    let member_dir = own.member.data_dir.join("member");
+    if has_data(own)? {
+        check_unchanged(own, etcd)?;
+        check_is_not_wiped(own, etcd)?;
+    }
+    data_dir::make_dir(&member_dir)?;
+    let _lock = data_dir::lock(&member_dir.join("lock"), data_dir::LOCK_PATIENCE)?;
+    let moving = Move::new(own, config);
+    if member_dir.join(restore::MARK).exists() {
+        restore::clear(&member_dir, &own.member.wal_dir()).with_context(|| member_dir.display().to_string())?;
+    }
+    if !has_data(own)? {
+        if !etcd.snap_dir.join(DATABASE).exists() {
+            moving.remove_source();
+            return Ok(Place::of_flags(config));
+        }
+        take_over(own, etcd, &member_dir).inspect_err(|_| {
+            // Best effort: the next start finds the mark.
+            restore::clear(&member_dir, &own.member.wal_dir()).ok();
+            moving.remove_source();
+        })?;
+    }
+    if !data_dir::has_log(&own.member.wal_dir())? {
+        // The start is refused, and the operator has to find the files where they were.
+        return Ok(place);
+    }
+    if !moving.is_possible() {
+        crate::warn!(
+            "the data can't be moved into `member`, which is on another file system or not writable; tools that copy, delete or \
+             replace `member` do not reach it",
+            path = member_dir.display().to_string()
         );
+        if !member_dir.join(NOTE).exists() {
+            // Best effort: the database may be gone or damaged, or the disk full.
+            note(&member_dir, &etcd.snap_dir.join(DATABASE)).ok();
+        }
+        return Ok(place);
     }
-    let held = match database.exists() {
-        true => Some(hold(&database)?),
-        false => None,
-    };
-    config.predecessor = Some(Predecessor { snap_dir, wal_dir: config.member.wal_dir() });
-    config.member.wal_dir = config.member.wal_dir.map(|dir| dir.join(DIR));
-    config.member.data_dir = own_dir;
-    Ok((config, held))
+    moving.begin()?;
+    moving.finish()?;
+    Ok(Place::of_flags(config))
 }
 
-fn hold(database: &Path) -> anyhow::Result<File> {
-    let file = File::open(database).with_context(|| database.display().to_string())?;
-    match data_dir::try_for(data_dir::LOCK_PATIENCE, || file.try_lock_shared()) {
-        Err(TryLockError::WouldBlock) => {
-            bail!("{}: an etcd runs on this data directory: stop it first", database.display())
+/// Finds the member's files, or the place for them while `member` has etcd's. Completes a move that was cut short.
+///
+/// # Errors
+/// A sentence, when that etcd runs, or when there is data in two places.
+pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
+    let member_dir = config.member.data_dir.join("member");
+    let snap_dir = member_dir.join("snap");
+    let database = snap_dir.join(DATABASE);
+    let etcd = Predecessor { snap_dir, wal_dir: config.member.wal_dir() };
+    let (beside, staged) = (beside(config, &etcd), staged(config, &etcd));
+    let exists = |own: &Config| own.member.data_dir.join("member").exists();
+    // In this order, since another process may be moving files.
+    if !database.exists() && !exists(&beside) && !staged.member.data_dir.exists() {
+        check_no_log_is_left(&beside, &member_dir)?;
+        return Ok(Place::of_flags(config));
+    }
+    let mut locks = vec![hold(&config.member.data_dir, File::try_lock, "another process serves")?];
+    if database.exists() {
+        locks.push(hold(&database, File::try_lock_shared, "an etcd runs on")?);
+    }
+    for own in [&beside, &staged].into_iter().filter(|own| Move::new(own, config).is_begun()) {
+        check_unchanged(own, &etcd)?;
+        Move::new(own, config).finish()?;
+    }
+    if exists(&beside) || !exists(&staged) {
+        // Nothing was ever served from there.
+        for dir in [staged.member.wal_dir(), staged.member.data_dir.clone()].iter().filter(|dir| dir.exists()) {
+            fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
         }
+    }
+    if !exists(&beside) {
+        check_no_log_is_left(&beside, &member_dir)?;
+    }
+    let own = if exists(&beside) { beside } else { staged };
+    if !current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
+        let is_apart = database.exists() || exists(&own);
+        return Ok(if is_apart { Place { config: own, _locks: locks } } else { Place::of_flags(config) });
+    }
+    if has_data(&own)? || database.exists() {
+        bail!(
+            "{}: a store of Kuorum was put here, and there is other data in {}: remove the one that is not to be served. A \
+             restored directory `member` must replace the old one as a whole",
+            member_dir.join(current::FIRST).display(),
+            if has_data(&own)? { own.member.data_dir } else { etcd.snap_dir }.display()
+        );
+    }
+    Move::new(&own, config).remove_source();
+    Ok(Place::of_flags(config))
+}
+
+/// The configuration of a member whose files are in `kuorum`.
+fn beside(config: &Config, etcd: &Predecessor) -> Config {
+    let wal_dir = config.member.wal_dir.as_ref().map(|dir| dir.join(DIR));
+    apart(config, etcd, config.member.data_dir.join(DIR), wal_dir)
+}
+
+/// The configuration of a member whose files are in `member/takeover`.
+fn staged(config: &Config, etcd: &Predecessor) -> Config {
+    let member_dir = config.member.data_dir.join("member");
+    let wal_dir = move_in::has_own_place(&etcd.wal_dir, &member_dir).then(|| etcd.wal_dir.join(STAGING));
+    apart(config, etcd, member_dir.join(STAGING), wal_dir)
+}
+
+fn apart(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Config {
+    let mut own = config.clone();
+    (own.member.data_dir, own.member.wal_dir, own.predecessor) = (data_dir, wal_dir, Some(etcd.clone()));
+    own
+}
+
+/// Whether a member has a store or a log, and they are not those of a takeover that was cut short.
+fn has_data(own: &Config) -> anyhow::Result<bool> {
+    let (member_dir, wal_dir) = (own.member.data_dir.join("member"), own.member.wal_dir());
+    let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
+    let has_log = data_dir::has_log(&wal_dir).with_context(|| wal_dir.display().to_string())?;
+    Ok((has_stores || has_log) && !member_dir.join(restore::MARK).exists())
+}
+
+/// Refuses to begin with etcd's WAL while the newer one of its successor is still in --wal-dir.
+fn check_no_log_is_left(beside: &Config, member_dir: &Path) -> anyhow::Result<()> {
+    let Some(wal_dir) = beside.member.wal_dir.as_ref().filter(|dir| dir.is_dir()) else { return Ok(()) };
+    if data_dir::has_log(wal_dir)? && !current::has_stores(member_dir)? {
+        bail!(
+            "{}: the WAL of a member whose directory {} is gone: put that back, or remove this one too",
+            wal_dir.display(),
+            beside.member.data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Refuses to restore from a data directory that Kuorum uses, or from the database of etcd's in it, which would be stale.
+///
+/// # Errors
+/// A sentence that says how to get the data.
+pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
+    let absolute = std::path::absolute(source).with_context(|| source.display().to_string())?;
+    let of_database = absolute.ancestors().nth(3).filter(|_| absolute.ends_with("member/snap/db"));
+    let data_dir = of_database.unwrap_or(source);
+    let has_taken_over = |dir: &PathBuf| {
+        let its_dir = dir.join("member");
+        // One that was cut short has taken nothing over.
+        (its_dir.join("wal").exists() || current::has_stores(&its_dir).unwrap_or(true))
+            && !its_dir.join(restore::MARK).exists()
+    };
+    if let Some(successor) =
+        [data_dir.join(DIR), data_dir.join("member").join(STAGING)].into_iter().find(has_taken_over)
+    {
+        bail!(
+            "{}: a member of Kuorum has gone on from this etcd, in {}: start that one, with --force-new-cluster if the others \
+             are lost",
+            source.display(),
+            successor.display()
+        );
+    }
+    if !source.is_file() && current::has_stores(&data_dir.join("member")).unwrap_or(false) {
+        bail!(
+            "{}: this is a data directory of Kuorum: start a member with it, and save a snapshot of that",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+/// Locks a file or a directory. `holder` begins the sentence about one that is locked.
+fn hold(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> anyhow::Result<File> {
+    let file = File::open(path).with_context(|| path.display().to_string())?;
+    match data_dir::try_for(data_dir::LOCK_PATIENCE, || lock(&file)) {
+        Err(TryLockError::WouldBlock) => bail!("{}: {holder} this data directory: stop it first", path.display()),
         // Some file systems have no locks. Then the operator must know whether etcd runs.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
@@ -87,7 +249,7 @@ fn hold(database: &Path) -> anyhow::Result<File> {
 ///
 /// # Errors
 /// A sentence that says what hinders it, where, and what to do.
-pub(super) fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
+fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
     let database = from.snap_dir.join(DATABASE);
     if config.restore.is_some() {
         bail!(
@@ -97,7 +259,7 @@ pub(super) fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) 
         );
     }
     crate::info!(
-        "taking over the data of etcd; its own files stay as they are",
+        "taking over the data of etcd",
         path = database.display().to_string(),
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
     );
@@ -168,70 +330,64 @@ fn is_same(noted: &str, found: &str) -> bool {
 }
 
 /// Refuses to go on with other data than etcd has, where an operator went back to it for a while, or restored a snapshot there.
-///
-/// # Errors
-/// A sentence that says so.
-pub(super) fn check_unchanged(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
+fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
+    let member_dir = own.member.data_dir.join("member");
     let (path, database) = (member_dir.join(NOTE), from.snap_dir.join(DATABASE));
-    if !database.exists() {
-        // The operator has removed etcd's files.
-        return Ok(());
-    }
     let noted = match fs::read_to_string(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(|| path.display().to_string());
         }
         noted => noted.unwrap_or_default(),
     };
-    if noted.is_empty() {
-        // This member's data does not come from there. Best effort: the database may be damaged, or the disk full.
-        note(member_dir, &database).ok();
+    if noted.is_empty() || !database.exists() {
+        // This member's data does not come from there, or the operator has removed etcd's files.
         return Ok(());
     }
-    let own_dirs = config.member.wal_dir.iter().fold(config.member.data_dir.display().to_string(), |dirs, wal_dir| {
-        format!("{dirs} and {}", wal_dir.display())
-    });
-    if !is_same(&noted, &state(&database)?) {
+    let found = if !is_same(&noted, &state(&database)?) {
+        "etcd has run here again since this member took its place, or a snapshot was restored"
+    } else if is_new(&database, &member_dir).with_context(|| database.display().to_string())? {
+        "the same snapshot was restored again since this member last started, or the directory was copied without its times"
+    } else {
+        return Ok(());
+    };
+    let own_dirs =
+        own.member.wal_dir.iter().fold(own.member.data_dir.display().to_string(), |dirs, wal_dir| {
+            format!("{dirs} and {}", wal_dir.display())
+        });
+    bail!(
+        "{}: {found}: remove {own_dirs} to take over etcd's data as it is now, or remove {} to go on without it",
+        database.display(),
+        path.display()
+    )
+}
+
+/// Says that data in `kuorum` outlives `member`. That may have been deleted to free its space, or to wipe the member.
+fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
+    if from.snap_dir.join(DATABASE).exists() {
+        return Ok(());
+    }
+    let path = own.member.data_dir.display().to_string();
+    if own.restore.is_some() {
         bail!(
-            "{}: etcd has run here again since this member took its place, or a snapshot was restored: remove {own_dirs} to take \
-             over etcd's data as it is now, or remove {} to go on without it",
-            database.display(),
-            path.display()
+            "{path}: this member has data here, and --restore-from names other data: leave that flag out, or remove this directory"
         );
     }
-    let written = |path: &Path| fs::metadata(path).and_then(|file| file.modified());
-    if written(&database)? > written(&path)? {
-        // The same snapshot may have been restored again, or the whole directory copied.
-        crate::warn!(
-            "etcd's database was written again with the same content; this member goes on with its own data",
-            path = database.display().to_string(),
-            "own-data" = own_dirs
-        );
-    }
+    crate::warn!(
+        "`member` has no data, but this member has some in another directory, and goes on with that",
+        path = path
+    );
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::tests::config;
-
-    #[test]
-    fn a_store_in_the_place_of_etcds_data_is_not_passed_over() {
-        let dir = tempfile::tempdir().unwrap();
-        let config = config(&["--data-dir", dir.path().to_str().unwrap()]);
-        fs::create_dir_all(dir.path().join("kuorum/member")).unwrap();
-        assert!(find(&config).unwrap().0.predecessor.is_some());
-        fs::create_dir_all(dir.path().join("member/store")).unwrap();
-        let refused = find(&config).unwrap_err().to_string();
-        assert!(refused.contains("member/store: a store of Kuorum was put here"), "{refused}");
-        fs::remove_dir_all(dir.path().join("kuorum")).unwrap();
-        assert!(find(&config).unwrap().0.predecessor.is_none());
-    }
-
-    #[test]
-    fn notes_of_earlier_builds_have_no_checksum() {
-        assert!(is_same("7", "7 0a") && is_same("7 0a", "7") && is_same("7 0a", "7 0a"));
-        assert!(!is_same("7", "8 0a") && !is_same("7 0a", "7 0b"));
-    }
+/// Whether the database was put there after the member's last start, which has written the lock or the note.
+fn is_new(database: &Path, member_dir: &Path) -> io::Result<bool> {
+    let (database, note) = (fs::metadata(database)?, fs::metadata(member_dir.join(NOTE))?);
+    let noted = note.modified()?;
+    let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(noted).max(noted);
+    // A copy may keep the time of the last write. It is then known by its birth, unless the note is such a copy too.
+    let is_original = note.created().is_ok_and(|born| born <= noted);
+    Ok(database.modified()? > started || (is_original && database.created().is_ok_and(|born| born > started)))
 }
+
+#[cfg(test)]
+mod tests;

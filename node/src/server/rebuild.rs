@@ -28,7 +28,7 @@ use crate::cluster::{Identity, MemberId};
 use crate::config::Config;
 use crate::log::{FileDisk, Log, LogOptions, Metadata};
 
-const PLAN: &str = "rebuilding";
+pub(super) const PLAN: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
 /// Says what is damaged (see `damage`).
 pub(super) const NOTE: &str = "damaged";
@@ -47,7 +47,8 @@ pub(crate) fn rebuild(config: &Config) -> anyhow::Result<MemberId> {
     if !damage::has_others(config) {
         bail!("--initial-cluster names no other member that may have the data: name them, or restore a backup");
     }
-    let (config, _etcd) = &predecessor::find(config)?;
+    let place = predecessor::find(config)?;
+    let config = &place.config;
     let member_dir = config.member.data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
     let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;

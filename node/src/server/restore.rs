@@ -151,16 +151,18 @@ pub(crate) fn make_new_dir<'a>(
         clear(&member_dir, &config.member.wal_dir()).ok();
         fs::remove_dir_all(if was_there { &member_dir } else { data_dir }).ok();
     }
+    // Best effort: it only makes a later mistake known.
+    (&lock).write_all(data_dir::NEVER_STARTED).ok();
     // Nobody else begins here before all is gone.
     drop(lock);
     restored
 }
 
 /// Does what --restore-from asks for at the first start of a member, whose directory is locked. One that has data keeps it, so
-/// that a member can always be started with the same flags. In the place of an etcd, takes over its data.
+/// that a member can always be started with the same flags.
 pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Result<()> {
     let mark = member_dir.join(MARK);
-    if config.restore.is_none() && config.predecessor.is_none() {
+    if config.restore.is_none() {
         if mark.exists() {
             bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
         }
@@ -172,15 +174,6 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     }
     let has_store = storage::has_entries(&member_dir.join(current::find(member_dir)?.store))?;
     let has_data = has_store || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?);
-    if let Some(etcd) = &config.predecessor {
-        return match has_data {
-            true => predecessor::check_unchanged(config, etcd, member_dir),
-            // Best effort: the next start finds the mark.
-            false => {
-                predecessor::take_over(config, etcd, member_dir).inspect_err(|_| drop(clear(member_dir, &wal_dir)))
-            }
-        };
-    }
     let is_used = |log: &Recovered| !log.entries.is_empty() || log.snapshot.index > Index::new(0);
     if config.restore.is_some() && has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
         // The same as any other damage where there are other members: this one voted, and confirmed what its log held.
@@ -223,20 +216,7 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
 pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> {
     let source = |incoming| Source { incoming, name: &from.file, bump_revision: from.bump_revision };
     let place = || from.file.display().to_string();
-    let successor = from.file.join(predecessor::DIR);
-    let its_dir = successor.join("member");
-    // One that was cut short has taken nothing over.
-    if its_dir.exists() && !its_dir.join(MARK).exists() {
-        bail!(
-            "{}: a member of Kuorum has gone on from this etcd, in {}: start that one, with --force-new-cluster if the others \
-             are lost",
-            place(),
-            successor.display()
-        );
-    }
-    if current::has_stores(&from.file.join("member")).unwrap_or(false) {
-        bail!("{}: this is a data directory of Kuorum: start a member with it, and save a snapshot of that", place());
-    }
+    predecessor::check_source(&from.file)?;
     let is_backups = from.file.is_dir() && !from.file.join("member").exists();
     let wanted = Wanted { moment: from.moment.into(), cluster: from.cluster };
     let keys = Keys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
@@ -325,7 +305,7 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
 }
 
 /// Removes what a restore has made, the mark last. The log of another member stays. That one may have come there meanwhile.
-fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
+pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
     let mark = member_dir.join(MARK);
     let marked = fs::read(&mark)?;
     remove_stores(member_dir, &[])?;

@@ -1,0 +1,219 @@
+//! Moves a member's files into `member`, in the place of etcd's.
+//!
+//! ```text
+//! member/before-takeover/snap, wal   etcd's files, unchanged. As a whole this is etcd's directory `member`.
+//! <wal-dir>/before-takeover          etcd's WAL, if that has a directory or a disk of its own
+//! member/snap                        a text file. It keeps etcd from starting on Kuorum's WAL.
+//! ```
+//!
+//! Each step is one rename, and the files say which is next. So a start after a kill goes on with the move. `member` and the
+//! WAL's directory stay, since they may be mount points, and tools take a member without them for a new one. A mark in the source
+//! says whose segments the WAL's directory has: etcd's under `moving`, and Kuorum's under `moving-wal`.
+//!
+//! The stores go first. Build 01855d9 refuses a store in `member` beside other data, and so never serves half of a move.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use rustix::fs::{Access, access};
+
+use super::{current, data_dir, predecessor, rebuild, restore};
+use crate::config::Config;
+
+/// The name of the directories that keep etcd's files.
+pub(super) const ASIDE: &str = "before-takeover";
+const SNAP: &str = "snap";
+const WAL: &str = "wal";
+const LOCK: &str = "lock";
+const MOVING: &str = "moving";
+const MOVING_WAL: &str = "moving-wal";
+/// The content of the file `member/snap`.
+const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/db, and etcd can't start on it.\n\
+                           For a copy of the data, run `etcdctl snapshot save`.\n";
+
+/// Whether an entry of `member` is left by a move.
+pub(super) fn is_known(name: &str) -> bool {
+    name == SNAP || name.starts_with(ASIDE)
+}
+
+/// Whether a directory of etcd's is somewhere else than in `member`, or on another file system.
+pub(super) fn has_own_place(dir: &Path, member_dir: &Path) -> bool {
+    dir.parent() != Some(member_dir) || is_across(dir, member_dir)
+}
+
+/// The way of a member's files.
+pub(super) struct Move {
+    from: PathBuf,
+    from_wal: PathBuf,
+    to: PathBuf,
+    to_wal: PathBuf,
+}
+
+impl Move {
+    /// Leads from the directories of one configuration to those of the other.
+    pub(super) fn new(from: &Config, to: &Config) -> Move {
+        Move {
+            from: from.member.data_dir.join("member"),
+            from_wal: from.member.wal_dir(),
+            to: to.member.data_dir.join("member"),
+            to_wal: to.member.wal_dir(),
+        }
+    }
+
+    pub(super) fn is_possible(&self) -> bool {
+        let is_writable = |dir: &Path| !dir.is_dir() || access(dir, Access::WRITE_OK).is_ok();
+        let nearest = |dir: &'_ Path| dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")).to_owned();
+        [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().all(|dir| is_writable(dir))
+            && !is_across(&self.from, &nearest(&self.to))
+            && !is_across(&self.from_wal, &nearest(&self.to_wal))
+    }
+
+    pub(super) fn is_begun(&self) -> bool {
+        [MOVING, MOVING_WAL].iter().any(|mark| self.from.join(mark).exists())
+    }
+
+    /// Makes room and sets the mark. `member` must have no store.
+    pub(super) fn begin(&self) -> anyhow::Result<()> {
+        data_dir::make_dir(&self.to)?;
+        let begin = || {
+            // A member whose store was removed by hand may have left these. They would count for the new one.
+            restore::remove_stores(&self.to, &[restore::MARK, rebuild::NOTE, rebuild::PLAN, data_dir::PLUGINS])?;
+            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().filter(|dir| dir.join(ASIDE).exists())
+            {
+                // The files of an earlier takeover stay, under the first free number.
+                let free =
+                    (1..=u32::MAX).map(|number| dir.join(format!("{ASIDE}.{number}"))).find(|path| !path.exists());
+                rename(&dir.join(ASIDE), &free.ok_or(ErrorKind::AlreadyExists)?)?;
+            }
+            sync_parent(&self.to)?;
+            File::create(self.from.join(MOVING))?;
+            File::open(&self.from)?.sync_all()
+        };
+        begin().with_context(|| self.to.display().to_string())
+    }
+
+    /// Does all steps that are left.
+    pub(super) fn finish(&self) -> anyhow::Result<()> {
+        if self.from.join(MOVING).exists() && !data_dir::has_log(&self.from_wal)? {
+            bail!("{}: no WAL here: start the member with the --wal-dir that it had", self.from_wal.display());
+        }
+        let place = || format!("moving the data from {} to {}", self.from.display(), self.to.display());
+        while self.step().with_context(place)? {}
+        self.remove_source();
+        let kept = [&self.to, &self.to_wal].map(|dir| dir.join(ASIDE));
+        let kept: Vec<String> = kept.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect();
+        crate::info!(
+            "moved the data into `member`; etcd's old files are needed only to go back to it",
+            from = self.from.display().to_string(),
+            "old-files" = kept.join(",")
+        );
+        Ok(())
+    }
+
+    /// Does the next step. Returns false if there is none.
+    pub(super) fn step(&self) -> anyhow::Result<bool> {
+        if let Some((from, to)) = self.next_rename()? {
+            data_dir::make_dir(to.parent().expect("it is a name in a directory"))?;
+            rename(&from, &to).with_context(|| from.display().to_string())?;
+            return Ok(true);
+        }
+        let mark = self.from.join(MOVING_WAL);
+        if !mark.exists() {
+            return Ok(false);
+        }
+        fs::remove_file(&mark)?;
+        sync_parent(&mark)?;
+        Ok(true)
+    }
+
+    fn next_rename(&self) -> io::Result<Option<(PathBuf, PathBuf)>> {
+        let way = |from: &Path, to: &Path, name: OsString| (from.join(&name), to.join(&name));
+        if self.from.join(MOVING_WAL).exists() {
+            return Ok(first(&self.from_wal, is_of_wal)?.map(|name| way(&self.from_wal, &self.to_wal, name)));
+        }
+        if !self.from.join(MOVING).exists() {
+            return Ok(None);
+        }
+        let goes = |name: &str| ![MOVING, WAL, LOCK, predecessor::NOTE].contains(&name);
+        if let Some(name) = first(&self.from, current::is_store)?.or(first(&self.from, goes)?) {
+            return Ok(Some(way(&self.from, &self.to, name)));
+        }
+        let snap_dir = self.to.join(SNAP);
+        if let Some(name) = first(&snap_dir, |name| !name.starts_with(ASIDE) && name != "lost+found")? {
+            return Ok(Some(way(&snap_dir, &self.aside(&snap_dir), name)));
+        }
+        // Best effort: a mount point stays, and a full disk takes no text.
+        fs::remove_dir(&snap_dir).ok();
+        File::create_new(&snap_dir).and_then(|mut file| file.write_all(NO_DATABASE.as_bytes())).ok();
+        Ok(Some(match first(&self.to_wal, is_of_wal)? {
+            Some(name) => way(&self.to_wal, &self.aside(&self.to_wal), name),
+            None => (self.from.join(MOVING), self.from.join(MOVING_WAL)),
+        }))
+    }
+
+    /// The place for the files in a directory of etcd's.
+    fn aside(&self, dir: &Path) -> PathBuf {
+        match dir.file_name().filter(|_| !has_own_place(dir, &self.to)) {
+            Some(name) => self.to.join(ASIDE).join(name),
+            None => dir.join(ASIDE),
+        }
+    }
+
+    /// Removes the source if it has no data. Best effort: the next start tries again.
+    pub(super) fn remove_source(&self) {
+        if self.from.join(restore::MARK).exists() {
+            return;
+        }
+        fs::remove_dir(&self.from_wal).ok();
+        for name in [predecessor::NOTE, LOCK] {
+            fs::remove_file(self.from.join(name)).ok();
+        }
+        for dir in self.from.ancestors().take(2) {
+            fs::remove_dir(dir).ok();
+        }
+    }
+}
+
+/// Whether a name is that of a segment, or of a file that etcd has made ready or given up as one.
+fn is_of_wal(name: &str) -> bool {
+    let extension = Path::new(name).extension().and_then(OsStr::to_str);
+    matches!(extension, Some("wal" | "broken")) || ["0.tmp", "1.tmp"].contains(&name)
+}
+
+/// The least of the names in a directory that are meant. A directory that is missing has none.
+fn first(dir: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
+    if !dir.is_dir() {
+        return Ok(None);
+    }
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    Ok(names.into_iter().filter(|name| is_meant(&name.to_string_lossy())).min())
+}
+
+/// Whether no rename leads from one directory to the other.
+fn is_across(one: &Path, other: &Path) -> bool {
+    let device = |dir: &Path| fs::metadata(dir).map(|dir| dir.dev()).ok();
+    // Two mounts of one device are found by a rename of nothing: Linux compares the mounts before it looks for the name.
+    let tried = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
+    tried.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
+        || device(one).zip(device(other)).is_some_and(|(one, other)| one != other)
+}
+
+/// Renames durably, also into directories that were just made.
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    to.ancestors().skip(1).take(2).try_for_each(sync_parent)?;
+    fs::rename(from, to)?;
+    sync_parent(to)?;
+    sync_parent(from)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    match File::open(path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))) {
+        // Nothing was made in a directory above the member's that it may not read.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        opened => opened?.sync_all(),
+    }
+}

@@ -1,0 +1,281 @@
+//! The steps that run-books for etcd take on the directory `member`. Each has the effect that it has on etcd, or is refused.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use kuorum_tests::etcdctl::etcdctl;
+use kuorum_tests::member::Member;
+use kuorum_tests::small_disk::SmallDisk;
+use kuorum_tests::subject::{Subject, oracle};
+
+use crate::{block_on, get, put};
+
+const ENDED_WITHIN: Duration = Duration::from_secs(60);
+/// A lone member need not wait a second for its election.
+const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
+
+/// A lone member and its operator.
+struct Site {
+    member: Member,
+    wal_dir: Option<PathBuf>,
+}
+
+impl Site {
+    fn new() -> Site {
+        Site { member: Member::new(&Subject::kuorum(), &QUICK), wal_dir: None }
+    }
+
+    fn with_wal_dir() -> Site {
+        let Site { mut member, .. } = Site::new();
+        let wal_dir = member.home().join("wal");
+        member.flags.push(format!("--wal-dir={}", wal_dir.display()));
+        Site { member, wal_dir: Some(wal_dir) }
+    }
+
+    fn path(&self, below: &str) -> PathBuf {
+        self.member.data_dir().join(below)
+    }
+
+    /// Runs commands in the data directory. `$WAL` is the --wal-dir.
+    fn sh(&self, commands: &str) {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", commands])
+            .current_dir(self.member.data_dir())
+            .envs(self.wal_dir.iter().map(|dir| ("WAL", dir)));
+        assert!(shell.status().unwrap().success(), "{commands}");
+    }
+
+    /// Starts a program, compares the value of the key, writes the next one, and kills the program.
+    async fn serves(&mut self, subject: Subject, expected: &str, next: &str) {
+        self.member.subject = subject;
+        self.member.start();
+        let mut client = self.member.ready().await;
+        assert_eq!(get(&mut client, "k", false).await.unwrap(), expected);
+        put(&mut client, "k", next).await.unwrap();
+        self.member.kill();
+    }
+
+    async fn kuorum_serves(&mut self, expected: &str, next: &str) {
+        self.serves(Subject::kuorum(), expected, next).await;
+    }
+
+    fn refuses(&mut self, subject: Subject, words: &str) {
+        let before = self.member.log().len();
+        self.member.subject = subject;
+        self.member.start();
+        let status = self.member.exited_within(ENDED_WITHIN).expect("it does not start");
+        assert!(!status.success() && self.member.log()[before..].contains(words), "no {words:?}");
+    }
+
+    async fn save(&mut self, name: &str) -> PathBuf {
+        self.member.start();
+        get(&mut self.member.ready().await, "k", false).await.unwrap();
+        let file = self.member.home().join(name);
+        assert!(etcdctl(&self.member.endpoint(), &["snapshot", "save", file.to_str().unwrap()]).success);
+        self.member.kill();
+        file
+    }
+
+    /// Restores beside `member`, and puts the result in its place. Deletes the directory for the WAL first.
+    fn restore(&self, program: &Path, snapshot: &Path, wal_dir: Option<&Path>) {
+        let (url, name) = (self.member.peer_url(), &self.member.name);
+        let mut command = Command::new(program);
+        command.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(self.path("new"));
+        command.args([
+            "--name",
+            name,
+            "--initial-advertise-peer-urls",
+            &url,
+            "--initial-cluster",
+            &format!("{name}={url}"),
+        ]);
+        if let Some(wal_dir) = wal_dir {
+            fs::remove_dir_all(wal_dir).unwrap();
+            command.arg("--wal-dir").arg(wal_dir);
+        }
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        self.sh("rm -rf member; mv new/member .; rmdir new");
+    }
+
+    /// Turns the files of a takeover into the layout of build 01855d9, which has Kuorum's in `kuorum`.
+    fn lay_out_beside(&self) {
+        self.sh("mkdir kuorum; mv member kuorum; rm kuorum/member/snap; mv kuorum/member/before-takeover member");
+        if self.wal_dir.is_some() {
+            self.sh("cd $WAL; mkdir kuorum; mv *.wal kuorum; mv before-takeover/* .; rmdir before-takeover");
+        }
+        // The note has the number of the database's last transaction, which is in one of its two headers.
+        let database = fs::read(self.path("member/snap/db")).unwrap();
+        let page_bytes = u32::from_le_bytes(database[24..28].try_into().unwrap()) as usize;
+        let number = |page: usize| u64::from_le_bytes(database[page + 64..page + 72].try_into().unwrap());
+        fs::write(self.path("kuorum/member/predecessor"), number(0).max(number(page_bytes)).to_string()).unwrap();
+    }
+}
+
+fn sites() -> [Site; 2] {
+    [Site::new(), Site::with_wal_dir()]
+}
+
+#[test]
+fn each_restore_brings_its_snapshot() {
+    block_on(async {
+        let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+        for mut site in sites() {
+            site.kuorum_serves("", "first").await;
+            let first = site.save("first.db").await;
+            site.kuorum_serves("first", "second").await;
+            let second = site.save("second.db").await;
+            for (program, snapshot, value) in [
+                (&etcdutl, &first, "first"),
+                (&etcdutl, &first, "first"),
+                (&kuorum, &second, "second"),
+                (&kuorum, &second, "second"),
+                (&etcdutl, &second, "second"),
+            ] {
+                site.restore(program, snapshot, site.wal_dir.as_deref());
+                site.kuorum_serves(value, "spoilt").await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_restore_that_leaves_the_old_wal_is_refused() {
+    block_on(async {
+        let (etcdutl, kuorum) = (oracle("etcdutl"), Subject::kuorum().binary);
+        let mut site = Site::with_wal_dir();
+        site.kuorum_serves("", "good").await;
+        let snapshot = site.save("good.db").await;
+        site.restore(&kuorum, &snapshot, site.wal_dir.as_deref());
+        site.kuorum_serves("good", "spoilt").await;
+        site.restore(&etcdutl, &snapshot, None);
+        site.refuses(Subject::kuorum(), "has the WAL of a member of Kuorum, which does not belong to this database");
+        site.restore(&kuorum, &snapshot, None);
+        site.refuses(Subject::kuorum(), "member/wal: a restore has made this WAL");
+        site.sh("rm $WAL/*; mv member/wal/* $WAL");
+        site.kuorum_serves("good", "later").await;
+    });
+}
+
+#[test]
+fn a_restored_directory_that_is_copied_over_a_used_one_is_refused() {
+    block_on(async {
+        let mut site = Site::new();
+        site.kuorum_serves("", "good").await;
+        let snapshot = site.save("good.db").await;
+        site.member.start();
+        site.member.ready().await;
+        site.member.signal("TERM");
+        site.member.exited_within(ENDED_WITHIN).expect("it stops");
+        site.sh("mv member ../used");
+        site.restore(&Subject::kuorum().binary, &snapshot, None);
+        site.sh("mv member ../restored; mv ../used member; cp -r ../restored/. member");
+        for _ in 0..2 {
+            site.refuses(Subject::kuorum(), "left from the data that a restored directory was copied over");
+        }
+        site.sh("rm -r member; cp -r ../restored member");
+        site.kuorum_serves("good", "later").await;
+        site.kuorum_serves("later", "last").await;
+    });
+}
+
+#[test]
+fn the_directory_member_has_the_only_copy() {
+    block_on(async {
+        let mut site = Site::new();
+        site.serves(Subject::etcd(), "", "of etcd").await;
+        site.kuorum_serves("of etcd", "newer").await;
+        // k3s looks for the first, and scripts copy the second.
+        assert!(site.path("member/wal").is_dir() && !site.path("member/snap/db").exists());
+        site.sh("mv member ../away");
+        site.kuorum_serves("", "of a new cluster").await;
+        site.sh("rm -r member; mv ../away member");
+        site.kuorum_serves("newer", "newest").await;
+        site.sh("rm -r member");
+        site.kuorum_serves("", "of a new cluster").await;
+    });
+}
+
+#[test]
+fn the_way_back_leads_to_the_data_that_etcd_had() {
+    block_on(async {
+        for mut site in sites() {
+            site.serves(Subject::etcd(), "", "1").await;
+            site.kuorum_serves("1", "2").await;
+            site.refuses(Subject::etcd(), "member/snap");
+            site.kuorum_serves("2", "3").await;
+            assert!(!site.member.log().contains("it is left alone"), "each file is known");
+            // The commands of the manual.
+            site.sh("mv member member.kuorum; mv member.kuorum/before-takeover member");
+            if site.wal_dir.is_some() {
+                site.sh(r#"mkdir member.kuorum/wal; mv "$WAL"/*.wal member.kuorum/wal; mv "$WAL"/before-takeover/*.wal "$WAL""#);
+            }
+            site.serves(Subject::etcd(), "1", "4").await;
+            site.kuorum_serves("4", "5").await;
+        }
+    });
+}
+
+#[test]
+fn data_beside_the_directory_member_moves_in() {
+    block_on(async {
+        for mut site in sites() {
+            site.serves(Subject::etcd(), "", "of etcd").await;
+            site.kuorum_serves("of etcd", "1").await;
+            site.lay_out_beside();
+            site.sh("cp -a . ../copy; rm -r kuorum member; cp -a ../copy/kuorum .; sleep 0.1; cp -a ../copy/member .");
+            site.kuorum_serves("1", "2").await;
+            assert!(!site.path("kuorum").exists() && !site.path("member/snap/db").exists());
+            site.lay_out_beside();
+            site.sh("rm -r member");
+            site.member.flags.push("--restore-from=saved.db".to_owned());
+            site.refuses(Subject::kuorum(), "this member has data here, and --restore-from names other data");
+            site.member.flags.pop();
+            site.kuorum_serves("2", "3").await;
+            assert!(site.member.log().contains("`member` has no data, but this member has some in another directory"));
+            assert!(!site.path("kuorum").exists());
+            site.kuorum_serves("3", "4").await;
+        }
+    });
+}
+
+#[test]
+fn data_beside_a_restored_directory_is_neither_served_nor_lost() {
+    block_on(async {
+        let (mut site, etcdutl) = (Site::new(), oracle("etcdutl"));
+        site.kuorum_serves("", "first").await;
+        let first = site.save("first.db").await;
+        site.restore(&etcdutl, &first, None);
+        site.kuorum_serves("first", "own").await;
+        site.lay_out_beside();
+        // File times count in ticks of some milliseconds.
+        site.sh("sleep 0.1");
+        site.restore(&etcdutl, &first, None);
+        for _ in 0..2 {
+            site.refuses(Subject::kuorum(), "the same snapshot was restored again");
+        }
+        site.serves(Subject::etcd(), "first", "of etcd").await;
+        site.refuses(Subject::kuorum(), "etcd has run here again since this member took its place");
+        site.sh("rm kuorum/member/predecessor");
+        site.kuorum_serves("own", "later").await;
+    });
+}
+
+#[test]
+fn directories_may_be_mount_points() {
+    block_on(async {
+        for mounted in ["member", "member/snap"] {
+            let mut site = Site::new();
+            let Some(_disk) = SmallDisk::mount(site.path(mounted), 1_024) else {
+                return eprintln!("mounting is refused: nothing was tested");
+            };
+            site.serves(Subject::etcd(), "", "1").await;
+            site.kuorum_serves("1", "2").await;
+            assert!(site.path("member/store").is_dir() && !site.path("member/snap/db").exists());
+            site.kuorum_serves("2", "3").await;
+        }
+    });
+}

@@ -5,7 +5,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{Printed, ask, plugin};
+use kuorum_tests::http_mock::{Mock, Reply};
+use kuorum_tests::plugin_command::{Printed, ask, plugin, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::{Subject, oracle};
 use serde_json::json;
@@ -47,10 +48,7 @@ impl Drop for Registry {
 
 /// Pushes with the logins that Docker keeps in a directory.
 fn push_as(docker: &Path, words: &[&str]) -> Printed {
-    let command = Command::new(Subject::kuorum().binary).env("DOCKER_CONFIG", docker).args(words).output();
-    let output = command.expect("the binary runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Printed { code: output.status.code().unwrap(), out: text(&output.stdout), err: text(&output.stderr) }
+    run_with(&[("DOCKER_CONFIG", docker.to_str().unwrap())], words)
 }
 
 #[test]
@@ -75,6 +73,8 @@ fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
         let other = golden_path("admission-guard");
         plugin(&["push", other.to_str().unwrap(), &tag]);
         assert_eq!(ask(member, &[&["load", pinned], &config[..]].concat()).json()["was_there"], true);
+        let both = pinned.replace("tiny@", "tiny:1@");
+        assert_eq!(ask(member, &[&["load", &both], &config[..]].concat()).json()["source"], pinned);
         assert_eq!(ask(member, &["load", &tag]).json()["name"], "admission-guard");
 
         let unknown = ask(member, &["load", &registry.reference("acme/tiny:2")]);
@@ -94,8 +94,36 @@ fn a_registry_gets_the_login_that_docker_keeps() {
     let unknown = push_as(docker.path(), &words);
     assert!(unknown.refusal().contains("gives no token: 401"), "{unknown:?}");
     // "ann:secret", as `docker login` writes it.
-    let logins = json!({"auths": {(registry.address.as_str()): {"auth": "YW5uOnNlY3JldA=="}}});
-    std::fs::write(docker.path().join("config.json"), logins.to_string()).unwrap();
+    let logins = json!({"auths": {(registry.address.as_str()): {"auth": "YW5uOnNlY3JldA=="}}, "credsStore": ""});
+    std::fs::write(docker.path().join("config.json"), format!("\u{feff}{logins}\r\n")).unwrap();
     let known = push_as(docker.path(), &words);
     assert_eq!((known.code, known.err.as_str()), (0, ""), "{known:?}");
+}
+
+#[test]
+fn an_upload_follows_redirects_and_keeps_the_login_to_the_registry() {
+    let storage = Mock::start(|asked| match asked.method.as_str() {
+        "POST" => Reply::new(202, "").with("location", "1?state=a"),
+        _ if asked.target.starts_with("/uploads/") => Reply::new(308, "").with("location", "/blob"),
+        _ => Reply::new(201, ""),
+    });
+    let uploads = format!("{}/uploads/", storage.url());
+    let registry = Mock::start(move |asked| match (asked.header("authorization"), asked.method.as_str()) {
+        ("", _) => Reply::new(401, "").with("www-authenticate", "Basic"),
+        (_, "HEAD") => Reply::new(404, ""),
+        (_, "POST") => Reply::new(307, "").with("location", &uploads),
+        _ => Reply::new(201, ""),
+    });
+    let docker = tempfile::tempdir().unwrap();
+    let logins = json!({"auths": {(registry.address.as_str()): {"auth": "YTpi"}}});
+    std::fs::write(docker.path().join("config.json"), logins.to_string()).unwrap();
+    let (path, tag) = (golden_path("tiny-admission"), format!("oci://{}/tiny:1", registry.address));
+    let pushed = push_as(docker.path(), &["plugin", "push", path.to_str().unwrap(), &tag]);
+    assert_eq!(pushed.code, 0, "{pushed:?}");
+
+    let stored = storage.asked();
+    assert!(stored[4].target.starts_with("/uploads/1?state=a&digest=sha256:"), "{}", stored[4].target);
+    assert!(stored[5].target == "/blob" && stored[5].body == std::fs::read(&path).unwrap());
+    assert!(stored.iter().all(|asked| asked.header("authorization").is_empty()));
+    assert!(stored.iter().chain(&registry.asked()).all(|asked| asked.header("user-agent").starts_with("kuorum/")));
 }

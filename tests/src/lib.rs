@@ -18,6 +18,7 @@
 //! - [`recorder`] runs clients and watchers and writes their [`history`]. [`linearizability`] and [`watches`] judge
 //!   it.
 //! - [`http2`] is a client that speaks HTTP/2 by hand, and [`process`] measures the cost of a server process.
+//! - [`http_mock`] stands in for the servers that Kuorum calls.
 //! - [`guide`] is a shell that follows a page of the documentation.
 //! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`pace`] tells a
 //!   member that holds up others from a machine that does.
@@ -32,6 +33,7 @@ pub mod guide;
 pub mod history;
 pub mod http1;
 pub mod http2;
+pub mod http_mock;
 pub mod linearizability;
 pub mod lockstep;
 pub mod login;

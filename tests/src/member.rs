@@ -15,7 +15,7 @@ use crate::certificates::Secured;
 use crate::client::Client;
 use crate::clock::Deadline;
 use crate::ports::free_ports;
-use crate::subject::Subject;
+use crate::subject::{Subject, isolated};
 
 /// A member that is not ready within this time counts as hanging. Both servers start in well under a second on an
 /// idle machine.
@@ -169,9 +169,9 @@ impl Member {
         let log = File::options().create(true).append(true).open(self.log_path()).expect("the log file can be opened");
         let stderr = log.try_clone().expect("a file handle can be cloned");
         let mut command = match self.wrapper.split_first() {
-            None => Command::new(&self.subject.binary),
+            None => isolated(&self.subject.binary),
             Some((program, rest)) => {
-                let mut command = Command::new(program);
+                let mut command = isolated(program);
                 command.args(rest).arg(&self.subject.binary);
                 command
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::member::Member;
-use crate::subject::Subject;
+use crate::subject::{Subject, isolated};
 
 /// How many unread lines of a `tail` may wait.
 const LINES_MAX: usize = 10_000;
@@ -54,7 +54,13 @@ pub fn backup(words: &[&str]) -> Printed {
 }
 
 fn run(command: &str, words: &[&str]) -> Printed {
-    let output = Command::new(Subject::kuorum().binary).arg(command).args(words).stdin(Stdio::null()).output();
+    run_with(&[], &[&[command], words].concat())
+}
+
+/// Runs `kuorum` with these words and environment variables.
+pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
+    let output =
+        isolated(Subject::kuorum().binary).envs(variables.iter().copied()).args(words).stdin(Stdio::null()).output();
     let output = output.expect("the binary runs");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Printed {

@@ -1,6 +1,8 @@
 //! The binary under test, and the real etcd for comparison.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The variable with the path of the binary under test. Without it, the suites use the one that `make` builds.
 const BINARY_VARIABLE: &str = "KUORUM_BIN";
@@ -46,6 +48,18 @@ pub fn oracle(program: &str) -> PathBuf {
     let binary = directory.join(program);
     require(&binary, "make oracle");
     binary
+}
+
+/// Makes a command without this machine's AWS and proxy variables, so that no test uses its identity or leaves it.
+pub fn isolated(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let upper = name.to_string_lossy().to_ascii_uppercase();
+        if upper.starts_with("AWS_") || upper.ends_with("_PROXY") {
+            command.env_remove(name);
+        }
+    }
+    command
 }
 
 /// The root of the workspace.

@@ -34,7 +34,7 @@ const CONFIG: &str = "application/vnd.wasm.config.v0+json";
 const COMPONENT: &str = "application/wasm";
 const ANY_BYTES: &str = "application/octet-stream";
 /// Calls for one request: a login, and some redirects.
-const CALLS_MAX: usize = 6;
+const CALLS_MAX: usize = 10;
 
 /// The place of a component in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,21 +70,28 @@ impl Reference {
 
     fn read(place: &str) -> Option<Reference> {
         let (registry, rest) = place.split_once('/')?;
-        let (name, version) = if let Some((name, digest)) = rest.split_once('@') {
-            let digits = digest.strip_prefix("sha256:")?;
-            let is_digest = digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-            (name, is_digest.then(|| Version::Digest(digest.to_owned()))?)
-        } else {
-            let (name, tag) = rest.split_once(':').unwrap_or((rest, DEFAULT_TAG));
-            let is_tag =
-                !tag.is_empty() && tag.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"_.-".contains(&letter));
-            (name, is_tag.then(|| Version::Tag(tag.to_owned()))?)
+        let (tagged, digest) = rest.split_once('@').map_or((rest, None), |(tagged, digest)| (tagged, Some(digest)));
+        let (name, tag) = tagged.split_once(':').unwrap_or((tagged, DEFAULT_TAG));
+        let is_tag =
+            !tag.is_empty() && tag.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"_.-".contains(&letter));
+        let version = match digest {
+            // Beside a digest, a tag is only a note for people.
+            Some(digest) => {
+                let digits = digest.strip_prefix("sha256:")?;
+                let is_digest = digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+                is_digest.then(|| Version::Digest(digest.to_ascii_lowercase()))?
+            }
+            None => Version::Tag(tag.to_owned()),
         };
         let is_allowed =
             |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || b"._-/".contains(&letter);
         let is_name = name.bytes().all(is_allowed) && name.split('/').all(|part| !part.trim_matches('.').is_empty());
         let is_host = registry.parse::<hyper::http::uri::Authority>().is_ok_and(|place| !place.as_str().contains('@'));
-        (is_name && is_host).then(|| Reference { registry: registry.to_owned(), name: name.to_owned(), version })
+        (is_name && is_tag && is_host).then(|| Reference {
+            registry: registry.to_owned(),
+            name: name.to_owned(),
+            version,
+        })
     }
 
     fn url(&self, what: &str) -> anyhow::Result<Uri> {
@@ -207,14 +214,15 @@ impl Session<'_> {
             return Ok(());
         }
         let uploads = self.reference.url("blobs/uploads/")?;
-        let begun = self.call(Method::POST, uploads.clone(), Some((ANY_BYTES, Bytes::new()))).await?;
-        let place = location(&begun, &uploads)?.to_string();
+        let begun = self.call(Method::POST, uploads, Some((ANY_BYTES, Bytes::new()))).await?;
+        let place = location(&begun)?.to_string();
         let joint = if place.contains('?') { '&' } else { '?' };
         let place = format!("{place}{joint}digest={digest}").parse()?;
         self.call(Method::PUT, place, Some((ANY_BYTES, blob))).await.map(drop)
     }
 
-    /// Makes a call. Logs in if the registry wants that, and follows redirects of what only reads.
+    /// Makes a call. Logs in if the registry wants that, and follows redirects. An upload follows only those that keep
+    /// its method and body.
     async fn call(&mut self, method: Method, url: Uri, content: Option<(&str, Bytes)>) -> anyhow::Result<Answer> {
         let own = self.reference.url("")?;
         let (mut url, mut has_logged_in) = (url, false);
@@ -240,7 +248,8 @@ impl Session<'_> {
                     self.authorization = Some(login::log_in(&self.reference.registry, &answer.headers).await?);
                     has_logged_in = true;
                 }
-                status if status.is_redirection() && content.is_none() => url = location(&answer, &url)?,
+                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => url = location(&answer)?,
+                status if status.is_redirection() && content.is_none() => url = location(&answer)?,
                 _ => return Err(self.refusal(&answer)),
             }
         }
@@ -258,13 +267,19 @@ impl Session<'_> {
     }
 }
 
-/// The place that an answer names, which may lack the host.
-fn location(answer: &Answer, from: &Uri) -> anyhow::Result<Uri> {
+/// The place that an answer names, which may be relative to the URL that was asked.
+fn location(answer: &Answer) -> anyhow::Result<Uri> {
+    let from = &answer.url;
     let place = answer.headers.get(hyper::header::LOCATION).and_then(|place| place.to_str().ok());
     let place = place.with_context(|| format!("{from}: the answer does not say where to go on"))?;
-    let whole = match (place.starts_with('/'), from.scheme_str(), from.authority()) {
-        (true, Some(scheme), Some(host)) => format!("{scheme}://{host}{place}"),
-        _ => place.to_owned(),
+    let (scheme, host) = from.scheme_str().zip(from.authority()).context("a URL without a host")?;
+    let (folder, _) = from.path().rsplit_once('/').unwrap_or_default();
+    let whole = match place {
+        _ if place.starts_with("http://") || place.starts_with("https://") => place.to_owned(),
+        _ if place.starts_with("//") => format!("{scheme}:{place}"),
+        _ if place.starts_with('/') => format!("{scheme}://{host}{place}"),
+        _ if place.starts_with('?') => format!("{scheme}://{host}{}{place}", from.path()),
+        _ => format!("{scheme}://{host}{folder}/{place}"),
     };
     whole.parse().with_context(|| format!("{from} leads to {whole:?}"))
 }
@@ -284,6 +299,7 @@ mod tests {
             ("oci://ghcr.io/acme/guard:1.2", "ghcr.io", "acme/guard", Version::Tag("1.2".to_owned())),
             ("oci://localhost:5000/guard", "localhost:5000", "guard", Version::Tag("latest".to_owned())),
             (&format!("oci://[::1]:5000/a@{digest}"), "[::1]:5000", "a", Version::Digest(digest.clone())),
+            (&format!("oci://a:5000/b/c:1.2@{digest}"), "a:5000", "b/c", Version::Digest(digest.clone())),
         ] {
             let reference = parsed(text);
             let expected = Reference { registry: registry.to_owned(), name: name.to_owned(), version };

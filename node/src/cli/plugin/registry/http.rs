@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1;
-use hyper::header::{HOST, HeaderMap, HeaderValue};
+use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -22,8 +22,12 @@ use crate::tls::Credentials;
 /// The time for one request and its answer. The largest component comes in that time over a slow line.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(300);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
+/// Firewalls in front of some registries refuse requests without a `User-Agent`.
+const PROGRAM: &str = concat!("kuorum/", env!("CARGO_PKG_VERSION"));
 
 pub(super) struct Answer {
+    /// The URL that was asked.
+    pub(super) url: Uri,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -57,21 +61,23 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
     request.headers_mut().insert(HOST, HeaderValue::from_str(authority.as_str())?);
+    request.headers_mut().insert(USER_AGENT, HeaderValue::from_static(PROGRAM));
     let host = bare(authority.host()).to_owned();
     let port = authority.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
     let socket = tokio::time::timeout(CONNECTED_WITHIN, TcpStream::connect((host.as_str(), port)));
     let socket = socket.await.context("it takes no connection")?.context("it takes no connection")?;
     if !is_secure {
-        return exchange_on(socket, request).await;
+        return exchange_on(socket, request, url).await;
     }
     let credentials = Credentials::load(&SecurityConfig::default()).map_err(anyhow::Error::msg)?;
     let connector = TlsConnector::from(credentials.for_called(&[b"http/1.1"]));
-    exchange_on(connector.connect(ServerName::try_from(host)?, socket).await?, request).await
+    exchange_on(connector.connect(ServerName::try_from(host)?, socket).await?, request, url).await
 }
 
 async fn exchange_on(
     socket: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
+    url: Uri,
 ) -> anyhow::Result<Answer> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
     // It ends with the answer, which tells its errors.
@@ -79,5 +85,5 @@ async fn exchange_on(
     let (head, body) = sender.send_request(request).await?.into_parts();
     let bytes_max = usize::try_from(COMPONENT_BYTES_MAX).unwrap_or(usize::MAX);
     let body = Limited::new(body, bytes_max).collect().await.map_err(|error| anyhow!("the answer: {error}"))?;
-    Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
+    Ok(Answer { url, status: head.status, headers: head.headers, body: body.to_bytes() })
 }

@@ -15,6 +15,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use serde::Deserialize;
 
 use super::http;
+use crate::files;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker's own registry in the file of logins.
@@ -24,11 +25,11 @@ const DOCKER: &str = "https://index.docker.io/v1/";
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Logins {
-    auths: HashMap<String, Kept>,
+    auths: Option<HashMap<String, Kept>>,
     /// The program that keeps all other logins.
     creds_store: Option<String>,
     /// Programs that keep the logins of single registries.
-    cred_helpers: HashMap<String, String>,
+    cred_helpers: Option<HashMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -36,6 +37,9 @@ struct Logins {
 struct Kept {
     /// `NAME:PASSWORD` in base64. Empty if a program keeps it.
     auth: String,
+    /// Some tools write these two instead of `auth`.
+    username: String,
+    password: String,
     /// Stands in the place of a password.
     identitytoken: String,
 }
@@ -105,31 +109,44 @@ fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
     let Some(file) = directory.map(|directory| directory.join("config.json")) else { return Ok(None) };
-    let text = match std::fs::read(&file) {
+    let text = match files::named::read_text(&file) {
+        Ok(text) if text.trim().is_empty() => return Ok(None),
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| file.display().to_string()),
     };
-    let logins: Logins = serde_json::from_slice(&text).with_context(|| file.display().to_string())?;
+    let logins: Logins = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
     logins.of(registry).with_context(|| file.display().to_string())
 }
 
 impl Logins {
     fn of(&self, registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let key = if registry == "docker.io" { DOCKER } else { registry };
-        if let Some(program) = self.cred_helpers.get(key).or(self.creds_store.as_ref()) {
+        let helper = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
+        // An empty name stands for this file.
+        if let Some(program) = helper.or(self.creds_store.as_ref()).filter(|program| !program.is_empty()) {
             return ask(program, key);
         }
         // Old versions of Docker wrote whole URLs.
         let is_meant = |(place, _): &(&String, &Kept)| {
-            let place = place.as_str();
-            place == key || place.strip_prefix("https://").is_some_and(|place| place.split('/').next() == Some(key))
+            let host = place.split_once("://").map_or(place.as_str(), |(_, rest)| rest).split('/').next();
+            *place == key || host == Some(registry)
         };
-        let kept = self.auths.iter().find(is_meant).filter(|(_, kept)| !kept.auth.is_empty());
-        if kept.is_some_and(|(_, kept)| !kept.identitytoken.is_empty()) {
+        let kept = self.auths.iter().flatten().filter(is_meant).filter(|(_, kept)| !kept.is_empty());
+        let Some((_, kept)) = kept.min_by_key(|(place, _)| (*place != key, *place)) else { return Ok(None) };
+        if !kept.identitytoken.is_empty() {
             bail!("there is an identity token for {key}, {NOT_SUPPORTED}");
         }
-        kept.map(|(_, kept)| STANDARD.decode(&kept.auth)).transpose().context("a login is no base64")
+        match kept.auth.as_str() {
+            "" => Ok(Some(format!("{}:{}", kept.username, kept.password).into_bytes())),
+            auth => STANDARD.decode(auth).map(Some).context("a login is no base64"),
+        }
+    }
+}
+
+impl Kept {
+    fn is_empty(&self) -> bool {
+        self.auth.is_empty() && self.username.is_empty()
     }
 }
 
@@ -159,13 +176,15 @@ mod tests {
     fn a_login_is_found_as_docker_wrote_it() {
         let text = r#"{ "auths": {
             "ghcr.io": { "auth": "YTpi" }, "https://old.example/v1/": { "auth": "Yzpk" },
-            "https://index.docker.io/v1/": { "auth": "ZTpm" }, "empty.example": {}, "broken.example": { "auth": "?" }
-        }, "HttpHeaders": {} }"#;
+            "https://index.docker.io/v1/": { "auth": "ZTpm" }, "empty.example": {}, "broken.example": { "auth": "?" },
+            "http://localhost:5000": { "username": "g", "password": "h" }
+        }, "HttpHeaders": {}, "credsStore": "", "credHelpers": { "ghcr.io": "" } }"#;
         let logins: Logins = serde_json::from_str(text).unwrap();
         let login = |registry: &str| logins.of(registry).unwrap().map(|login| String::from_utf8(login).unwrap());
         assert_eq!(login("ghcr.io").as_deref(), Some("a:b"));
         assert_eq!(login("old.example").as_deref(), Some("c:d"));
         assert_eq!(login("docker.io").as_deref(), Some("e:f"));
+        assert_eq!(login("localhost:5000").as_deref(), Some("g:h"));
         assert_eq!((login("empty.example"), login("other.example")), (None, None));
         assert!(logins.of("broken.example").is_err());
         assert_eq!(escaped("repository:a/b:pull,push"), "repository%3Aa%2Fb%3Apull%2Cpush");

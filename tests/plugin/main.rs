@@ -15,6 +15,7 @@
 //! | `dashboard` | the metrics that the dashboard shows |
 //! | `hostile` | plugins that break |
 //! | `outside` | servers and directories that plugins are granted |
+//! | `deployed` | keys, proxies, retries and read-ahead on the way to S3 |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
@@ -28,6 +29,7 @@ mod backups;
 mod command_line;
 mod compaction;
 mod dashboard;
+mod deployed;
 mod followed;
 mod golden;
 mod guide;

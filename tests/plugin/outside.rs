@@ -2,12 +2,11 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{Printed, ask, plugin};
+use kuorum_tests::plugin_command::{Printed, ask, plugin, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::s3::{S3, write_private};
 use kuorum_tests::subject::Subject;
@@ -64,10 +63,9 @@ fn backups_go_to_a_bucket_and_come_back() {
 
 /// Runs another command than `kuorum plugin`. Returns what it prints.
 pub(super) fn kuorum(words: &[&str]) -> String {
-    let output = Command::new(Subject::kuorum().binary).args(words).stdin(Stdio::null()).output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{words:?}: {}{}", text(&output.stdout), text(&output.stderr));
-    text(&output.stdout)
+    let printed = run_with(&[], words);
+    assert_eq!(printed.code, 0, "{words:?}: {printed:?}");
+    printed.out
 }
 
 #[test]
@@ -217,8 +215,7 @@ fn a_backup_on_demand_fails_if_the_server_only_says_that_it_has_it() {
         load(&cluster, 0, &golden_path("backup-s3"), &known).json();
         ask(&cluster.members[0], &["activate", "backup-s3"]).json();
         let words = ["backup", "now", "--endpoints", &cluster.members[0].endpoint()];
-        let output = Command::new(Subject::kuorum().binary).args(words).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains("but does not list it"), "{output:?}");
+        let failed = run_with(&[], &words);
+        assert!(failed.code != 0 && failed.err.contains("but does not list it"), "{failed:?}");
     });
 }

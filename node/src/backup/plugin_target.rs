@@ -3,8 +3,6 @@
 //! A plugin may be any program, so its word is checked where that is possible. Its receipt has to name what it was handed, and
 //! names that can't be a backup's are left out. Whether the bytes are right shows when the backup itself is read.
 
-use std::time::Duration;
-
 use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetError, Upload, check_id};
 use crate::plugin::{BackupMeta, Failure, KeptBackup, PluginDownload, PluginUpload, Prepared};
 
@@ -19,9 +17,6 @@ struct Writing {
     bytes: u64,
     upload: PluginUpload,
 }
-
-/// Pauses before a piece of a backup is asked for again. A restore needs thousands of pieces.
-const READ_PAUSES: [Duration; 3] = [Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(5)];
 
 struct Reading {
     plugin: Named,
@@ -145,13 +140,6 @@ impl Upload for Writing {
 
 impl Download for Reading {
     fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
-        let mut pauses = READ_PAUSES.into_iter();
-        loop {
-            match (self.download.read(max), pauses.next()) {
-                // Nothing was read, so the next attempt goes on at the same place.
-                (Err(Failure::Transient { .. }), Some(pause)) => std::thread::sleep(pause),
-                (read, _) => return read.map_err(|failure| self.plugin.error(&failure)),
-            }
-        }
+        self.download.read(max).map_err(|failure| self.plugin.error(&failure))
     }
 }

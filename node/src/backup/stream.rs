@@ -7,8 +7,10 @@ use sha2::{Digest as _, Sha256};
 use super::target::{Download, Stored, TargetError, Upload};
 use crate::clock::rest;
 
-/// Bytes handed to a target, or asked of it, at a time. The interface of plugins takes a mebibyte at most.
+/// Bytes handed to a target at a time.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Bytes asked of a target at a time. Each piece may cost a request, and the interface of plugins takes no more.
+const READ_BYTES: usize = 1 << 20;
 
 /// A backup that is being written to a target.
 pub(super) struct Sink<'a> {
@@ -95,7 +97,7 @@ impl<'a> Source<'a> {
 impl Read for Source<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.at == self.chunk.len() {
-            self.chunk = self.download.read(CHUNK_BYTES).map_err(io::Error::other)?;
+            self.chunk = self.download.read(READ_BYTES).map_err(io::Error::other)?;
             self.at = 0;
         }
         let taken = out.len().min(self.chunk.len() - self.at);

@@ -297,7 +297,7 @@ const AUDIT: &[Flag] = &[
 
 #[rustfmt::skip]
 const PLUGINS: &[Flag] = &[
-    works("plugin-credentials", Text, "", "File with the credentials that this member adds to requests of plugins (TOML). Only its owner may change it, and nobody but the owner and the group may read it. A change counts at once."),
+    works("plugin-credentials", Text, "", "File with the credentials that this member adds to requests of plugins (TOML). Only its owner may change it. A change counts at once."),
     works("plugin-dirs", List, "", "Directories that plugins can be granted, as NAME=PATH, comma separated."),
     works("plugin-trusted-keys", List, "", "Files with Ed25519 public keys (PEM), comma separated. If any is named, this member takes only plugins that one of the keys has signed."),
 ];

@@ -6,6 +6,8 @@
 //!
 //! A call may take minutes. It belongs on a thread for which nobody waits.
 
+use std::time::Duration;
+
 use wasmtime::Store;
 use wasmtime::component::ResourceAny;
 
@@ -15,6 +17,7 @@ use super::compile::one_line;
 use super::engine;
 use super::instance::{self, CallKind, Failure, Started, State};
 use super::limits::SETUP;
+use super::outside::Trouble;
 use super::{Kind, Prepared};
 
 pub(crate) use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
@@ -24,6 +27,8 @@ pub(crate) use super::bindings::exports::kuorum::policy::backup_target::MetaPara
 const CALL_BYTES_MAX: usize = 64 << 20;
 /// The largest piece of a backup that a plugin is handed or asked for.
 const PIECE_BYTES_MAX: usize = 1 << 20;
+/// Pauses before a call that failed for the moment is made again. A restore needs thousands of calls.
+const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
 /// A backup in a plugin's list.
 pub(crate) type KeptBackup = Object;
@@ -54,12 +59,12 @@ pub(crate) struct PluginDownload {
 impl Prepared {
     /// Lists the backups that the plugin keeps.
     pub(crate) fn list_backups(&self) -> Result<Vec<KeptBackup>, Failure> {
-        self.keeper()?.ask(|store, guest| guest.call_list_objects(store))
+        self.keeper()?.ask_with_retries(|store, guest| guest.call_list_objects(store))
     }
 
     /// Has the plugin delete a backup.
     pub(crate) fn remove_backup(&self, id: &str) -> Result<(), Failure> {
-        self.keeper()?.ask(|store, guest| guest.call_remove(store, id))
+        self.keeper()?.ask_with_retries(|store, guest| guest.call_remove(store, id))
     }
 
     pub(crate) fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, Failure> {
@@ -71,7 +76,7 @@ impl Prepared {
 
     pub(crate) fn open_backup(&self, id: &str) -> Result<PluginDownload, Failure> {
         let mut keeper = self.keeper()?;
-        let download = keeper.ask(|store, guest| guest.call_open(store, id))?;
+        let download = keeper.ask_with_retries(|store, guest| guest.call_open(store, id))?;
         Ok(PluginDownload { keeper, download, bytes: 0 })
     }
 
@@ -99,6 +104,26 @@ impl Prepared {
 }
 
 impl Keeper {
+    /// Makes a call that is safe to repeat, and repeats it after a transient failure. A plugin that has retried by itself is not
+    /// asked again, so that retries do not multiply.
+    fn ask_with_retries<R>(
+        &mut self,
+        call: impl Fn(&mut Store<State>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
+    ) -> Result<R, Failure> {
+        let mut pauses = RETRY_PAUSES.into_iter();
+        loop {
+            let outcome = self.ask(&call);
+            match (&outcome, pauses.next()) {
+                (Err(Failure::Transient { .. }), Some(pause))
+                    if !self.started.store.data().call.backoff.has_retried() =>
+                {
+                    std::thread::sleep(pause);
+                }
+                _ => return outcome,
+            }
+        }
+    }
+
     /// Makes one call, and tells the breaker how it went.
     fn ask<R>(
         &mut self,
@@ -109,11 +134,22 @@ impl Keeper {
         instance::begin(&mut started.store, CallKind::BackupTarget, 0);
         let (outcome, _) =
             template.run(&mut started.store, template.plugin.limits.budget(), |store| call(store, guest));
-        let outcome = outcome.and_then(|answer| answer.map_err(Failure::of_plugin));
+        let trouble = started.store.data().call.trouble.as_ref();
+        let outcome = outcome.and_then(|answer| answer.map_err(|failure| explained(failure, trouble)));
         prepared.settle(Kind::BackupTarget, outcome.as_ref().err());
         template.plugin.counts.backup_calls.increment(1);
         outcome
     }
+}
+
+/// Adds to a plugin's failure why its last request had no answer. The plugin was told only the kind of trouble.
+fn explained(mut failure: types::Failure, trouble: Option<&Trouble>) -> Failure {
+    if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(trouble)) =
+        (&mut failure, trouble)
+    {
+        *text = if trouble.lacks_credentials { trouble.text.clone() } else { format!("{text} ({})", trouble.text) };
+    }
+    Failure::of_plugin(failure)
 }
 
 impl PluginUpload {
@@ -160,7 +196,8 @@ impl PluginDownload {
     pub(crate) fn read(&mut self, max: usize) -> Result<Vec<u8>, Failure> {
         let max = u32::try_from(max.min(PIECE_BYTES_MAX)).expect("a piece is small");
         let (download, offset) = (self.download, self.bytes);
-        let bytes = self.keeper.ask(|store, guest| guest.download().call_read(store, download, offset, max))?;
+        let bytes =
+            self.keeper.ask_with_retries(|store, guest| guest.download().call_read(store, download, offset, max))?;
         if bytes.len() > max as usize {
             return Err(Failure::Internal(format!("it returned {} bytes, and {max} were wanted", bytes.len())));
         }

@@ -24,7 +24,7 @@ use super::engine::{self, Clock};
 use super::host_calls::{LineListener, LogBudget, UserMetrics};
 use super::kv::KvReader;
 use super::limits::{Budget, Ceiling, Limits, NoMemoryLeft, SETUP, SETUP_ON_SHARD, TotalMemory};
-use super::outside::Reach;
+use super::outside::{Backoff, Reach, ReadAhead, Trouble};
 use super::pace::Pace;
 use super::rules::Prefixes;
 use crate::metrics;
@@ -88,6 +88,9 @@ pub(super) struct CallState {
     pub(super) outside: Duration,
     /// The part of that time that the plugin's deadline was not moved by yet.
     pub(super) outside_unused: Duration,
+    pub(super) backoff: Backoff,
+    /// Why the last request to a server has no answer.
+    pub(super) trouble: Option<Trouble>,
 }
 
 impl CallState {
@@ -95,6 +98,7 @@ impl CallState {
         (self.kind, self.revision) = (kind, revision);
         (self.host_calls, self.handed_bytes, self.read_bytes) = (0, 0, 0);
         (self.outside, self.outside_unused) = (Duration::ZERO, Duration::ZERO);
+        (self.backoff, self.trouble) = (Backoff::default(), None);
         self.reads.clear();
         self.values.clear();
     }
@@ -106,6 +110,7 @@ pub(super) struct State {
     pub(super) call: CallState,
     /// The files that the plugin is writing.
     pub(super) writers: ResourceTable,
+    pub(super) ahead: ReadAhead,
     pub(super) ceiling: Ceiling,
     grace: Grace,
 }
@@ -118,6 +123,7 @@ impl State {
             plugin: Arc::clone(plugin),
             call: CallState::default(),
             writers,
+            ahead: ReadAhead::default(),
             ceiling: Ceiling::new(&plugin.limits, Arc::clone(&plugin.memory)),
             grace: Grace::default(),
         }

@@ -11,23 +11,40 @@
 //! says so when it prepares the plugin. Only plugins of backups reach anything, and only in calls on a thread for which no
 //! client waits: servers and disks may take minutes.
 
+mod ahead;
+mod aws;
+mod backoff;
+mod client;
 mod credentials;
 mod directory;
 mod place;
+mod proxy;
 mod server;
 mod signature;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 
+pub(super) use self::ahead::ReadAhead;
+pub(super) use self::backoff::Backoff;
+pub(super) use self::client::Trouble;
 pub(super) use self::directory::{Directory, Writer};
 pub(super) use self::place::Place;
 pub(super) use self::server::Server;
 
 use self::credentials::Credentials;
 use super::manifest::Manifest;
+
+/// Looks up an environment variable. Tests hand in their own.
+type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// A variable of this process, without blanks around it. An empty one counts as not set.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+}
 
 /// The servers and directories that this member can offer. Cheap to clone.
 #[derive(Clone, Default)]
@@ -44,7 +61,7 @@ impl Outside {
 
     /// Finds what a plugin was granted. The error is a sentence about the first grant that this member can't serve.
     pub(super) fn reach(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<Reach, String> {
-        let server = |grant: &PluginHttpGrant| Ok((grant.name.clone(), self.server(grant, manifest)?));
+        let server = |grant: &PluginHttpGrant| Ok((grant.name.clone(), Arc::new(self.server(grant, manifest)?)));
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
         Ok(Reach {
             servers: granted.http.iter().map(server).collect::<Result<_, String>>()?,
@@ -84,12 +101,12 @@ impl Outside {
 /// The servers and directories that a revision of a plugin reaches, by the plugin's names for them.
 #[derive(Default)]
 pub(super) struct Reach {
-    servers: BTreeMap<String, Server>,
+    servers: BTreeMap<String, Arc<Server>>,
     directories: BTreeMap<String, Directory>,
 }
 
 impl Reach {
-    pub(super) fn server(&self, name: &str) -> Option<&Server> {
+    pub(super) fn server(&self, name: &str) -> Option<&Arc<Server>> {
         self.servers.get(name)
     }
 

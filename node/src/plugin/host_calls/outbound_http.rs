@@ -1,37 +1,37 @@
 //! `outbound-http`: requests to the servers that a plugin was granted.
 
-use std::time::Duration;
-
 use super::bytes_of;
 use crate::plugin::bindings::kuorum::policy::outbound_http::{Host, HttpError, Request, Response};
-use crate::plugin::instance::State;
-
-/// The pause before a plugin hears that a server has too much to do, or trouble of its own. It would ask again at once.
-const BUSY_PAUSE: Duration = Duration::from_secs(2);
+use crate::plugin::instance::{CallKind, State};
+use crate::plugin::outside::Trouble;
 
 impl Host for State {
     fn send(&mut self, request: Request) -> wasmtime::Result<Result<Response, HttpError>> {
+        let pause = self.call.backoff.before(&request);
         let texts = request.grant.len() + request.method.len() + request.path.len();
-        self.count_host_call(texts + bytes_of(&request.headers) + request.body.len())?;
+        // The pauses bound the retries. Their bodies do not count, or a large part could be sent only a few times.
+        let is_free = self.call.backoff.is_retry() && self.call.kind == CallKind::BackupTarget;
+        self.count_host_call(if is_free { 0 } else { texts + bytes_of(&request.headers) + request.body.len() })?;
         let answer = self.outside(|state| {
+            std::thread::sleep(pause);
             let Some(server) = state.plugin.reach.server(&request.grant) else {
-                return Err((HttpError::Denied, format!("the server {:?} is not granted", request.grant)));
+                return Err(Trouble::denied(format!("the server {:?} is not granted", request.grant)));
             };
-            let told = |text: String| format!("{} {} {}: {text}", request.method, server.authority(), request.path);
-            let answer = server.send(&request).map_err(|trouble| (trouble.error, told(trouble.text)));
-            if answer.as_ref().is_ok_and(|response| matches!(response.status, 429 | 500..=599)) {
-                std::thread::sleep(BUSY_PAUSE);
-            }
-            answer
+            state.ahead.send(server, &request).map_err(|trouble| {
+                let text = format!("{} {} {}: {}", request.method, server.authority(), request.path, trouble.text);
+                if trouble.lacks_credentials { trouble } else { Trouble { text, ..trouble } }
+            })
         })?;
-        match answer.unwrap_or_else(|| Err((HttpError::Denied, "servers are for plugins of backups".to_owned()))) {
+        match answer.unwrap_or_else(|| Err(Trouble::denied("servers are for plugins of backups"))) {
             Ok(response) => {
+                self.call.backoff.after(&response);
+                self.call.trouble = None;
                 self.count_handed(bytes_of(&response.headers) + response.body.len())?;
                 Ok(Ok(response))
             }
-            Err((error, text)) => {
-                self.tell_trouble("a request of a plugin has no answer", &text);
-                Ok(Err(error))
+            Err(trouble) => {
+                self.tell_trouble("a request of a plugin has no answer", &trouble.text);
+                Ok(Err(self.call.trouble.insert(trouble).error))
             }
         }
     }

@@ -16,6 +16,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::Read as _;
+use std::num::NonZeroU16;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,15 +24,18 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
+use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
 
+use super::aws::Aws;
 use super::place::Place;
-use super::signature::{AccessKey, Unsigned};
+use super::proxy;
 use crate::files;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Bits of a file's mode that let anybody else read it, or its group change it.
-const TOO_OPEN: u32 = 0o027;
+/// Bits of a file's mode that let its group or others change it.
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+const READABLE_BY_ALL: u32 = 0o004;
 
 /// The credentials of this member. Cheap to clone.
 #[derive(Clone)]
@@ -45,6 +49,8 @@ struct Kept {
 
 struct Read {
     stamp: Stamp,
+    /// The last content that could not be read. It is logged once.
+    refused: Option<Stamp>,
     entries: BTreeMap<String, Arc<Credential>>,
 }
 
@@ -58,7 +64,7 @@ struct Stamp {
 
 /// One entry of the file. It has no `Debug`, so that no secret gets into a log.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct Credential {
     /// The only server that gets them. One that begins with `http://` may be reached without TLS.
     server: String,
@@ -67,17 +73,20 @@ pub(super) struct Credential {
     pub(super) ca_file: Option<PathBuf>,
     /// The longest time of one request.
     #[serde(default)]
-    pub(super) timeout_seconds: Option<u16>,
+    pub(super) timeout_seconds: Option<NonZeroU16>,
+    /// The URL of an HTTP proxy, or `none`. It overrides the environment.
+    #[serde(default)]
+    pub(super) proxy: Option<String>,
     #[serde(default)]
     bearer: Option<String>,
     #[serde(default)]
     basic: Option<Login>,
     #[serde(default)]
-    aws: Option<AccessKey>,
+    pub(super) aws: Option<Aws>,
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a table")]
 struct Login {
     user: String,
     password: String,
@@ -94,10 +103,14 @@ impl Credentials {
     pub(super) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
         let Kept { path, read: kept } = &*self.0;
         let mut kept = kept.lock();
-        if fs::metadata(path).is_ok_and(|now| Stamp::of(&now) != kept.stamp) {
+        if let Some(stamp) = fs::metadata(path).ok().map(|now| Stamp::of(&now)).filter(|now| *now != kept.stamp) {
             match read(path) {
                 Ok(read) => *kept = read,
-                Err(error) => crate::warn!("credentials of plugins stay as they were", error = error),
+                Err(error) if kept.refused.as_ref() != Some(&stamp) => {
+                    crate::warn!("credentials of plugins stay as they were", error = error);
+                    kept.refused = Some(stamp);
+                }
+                Err(_) => {}
             }
         }
         kept.entries.get(name).cloned().ok_or_else(|| format!("{} has no entry {name:?}", path.display()))
@@ -114,37 +127,76 @@ fn read(path: &Path) -> Result<Read, String> {
     let told = |problem: String| format!("the credentials of plugins in {}: {problem}", path.display());
     let file = files::named::open(path).map_err(|error| told(error.to_string()))?;
     let metadata = file.metadata().map_err(|error| told(error.to_string()))?;
-    if metadata.mode() & TOO_OPEN != 0 {
-        return Err(told("others can read or change the file; run chmod 600 on it".to_owned()));
+    // The mode of a Kubernetes Secret says little: it is 0644 by default, and only the pod has the read-only mount.
+    let is_mounted_read_only = fstatvfs(&file).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
+    let mode = if is_mounted_read_only { 0 } else { metadata.mode() };
+    if mode & WRITABLE_BY_OTHERS != 0 {
+        return Err(told("others can change the file; run chmod 600 on it, or mount it read-only".to_owned()));
     }
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(|error| told(error.to_string()))?;
+    if metadata.len() > FILE_BYTES_MAX {
+        return Err(told(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20)));
+    }
+    let mut bytes = Vec::new();
+    let text = file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).and_then(|_| files::text::decode(&bytes));
+    let text = text.map_err(|error| told(error.to_string()))?;
     let entries: BTreeMap<String, Credential> = toml::from_str(&text).map_err(|error| told(mistake(&text, &error)))?;
     entries
         .iter()
         .try_for_each(|(name, entry)| entry.check_form().map_err(|problem| told(format!("[{name}]: {problem}"))))?;
+    if mode & READABLE_BY_ALL != 0 && entries.values().any(Credential::has_secret) {
+        crate::warn!(
+            "every user of this machine can read the credentials of plugins",
+            path = path.display().to_string()
+        );
+    }
     let entries = entries.into_iter().map(|(name, entry)| (name, Arc::new(entry))).collect();
-    Ok(Read { stamp: Stamp::of(&metadata), entries })
+    Ok(Read { stamp: Stamp::of(&metadata), refused: None, entries })
 }
 
-/// Says where a file is wrong. The parser's own words may quote a secret, and are left out unless they name a field.
+/// Says where a file is wrong, and why. The parser's own words may quote a value, which may be a secret. That part is left out.
 fn mistake(text: &str, error: &toml::de::Error) -> String {
-    let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
+    let span = error.span().unwrap_or_default();
+    let (before, marked) = (text.get(..span.start).unwrap_or_default(), text.get(span).unwrap_or_default());
+    let line = before.matches('\n').count() + 1;
     let words = error.message().lines().next().unwrap_or_default();
-    match words.starts_with("unknown field") || words.starts_with("missing field") {
+    let is_of_value = words.starts_with("invalid type") || words.starts_with("invalid value");
+    if let Some((_, expected)) = words.rsplit_once(", expected ").filter(|_| is_of_value) {
+        let key =
+            before.trim_end().strip_suffix('=').and_then(|key| key.trim_end().rsplit(['\n', ' ', '{', ',']).next());
+        let expected = match expected {
+            "a nonzero u16" => "a whole number from 1 to 65535, without quotes",
+            "a string" | "path string" => "a string in quotes",
+            other => other,
+        };
+        return format!("line {line}: {} must be {expected}", key.unwrap_or("the value"));
+    }
+    let is_of_field = words.starts_with("unknown field") || words.starts_with("missing field");
+    match is_of_field || !(is_of_value || marked.len() > 1 && words.contains(marked)) {
         true => format!("line {line}: {words}"),
-        false => format!("line {line} is not as it must be"),
+        false => format!("line {line} is not valid TOML"),
     }
 }
 
 impl Credential {
     fn check_form(&self) -> Result<(), String> {
         Place::parse(&self.server)?;
+        self.aws.iter().try_for_each(Aws::check_form)?;
+        if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
+            proxy::parse("proxy", url)?;
+        }
         let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some()];
         match kinds.iter().filter(|is_there| **is_there).count() {
             0 | 1 => Ok(()),
             _ => Err("it has more than one of bearer, basic and aws".to_owned()),
         }
+    }
+
+    fn has_secret(&self) -> bool {
+        let has_proxy_login = self.proxy.as_ref().is_some_and(|url| url.contains('@'));
+        self.bearer.is_some()
+            || self.basic.is_some()
+            || has_proxy_login
+            || self.aws.as_ref().is_some_and(Aws::has_secret)
     }
 
     /// Checks that these credentials may go to a place. The error is a sentence.
@@ -155,22 +207,17 @@ impl Credential {
         }
     }
 
-    /// The headers that make a request valid.
-    pub(super) fn headers(&self, request: &Unsigned<'_>, unix_ms: u64) -> Vec<(String, String)> {
-        let authorization = |value: String| vec![("authorization".to_owned(), value)];
-        if let Some(token) = &self.bearer {
-            return authorization(format!("Bearer {token}"));
-        }
-        if let Some(Login { user, password }) = &self.basic {
-            return authorization(format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))));
-        }
-        self.aws.as_ref().map(|key| key.sign(request, unix_ms)).unwrap_or_default()
+    /// The value of the header `Authorization`, for `bearer` and `basic`.
+    pub(super) fn authorization(&self) -> Option<String> {
+        let basic =
+            |Login { user, password }: &Login| format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        self.bearer.as_ref().map(|token| format!("Bearer {token}")).or_else(|| self.basic.as_ref().map(basic))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
 
     use super::*;
 
@@ -199,14 +246,57 @@ mod tests {
         }
     }
 
+    /// The kubelet writes each version of a Secret into a new directory, and then swaps the link `..data`.
+    #[test]
+    fn a_kubernetes_secret_is_read_and_followed_however_it_was_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let publish = |version: &str, bytes: &[u8]| {
+            let file = dir.path().join(version).join("credentials.toml");
+            fs::create_dir(dir.path().join(version)).unwrap();
+            write(&file, "", 0o644);
+            fs::write(&file, bytes).unwrap();
+            symlink(version, dir.path().join("..new")).unwrap();
+            fs::rename(dir.path().join("..new"), dir.path().join("..data")).unwrap();
+        };
+        let text = |token: &str| format!("\u{feff}[a]\r\nserver = \"https://a\"\r\nbearer = \"{token}\"\r\n");
+        publish("..1", text("one").as_bytes());
+        let path = dir.path().join("credentials.toml");
+        symlink("..data/credentials.toml", &path).unwrap();
+        let credentials = Credentials::open(&path).unwrap();
+        assert_eq!(credentials.get("a").unwrap().authorization().unwrap(), "Bearer one");
+        publish("..2", &text("two").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>());
+        assert_eq!(credentials.get("a").unwrap().authorization().unwrap(), "Bearer two");
+    }
+
     #[test]
     fn what_is_wrong_with_the_file_is_said_without_a_secret() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("credentials.toml");
         for (text, mode, part) in [
-            ("", 0o644, "others can read or change the file"),
+            ("", 0o664, "others can change the file"),
+            ("", 0o602, "others can change the file"),
+            ("bearer = \"s3cret\"\n", 0o600, "line 1: bearer must be a table"),
+            ("[a]\nserver = \"https://a\"\nbearer = s3cret\n", 0o600, "line 3: "),
+            (
+                "[a]\nserver = \"https://a\"\ntimeout_seconds = \"30\"\n",
+                0o600,
+                "line 3: timeout_seconds must be a whole number",
+            ),
+            ("[a]\nserver = \"https://a\"\nproxy = \"socks5://a:s3cret@b\"\n", 0o600, "SOCKS is not supported"),
+            ("[a]\nserver = \"https://a\"\naws = { secret = \"s3cret\" }\n", 0o600, "line 3: unknown field `secret`"),
+            ("[a]\nserver = \"https://a\"\naws = { region = \"r\" }\n", 0o600, "aws needs access_key_id and"),
+            ("[a]\nserver = \"https://a\"\naws = { from = \"imds\" }\n", 0o600, "(IMDS) is not supported"),
+            (
+                "[a]\nserver = \"https://a\"\naws = { from = \"container\", secret_access_key = \"s3cret\" }\n",
+                0o600,
+                "aws.secret_access_key has no effect with from = \"container\"",
+            ),
             ("[a]\nbearer = \"s3cret\"\n", 0o600, "missing field `server`"),
-            ("[a]\nserver = \"https://a\"\nbearer = [\"s3cret\"]\n", 0o600, "line 3 is not as it must be"),
+            (
+                "[a]\nserver = \"https://a\"\nbearer = [\"s3cret\"]\n",
+                0o600,
+                "line 3: bearer must be a string in quotes",
+            ),
             ("[a]\nserver = \"https://a\"\ntoken = \"s3cret\"\n", 0o600, "line 3: unknown field `token`"),
             ("[a]\nserver = \"https://me:s3cret@a\"\n", 0o600, "[a]: the URL of a server has no user"),
             (

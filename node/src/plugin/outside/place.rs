@@ -48,6 +48,15 @@ impl Place {
         Ok(Place { is_https, host, port, prefix })
     }
 
+    /// Reads the URL of a single request, which may have a query.
+    pub(super) fn parse_whole(url: &str) -> Result<(Place, Target), String> {
+        let host_start = url.find("://").map_or(0, |at| at + "://".len());
+        let (origin, rest) = url.split_at(url[host_start..].find(['/', '?']).map_or(url.len(), |at| host_start + at));
+        let place = Place::parse(origin)?;
+        let target = place.target(&format!("/{}", rest.trim_start_matches('/')));
+        Ok((place, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
+    }
+
     pub(in crate::plugin) fn scheme(&self) -> &'static str {
         if self.is_https { "https" } else { "http" }
     }
@@ -72,7 +81,11 @@ impl Place {
 
     /// Whether what is sent there can be read by nobody else.
     pub(super) fn is_private(&self) -> bool {
-        self.is_https || self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        self.is_https || self.is_loopback()
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
     /// Host and port, as the header `Host` has them.
@@ -172,7 +185,7 @@ fn decoded(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Escapes all but the letters that never need it, as AWS demands it of what is signed.
-fn encode(bytes: &[u8], text: &mut String) {
+pub(super) fn encode(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => text.push(char::from(*byte)),

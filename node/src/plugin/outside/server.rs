@@ -1,39 +1,30 @@
 //! Requests of plugins to a server that they were granted.
 //!
 //! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds credentials, and
-//! sends the request to that server and no other: it follows no redirect and no proxy of the environment. A request is over
-//! within a bounded time, however slowly the server answers.
+//! sends the request to that server and no other: it follows no redirect. A request is over within
+//! a bounded time, however slowly the server answers.
 
 #[path = "../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
 
-use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::{Agent, AsSendBody, Body, http};
 
+use super::aws::Signer;
+use super::client::{Client, Route, Trouble};
 use super::credentials::{Credential, Credentials};
 use super::place::{Place, Target};
 use super::signature::Unsigned;
-use crate::clock;
-use crate::files;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Request, Response};
-use crate::tls;
+use super::{proxy, variable};
+use crate::plugin::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// The longest time of a request, unless its credentials say otherwise. A part of a backup has some megabytes.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of an answer. The parts of a backup are read in pieces of 1 MiB, and a list of 1,000 objects has about half of that.
-const RESPONSE_BYTES_MAX: u64 = 4 << 20;
-const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 const HEADERS_MAX: usize = 32;
 /// Headers that end with a secret.
-const SECRET_HEADERS: [&str; 2] = ["authorization", "x-amz-security-token"];
+const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-amz-security-token"];
 
 /// A server that a plugin may send requests to.
 pub(in crate::plugin) struct Server {
@@ -42,31 +33,16 @@ pub(in crate::plugin) struct Server {
     /// The file of credentials, and the entry in it that belongs to this server.
     secrets: Option<(Credentials, String)>,
     // A lock, since a plugin may be asked on several threads. It is held while a client is made, which waits for no server.
-    client: Mutex<Option<Client>>,
+    session: Mutex<Option<Arc<Session>>>,
 }
 
-/// Connections to a server, made by the credentials as they were at the time.
-#[derive(Clone)]
-struct Client {
-    agent: Agent,
+/// The client and the signer for a server, made by the credentials as they were at the time.
+struct Session {
+    client: Client,
+    signer: Option<Signer>,
     credential: Option<Arc<Credential>>,
-    /// When the file of authorities was last changed.
+    /// When the CA file was last changed.
     authorities_of: Option<SystemTime>,
-}
-
-/// Why there is no answer.
-#[derive(Debug)]
-pub(in crate::plugin) struct Trouble {
-    /// The part that the plugin is told.
-    pub(in crate::plugin) error: HttpError,
-    /// A sentence for the operator.
-    pub(in crate::plugin) text: String,
-}
-
-impl Trouble {
-    fn denied(text: impl Into<String>) -> Trouble {
-        Trouble { error: HttpError::Denied, text: text.into() }
-    }
 }
 
 impl Server {
@@ -82,8 +58,8 @@ impl Server {
                 "http is for this machine alone, unless an entry of the credentials is for http://{server}"
             ));
         }
-        let server = Server { place, methods, secrets, client: Mutex::new(None) };
-        server.client().map(|_| server)
+        let server = Server { place, methods, secrets, session: Mutex::new(None) };
+        server.session().map(|_| server)
     }
 
     /// Host and port.
@@ -94,28 +70,16 @@ impl Server {
     /// Sends a request and waits for the answer.
     pub(in crate::plugin) fn send(&self, request: &Request) -> Result<Response, Trouble> {
         let target = self.check(request)?;
-        let client = self.client().map_err(Trouble::denied)?;
+        let session = self.session().map_err(|text| Trouble { lacks_credentials: true, ..Trouble::denied(text) })?;
         let Request { method, headers, body, .. } = request;
         let authority = self.place.authority();
-        let added = client.credential.as_ref().map(|credential| {
-            let unsigned = Unsigned { method, authority: &authority, target: &target, headers, body };
-            credential.headers(&unsigned, clock::unix_ms())
-        });
-        let Target { path, query } = &target;
-        let mark = if query.is_empty() { "" } else { "?" };
-        let uri = format!("{}://{authority}{path}{mark}{query}", self.place.scheme());
-        let mut built = http::Request::builder().method(method.as_str()).uri(uri);
-        for (name, value) in headers.iter().chain(added.iter().flatten()) {
-            built = built.header(name, value);
-        }
-        let mut response = match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method.as_str()) {
-            true => ask(&client.agent, built.body(())),
-            false => ask(&client.agent, built.body(body.as_slice())),
-        }?;
+        let added = session.headers(&Unsigned { method, authority: &authority, target: &target, headers, body })?;
+        let mut response = session.client.send(method, &target, &[&headers[..], &added].concat(), body)?;
+        session.signer.iter().for_each(|signer| signer.note(&response));
         // A backup that comes back must stay as it is, even if a client has stored the secret in it.
-        if response.status >= 300 {
-            let secrets = added.iter().flatten().filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()));
-            secrets
+        if response.status >= 300 || is_late_error(&response) {
+            let sent = added.iter().chain(session.client.headers());
+            sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
                 .filter_map(|(_, value)| value.split_whitespace().last())
                 .for_each(|secret| hide(secret, &mut response));
         }
@@ -136,25 +100,46 @@ impl Server {
         self.place.target(path).ok_or_else(|| Trouble::denied(format!("the path {path:?} is not granted")))
     }
 
-    /// Returns the client. Makes a new one if the credentials have changed.
-    fn client(&self) -> Result<Client, String> {
+    /// Returns the session. Makes a new one if the credentials have changed.
+    fn session(&self) -> Result<Arc<Session>, String> {
         let credential = self.secrets.as_ref().map(|(credentials, entry)| credentials.get(entry)).transpose()?;
-        let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_ref());
+        let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_deref());
         let authorities_of = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
-        let mut kept = self.client.lock();
-        let is_same = |client: &&Client| match (&client.credential, &credential) {
-            (Some(known), Some(now)) => Arc::ptr_eq(known, now) && client.authorities_of == authorities_of,
+        let mut kept = self.session.lock();
+        let is_same = |session: &&Arc<Session>| match (&session.credential, &credential) {
+            (Some(known), Some(now)) => Arc::ptr_eq(known, now) && session.authorities_of == authorities_of,
             (known, now) => known.is_none() && now.is_none(),
         };
-        if let Some(client) = kept.as_ref().filter(is_same) {
-            return Ok(client.clone());
+        if let Some(session) = kept.as_ref().filter(is_same) {
+            return Ok(Arc::clone(session));
         }
-        if let Some(credential) = &credential {
-            credential.check(&self.place)?;
-        }
-        let agent = agent(self.place.scheme() == "https", credential.as_deref())?;
-        Ok(kept.insert(Client { agent, credential, authorities_of }).clone())
+        let entry = credential.as_deref();
+        entry.iter().try_for_each(|entry| entry.check(&self.place))?;
+        let proxy = proxy::choose(&self.place, entry.and_then(|entry| entry.proxy.as_deref()), &variable)?;
+        let seconds = entry.and_then(|entry| entry.timeout_seconds);
+        let timeout = seconds.map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()));
+        let client = Client::new(&self.place, &Route { proxy, ca_file, keeps_system_cas: false, timeout })?;
+        let signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &variable))).transpose()?;
+        Ok(Arc::clone(kept.insert(Arc::new(Session { client, signer, credential, authorities_of }))))
     }
+}
+
+impl Session {
+    /// The headers that make a request valid.
+    fn headers(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, Trouble> {
+        if let Some(signer) = &self.signer {
+            return signer.sign(request);
+        }
+        let value = self.credential.as_ref().and_then(|credential| credential.authorization());
+        Ok(value.map(|value| ("authorization".to_owned(), value)).into_iter().collect())
+    }
+}
+
+/// Whether a 200 holds an error of S3, which may send its status before it knows the outcome.
+fn is_late_error(response: &Response) -> bool {
+    let body = response.body.trim_ascii_start();
+    let is_xml = response.status == 200 && (body.starts_with(b"<?xml") || body.starts_with(b"<Error"));
+    is_xml && std::str::from_utf8(body).is_ok_and(|text| text.contains("<Error"))
 }
 
 /// Takes a secret out of a refusal. S3 repeats the request there, as text and as hexadecimal bytes.
@@ -165,81 +150,6 @@ fn hide(secret: &str, response: &mut Response) {
     response.headers.iter_mut().for_each(|(_, value)| *value = hidden(value));
 }
 
-fn agent(is_https: bool, credential: Option<&Credential>) -> Result<Agent, String> {
-    let ca_file = credential.and_then(|credential| credential.ca_file.as_deref());
-    let timeout = credential.and_then(|credential| credential.timeout_seconds);
-    let mut secured = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(tls::ring()));
-    if is_https {
-        secured = secured.root_certs(RootCerts::Specific(authorities(ca_file)?));
-    }
-    let config = Agent::config_builder()
-        .tls_config(secured.build())
-        .proxy(None)
-        .max_redirects(0)
-        .max_redirects_will_error(false)
-        .http_status_as_error(false)
-        .user_agent("kuorum")
-        .max_response_header_size(RESPONSE_HEADER_BYTES_MAX)
-        .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_global(Some(timeout.map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.into()))));
-    Ok(config.build().into())
-}
-
-/// The authorities in a file, or else those of the system.
-fn authorities(file: Option<&Path>) -> Result<Arc<Vec<Certificate<'static>>>, String> {
-    static SYSTEM: OnceLock<Arc<Vec<Certificate<'static>>>> = OnceLock::new();
-    let known = |list: Vec<CertificateDer<'_>>| {
-        Arc::new(list.iter().map(|one| Certificate::from_der(one).to_owned()).collect::<Vec<_>>())
-    };
-    let found = match file {
-        None => Arc::clone(SYSTEM.get_or_init(|| known(rustls_native_certs::load_native_certs().certs))),
-        Some(file) => {
-            let told = |problem: String| format!("the authorities in {}: {problem}", file.display());
-            let text = files::named::read(file).map_err(|error| told(error.to_string()))?;
-            let list = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
-            known(list.map_err(|error| told(error.to_string()))?)
-        }
-    };
-    match found.is_empty() {
-        true => {
-            Err("no authority is known that signs certificates of servers; name a ca_file in its credentials"
-                .to_owned())
-        }
-        false => Ok(found),
-    }
-}
-
-fn ask(agent: &Agent, request: http::Result<http::Request<impl AsSendBody>>) -> Result<Response, Trouble> {
-    let request = request.map_err(|error| Trouble::denied(error.to_string()))?;
-    let mut response: http::Response<Body> = agent.run(request).map_err(|error| trouble(&error))?;
-    let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec();
-    let body = body.map_err(|error| trouble(&error))?;
-    let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
-        Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
-    };
-    Ok(Response {
-        status: response.status().as_u16(),
-        headers: response.headers().iter().filter_map(text).collect(),
-        body,
-    })
-}
-
-fn trouble(error: &ureq::Error) -> Trouble {
-    use std::io::ErrorKind;
-    let kind = match error {
-        ureq::Error::HostNotFound => HttpError::Dns,
-        ureq::Error::Timeout(_) => HttpError::Timeout,
-        ureq::Error::ConnectionFailed => HttpError::Connect,
-        ureq::Error::Tls(_) | ureq::Error::Rustls(_) | ureq::Error::Pem(_) => HttpError::Tls,
-        ureq::Error::BodyExceedsLimit(_) => HttpError::TooLarge,
-        ureq::Error::Io(io) if io.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => HttpError::Tls,
-        ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => HttpError::Timeout,
-        ureq::Error::Io(_) => HttpError::Connect,
-        _ => HttpError::Protocol,
-    };
-    Trouble { error: kind, text: error.to_string() }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
@@ -248,6 +158,7 @@ mod tests {
     use std::thread::JoinHandle;
 
     use super::*;
+    use crate::plugin::bindings::kuorum::policy::outbound_http::HttpError;
 
     /// Takes one request, answers it with `pieces`, a tenth of a second apart, and returns it.
     fn serve(pieces: Vec<String>) -> (u16, JoinHandle<String>) {
@@ -341,10 +252,13 @@ mod tests {
     #[test]
     fn a_refusal_does_not_show_the_secret() {
         let dir = tempfile::tempdir().unwrap();
-        let answer = "HTTP/1.1 403 No\r\nWhy: s3cret\r\nContent-Length: 31\r\n\r\nBearer s3cret 73 33 63 72 65 74";
-        let (port, _served) = serve(vec![answer.to_owned()]);
-        let response = server(&dir, port, 60).send(&request("GET", "/a", &[])).unwrap();
-        assert_eq!(response.body, b"Bearer * *");
-        assert!(response.headers.contains(&("why".to_owned(), "*".to_owned())));
+        for (status, before) in [(403, ""), (200, "<Error>")] {
+            let body = format!("{before}Bearer s3cret 73 33 63 72 65 74");
+            let answer = format!("HTTP/1.1 {status} No\r\nWhy: s3cret\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+            let (port, _served) = serve(vec![answer]);
+            let response = server(&dir, port, 60).send(&request("GET", "/a", &[])).unwrap();
+            assert_eq!(response.body, format!("{before}Bearer * *").as_bytes());
+            assert!(response.headers.contains(&("why".to_owned(), "*".to_owned())));
+        }
     }
 }

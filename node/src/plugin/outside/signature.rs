@@ -1,7 +1,6 @@
 //! Signatures of requests in the manner of AWS (Signature Version 4), which servers that speak S3 ask for.
 
 use hmac::{Hmac, KeyInit, Mac as _};
-use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 
@@ -9,22 +8,18 @@ use super::place::Target;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
-/// An access key with its secret, and where it is valid.
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// An access key with its secret. It has no `Debug`, so that it gets into no log.
 pub(super) struct AccessKey {
-    access_key_id: String,
-    secret_access_key: String,
+    pub(super) id: String,
+    pub(super) secret: String,
     /// Goes with keys that are valid for some hours.
-    #[serde(default)]
-    session_token: Option<String>,
-    region: String,
-    #[serde(default = "s3")]
-    service: String,
+    pub(super) session_token: Option<String>,
 }
 
-fn s3() -> String {
-    "s3".to_owned()
+/// Where a signature is valid.
+pub(super) struct Scope {
+    pub(super) region: String,
+    pub(super) service: String,
 }
 
 /// A request before it is signed.
@@ -39,7 +34,7 @@ pub(super) struct Unsigned<'a> {
 
 impl AccessKey {
     /// Returns the headers that make a request valid for some minutes from `unix_ms` on.
-    pub(super) fn sign(&self, request: &Unsigned<'_>, unix_ms: u64) -> Vec<(String, String)> {
+    pub(super) fn sign(&self, scope: &Scope, request: &Unsigned<'_>, unix_ms: u64) -> Vec<(String, String)> {
         let moment = moment_text(unix_ms);
         let day = &moment[..8];
         let content = hex(&Sha256::digest(request.body));
@@ -56,12 +51,13 @@ impl AccessKey {
         let Target { path, query } = request.target;
         let canonical = format!("{}\n{path}\n{query}\n{lines}\n{names}\n{content}", request.method);
 
-        let scope = format!("{day}/{}/{}/aws4_request", self.region, self.service);
+        let Scope { region, service } = scope;
+        let scope = format!("{day}/{region}/{service}/aws4_request");
         let text = format!("{ALGORITHM}\n{moment}\n{scope}\n{}", hex(&Sha256::digest(canonical)));
-        let first = mac(format!("AWS4{}", self.secret_access_key).as_bytes(), day);
-        let key = [&self.region, &self.service, "aws4_request"].iter().fold(first, |key, part| mac(&key, part));
+        let first = mac(format!("AWS4{}", self.secret).as_bytes(), day);
+        let key = [region, service, "aws4_request"].iter().fold(first, |key, part| mac(&key, part));
         let signature = hex(&mac(&key, &text));
-        let id = &self.access_key_id;
+        let id = &self.id;
         let proof = format!("{ALGORITHM} Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
         added.push(("authorization".to_owned(), proof));
         added
@@ -99,12 +95,11 @@ mod tests {
     #[test]
     fn the_signatures_are_those_of_amazons_examples() {
         let key = AccessKey {
-            access_key_id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
-            secret_access_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
+            id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
+            secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
             session_token: None,
-            region: "us-east-1".to_owned(),
-            service: s3(),
         };
+        let scope = Scope { region: "us-east-1".to_owned(), service: "s3".to_owned() };
         let place = Place::parse("https://examplebucket.s3.amazonaws.com").unwrap();
         let range = [("Range".to_owned(), "bytes=0-9".to_owned())];
         for (path, headers, expected) in [
@@ -115,7 +110,7 @@ mod tests {
             let target = place.target(path).unwrap();
             let authority = place.authority();
             let request = Unsigned { method: "GET", authority: &authority, target: &target, headers, body: b"" };
-            let signed = key.sign(&request, 1_369_353_600_000);
+            let signed = key.sign(&scope, &request, 1_369_353_600_000);
             let (_, proof) = signed.last().unwrap();
             assert!(proof.ends_with(&format!("Signature={expected}")), "{path}: {proof}");
         }

@@ -1,0 +1,312 @@
+//! Temporary access keys, from STS for a web identity token (IRSA) or from a container endpoint (ECS, EKS Pod Identity).
+//!
+//! A key is fetched by the first request that needs it, and again shortly before it expires. If that fails, the old key serves
+//! for as long as it is valid. Token files are read anew each time, since the kubelet rotates them.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::{Aws, NO_IMDS, element, required};
+use crate::clock;
+use crate::files;
+use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Response};
+use crate::plugin::compile::one_line;
+use crate::plugin::outside::client::{Client, Route, Trouble};
+use crate::plugin::outside::credentials::Credential;
+use crate::plugin::outside::place::{Place, Target, encode};
+use crate::plugin::outside::signature::AccessKey;
+use crate::plugin::outside::{Variables, proxy};
+
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// A key is refreshed this long before it expires, or after half of its life if that is later.
+const REFRESH_BEFORE_MS: u64 = 300_000;
+/// The pause after a failed refresh, while the old key is valid.
+const REFRESH_RETRY_MS: u64 = 10_000;
+/// The agent of ECS, on which a relative URI lies.
+const ECS: Ipv4Addr = Ipv4Addr::new(169, 254, 170, 2);
+/// The addresses beside loopback at which AWS's SDKs take a container endpoint without TLS: ECS and EKS Pod Identity.
+const AGENTS: [IpAddr; 3] = [
+    IpAddr::V4(ECS),
+    IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
+];
+
+/// The server that hands out keys, and how it is asked.
+pub(super) struct Issuer {
+    place: Place,
+    target: Target,
+    protocol: Protocol,
+    token: Token,
+}
+
+enum Protocol {
+    /// The fields of `AssumeRoleWithWebIdentity`, but for the token.
+    Sts(String),
+    Container,
+}
+
+enum Token {
+    None,
+    Text(String),
+    File(PathBuf),
+}
+
+/// The key of an issuer, kept until it is due for a refresh.
+pub(super) struct Temporary {
+    issuer: Issuer,
+    client: Client,
+    // A lock, held while a key is fetched: the threads that read ahead all wait for that one request.
+    kept: Mutex<Option<Issued>>,
+}
+
+struct Issued {
+    key: Arc<AccessKey>,
+    expires_ms: u64,
+    refresh_ms: u64,
+}
+
+impl Issuer {
+    pub(super) fn sts(aws: &Aws, region: &str, variables: Variables<'_>) -> Result<Issuer, String> {
+        let role = aws.role_arn.clone().map_or_else(|| required("AWS_ROLE_ARN", variables), Ok)?;
+        let named = || required("AWS_WEB_IDENTITY_TOKEN_FILE", variables).map(PathBuf::from);
+        let token = Token::File(aws.token_file.clone().map_or_else(named, Ok)?);
+        let session = variables("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "kuorum".to_owned());
+        let mut form = "Action=AssumeRoleWithWebIdentity&Version=2011-06-15".to_owned();
+        for (name, value) in [("&RoleArn=", role), ("&RoleSessionName=", session)] {
+            form.push_str(name);
+            encode(value.as_bytes(), &mut form);
+        }
+        let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
+        let url = (aws.endpoint.clone())
+            .or_else(|| variables("AWS_ENDPOINT_URL_STS"))
+            .or_else(|| variables("AWS_ENDPOINT_URL"))
+            .unwrap_or_else(|| format!("https://sts.{region}.{domain}"));
+        let issuer = Issuer::at(&url, Protocol::Sts(form), token)?;
+        match issuer.place.is_private() || aws.endpoint.is_some() {
+            true => Ok(issuer),
+            false => Err(format!("{} needs https, unless aws.endpoint names it", issuer.name())),
+        }
+    }
+
+    pub(super) fn container(aws: &Aws, variables: Variables<'_>) -> Result<Issuer, String> {
+        let relative = variables("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
+        let url = (aws.endpoint.clone())
+            .or_else(|| relative.map(|path| format!("http://{ECS}/{}", path.trim_start_matches('/'))))
+            .or_else(|| variables("AWS_CONTAINER_CREDENTIALS_FULL_URI"))
+            .ok_or("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set")?;
+        let file =
+            aws.token_file.clone().or_else(|| variables("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
+        let text = || variables("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(Token::None, Token::Text);
+        let issuer = Issuer::at(&url, Protocol::Container, file.map_or_else(text, Token::File))?;
+        match issuer.place.is_private() || issuer.place.host().parse().is_ok_and(|address| AGENTS.contains(&address)) {
+            true => Ok(issuer),
+            false => Err(format!(
+                "{} must have https, or be on loopback or the agent of ECS or EKS; {NO_IMDS}",
+                issuer.name()
+            )),
+        }
+    }
+
+    fn at(url: &str, protocol: Protocol, token: Token) -> Result<Issuer, String> {
+        let (place, target) = Place::parse_whole(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
+        Ok(Issuer { place, target, protocol, token })
+    }
+
+    /// The issuer in a message. The path is left out, since that of ECS is a secret.
+    fn name(&self) -> String {
+        match self.protocol {
+            Protocol::Sts(_) => format!("STS at {}", self.place.authority()),
+            Protocol::Container => format!("the container endpoint {}", self.place.authority()),
+        }
+    }
+}
+
+impl Token {
+    fn read(&self) -> Result<Option<String>, String> {
+        match self {
+            Token::None => Ok(None),
+            Token::Text(text) => Ok(Some(text.clone())),
+            Token::File(path) => match files::named::read_text(path) {
+                Ok(text) if text.trim().is_empty() => Err(format!("the token file {} is empty", path.display())),
+                Ok(text) => Ok(Some(text.trim().to_owned())),
+                Err(error) => Err(format!("the token file {}: {error}", path.display())),
+            },
+        }
+    }
+}
+
+impl Temporary {
+    pub(super) fn new(issuer: Issuer, entry: &Credential, variables: Variables<'_>) -> Result<Temporary, String> {
+        let proxy = match issuer.protocol {
+            Protocol::Sts(_) => proxy::choose(&issuer.place, entry.proxy.as_deref(), variables)?,
+            // The agent is on this machine, where no proxy finds it.
+            Protocol::Container => None,
+        };
+        let route = Route { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
+        Ok(Temporary { client: Client::new(&issuer.place, &route)?, issuer, kept: Mutex::new(None) })
+    }
+
+    /// Returns a valid key.
+    pub(super) fn key(&self) -> Result<Arc<AccessKey>, Trouble> {
+        let mut kept = self.kept.lock();
+        if let Some(issued) = kept.as_ref().filter(|issued| clock::unix_ms() < issued.refresh_ms) {
+            return Ok(Arc::clone(&issued.key));
+        }
+        let Trouble { error, text, .. } = match self.fetch() {
+            Ok(issued) => return Ok(Arc::clone(&kept.insert(issued).key)),
+            Err(trouble) => trouble,
+        };
+        let (text, now_ms) =
+            (one_line(&format!("no access key from {}: {text}", self.issuer.name())), clock::unix_ms());
+        let Some(old) = kept.as_mut().filter(|old| now_ms < old.expires_ms) else {
+            return Err(Trouble { error, text, lacks_credentials: true });
+        };
+        crate::warn!("an access key is not refreshed", expires = clock::date::text(old.expires_ms), error = text);
+        old.refresh_ms = (now_ms + REFRESH_RETRY_MS).min(old.expires_ms);
+        Ok(Arc::clone(&old.key))
+    }
+
+    /// Makes the next request fetch a new key.
+    pub(super) fn forget(&self) {
+        *self.kept.lock() = None;
+    }
+
+    fn fetch(&self) -> Result<Issued, Trouble> {
+        let Issuer { target, protocol, token, .. } = &self.issuer;
+        let token = token.read().map_err(Trouble::denied)?;
+        let Response { status, body, .. } = match protocol {
+            Protocol::Sts(fields) => {
+                let mut form = format!("{fields}&WebIdentityToken=");
+                encode(token.as_deref().unwrap_or_default().as_bytes(), &mut form);
+                let kind = ("content-type".to_owned(), "application/x-www-form-urlencoded".to_owned());
+                self.client.send("POST", target, &[kind], form.as_bytes())
+            }
+            Protocol::Container => {
+                let login = token.clone().map(|token| ("authorization".to_owned(), token));
+                self.client.send("GET", target, login.as_slice(), &[])
+            }
+        }?;
+        let text = String::from_utf8_lossy(&body);
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let field = |name: &str| json[name].as_str().or_else(|| element(&text, name)).filter(|value| !value.is_empty());
+        let transient = |text: String| Trouble { error: HttpError::Connect, text, lacks_credentials: true };
+        if status == 200 {
+            return Issued::of(&field, clock::unix_ms()).map_err(transient);
+        }
+        let (code, message) = (field("Code").or_else(|| field("code")), field("Message").or_else(|| field("message")));
+        let words: String = [code, message].into_iter().flatten().map(|words| format!(": {words}")).collect();
+        let words = token.map_or(words.clone(), |token| words.replace(&token, "*"));
+        let why = format!("it answers with status {status}{words}");
+        let may_pass =
+            matches!(status, 408 | 429 | 500..) || matches!(code, Some("Throttling" | "IDPCommunicationError"));
+        Err(if may_pass { transient(why) } else { Trouble::denied(why) })
+    }
+}
+
+impl Issued {
+    /// Reads the fields of a response. The error quotes none of them.
+    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<Issued, String> {
+        let needed = |name: &str| field(name).map(str::to_owned).ok_or_else(|| format!("its response has no {name}"));
+        let session_token = field("SessionToken").or_else(|| field("Token")).map(str::to_owned);
+        let key = AccessKey { id: needed("AccessKeyId")?, secret: needed("SecretAccessKey")?, session_token };
+        let expires_ms = match field("Expiration") {
+            Some(text) => {
+                clock::date::parse(text, now_ms).map_err(|_| "the Expiration in its response is no RFC 3339 time")?
+            }
+            // A container endpoint may hand out a static key. It is asked for again all the same.
+            None if key.session_token.is_none() => now_ms + 2 * REFRESH_BEFORE_MS,
+            None => return Err("its response has no Expiration".to_owned()),
+        };
+        if expires_ms <= now_ms {
+            return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
+        }
+        let refresh_ms = expires_ms - REFRESH_BEFORE_MS.min((expires_ms - now_ms) / 2);
+        Ok(Issued { key: Arc::new(key), expires_ms, refresh_ms })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// The URL at which keys would be asked for. No client is made.
+    fn url(table: &str, set: &[(&str, &str)]) -> Result<String, String> {
+        let aws: Aws = toml::from_str(table).unwrap();
+        let variables = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
+        let Issuer { place, target, .. } = match &aws.region {
+            Some(region) => Issuer::sts(&aws, region, &variables)?,
+            None => Issuer::container(&aws, &variables)?,
+        };
+        Ok(format!("{}://{}{}?{}", place.scheme(), place.authority(), target.path, target.query))
+    }
+
+    #[test]
+    fn sts_is_that_of_the_region_unless_another_is_named() {
+        let pod = [("AWS_ROLE_ARN", "arn"), ("AWS_WEB_IDENTITY_TOKEN_FILE", "token")];
+        assert_eq!(url("region = 'eu-west-1'", &pod).unwrap(), "https://sts.eu-west-1.amazonaws.com/?");
+        assert_eq!(url("region = 'cn-north-1'", &pod).unwrap(), "https://sts.cn-north-1.amazonaws.com.cn/?");
+        let plain = [pod[0], pod[1], ("AWS_ENDPOINT_URL", "https://a"), ("AWS_ENDPOINT_URL_STS", "http://b")];
+        assert_eq!(url("region = 'r'", &plain[..3]).unwrap(), "https://a/?");
+        assert_eq!(url("region = 'r'", &plain).unwrap_err(), "STS at b needs https, unless aws.endpoint names it");
+        assert_eq!(url("region = 'r'\nendpoint = 'http://c/sts/'", &plain).unwrap(), "http://c/sts/?");
+        assert!(url("region = 'r'", &pod[..1]).unwrap_err().contains("AWS_WEB_IDENTITY_TOKEN_FILE, which is not set"));
+    }
+
+    #[test]
+    fn a_container_endpoint_without_tls_is_on_loopback_or_a_known_agent() {
+        let relative = [("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/v2/credentials/id")];
+        assert_eq!(url("", &relative).unwrap(), "http://169.254.170.2/v2/credentials/id?");
+        let full = |uri| url("", &[("AWS_CONTAINER_CREDENTIALS_FULL_URI", uri)]);
+        for uri in ["http://169.254.170.23/v1?", "http://[fd00:ec2::23]/v1?", "http://[::1]:8/?a=b", "https://a/b?"] {
+            assert_eq!(full(uri).as_deref(), Ok(uri));
+        }
+        for uri in ["http://169.254.169.254/latest", "http://a/b"] {
+            assert!(full(uri).unwrap_err().ends_with(NO_IMDS), "{uri}");
+        }
+        assert!(url("", &[]).unwrap_err().starts_with("neither AWS_CONTAINER_"));
+    }
+
+    #[test]
+    fn the_old_key_serves_after_a_failed_refresh_until_it_expires() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            let key = |id: &str| {
+                format!(r#"{{"AccessKeyId":"{id}","SecretAccessKey":"s","Expiration":"2200-01-01T00:00:00Z"}}"#)
+            };
+            for (status, body) in [(200, key("one")), (503, String::new()), (503, String::new()), (200, key("two"))] {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty);
+                write!(stream, "HTTP/1.1 {status} A\r\nConnection: close\r\n\r\n{body}").unwrap();
+            }
+        });
+        let entry: Credential = toml::from_str(&format!("server = '{url}'\naws.endpoint = '{url}'")).unwrap();
+        let issuer = Issuer::container(entry.aws.as_ref().unwrap(), &|_| None).unwrap();
+        let keys = Temporary::new(issuer, &entry, &|_| None).unwrap();
+        let id = || keys.key().map(|key| key.id.clone()).map_err(|trouble| trouble.error);
+        assert_eq!(id().as_deref(), Ok("one"));
+        keys.kept.lock().as_mut().unwrap().refresh_ms = 0;
+        assert_eq!(id().as_deref(), Ok("one"));
+        keys.kept.lock().iter_mut().for_each(|issued| (issued.refresh_ms, issued.expires_ms) = (0, 0));
+        assert_eq!(id(), Err(HttpError::Connect));
+        assert_eq!(id().as_deref(), Ok("two"));
+    }
+
+    #[test]
+    fn a_key_is_refreshed_five_minutes_before_it_expires_or_after_half_of_a_short_life() {
+        let refresh_ms = |expiration: &'static str| {
+            let field = |name: &str| Some(if name == "Expiration" { expiration } else { "text" });
+            Issued::of(&field, 60_000).map(|issued| issued.refresh_ms)
+        };
+        assert_eq!(refresh_ms("1970-01-01T01:00:00Z"), Ok(3_300_000));
+        assert_eq!(refresh_ms("1970-01-01T00:03:00.000+00:00"), Ok(120_000));
+        assert!(refresh_ms("1970-01-01T00:00:59Z").unwrap_err().contains("check this machine's clock"));
+    }
+}

@@ -1,0 +1,191 @@
+//! An HTTP client for one server. It follows no redirect, and each request has a timeout and a bound on its response.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Connector as _, DefaultConnector};
+use ureq::{Agent, AsSendBody, Proxy, ProxyProtocol, http};
+
+use super::ahead::PIECES_MAX;
+use super::place::{Place, Target};
+use super::proxy::AbsoluteForm;
+use crate::files;
+use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Response};
+use crate::tls;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of an answer. The parts of a backup are read in pieces of 1 MiB, and a list of 1,000 objects has about half of that.
+const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
+
+/// Connections to a server.
+pub(super) struct Client {
+    agent: Agent,
+    /// Scheme, host and port that are connected to. For plain HTTP through a proxy they are the proxy's.
+    origin: String,
+    /// Headers that each request has.
+    headers: Vec<(String, String)>,
+    /// The end of each message about a failure. It names the proxy, if there is one.
+    via: String,
+}
+
+/// How a server is reached.
+pub(super) struct Route<'a> {
+    pub(super) proxy: Option<Proxy>,
+    /// CAs in PEM. They take the place of the system's.
+    pub(super) ca_file: Option<&'a Path>,
+    /// Whether the system's CAs count beside those of the file.
+    pub(super) keeps_system_cas: bool,
+    pub(super) timeout: Duration,
+}
+
+/// Why there is no answer.
+#[derive(Debug)]
+pub(in crate::plugin) struct Trouble {
+    /// The part that the plugin is told.
+    pub(in crate::plugin) error: HttpError,
+    /// A sentence for the operator.
+    pub(in crate::plugin) text: String,
+    /// Whether the request was never sent, for lack of credentials. The plugin can't tell that from `error`.
+    pub(in crate::plugin) lacks_credentials: bool,
+}
+
+impl Trouble {
+    pub(in crate::plugin) fn denied(text: impl Into<String>) -> Trouble {
+        Trouble { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
+    }
+}
+
+impl Client {
+    /// Connects to nothing yet. The error is a sentence.
+    pub(super) fn new(place: &Place, route: &Route<'_>) -> Result<Client, String> {
+        let is_https = place.scheme() == "https";
+        let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
+        let mut secured = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(tls::ring()));
+        if is_https || is_proxy_https {
+            secured = secured.root_certs(RootCerts::Specific(Arc::new(authorities(route)?)));
+        }
+        let config = Agent::config_builder()
+            .tls_config(secured.build())
+            .proxy(route.proxy.clone().filter(|_| is_https))
+            .max_redirects(0)
+            .max_redirects_will_error(false)
+            .http_status_as_error(false)
+            .user_agent("kuorum")
+            .max_response_header_size(RESPONSE_HEADER_BYTES_MAX)
+            .max_idle_connections(PIECES_MAX + 1)
+            .max_idle_connections_per_host(PIECES_MAX + 1)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_global(Some(route.timeout))
+            .build();
+        let origin = format!("{}://{}", place.scheme(), place.authority());
+        let via = route.proxy.as_ref().map(|proxy| format!(", through the proxy {}:{}", proxy.host(), proxy.port()));
+        let via = via.unwrap_or_default();
+        let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) else {
+            return Ok(Client { agent: config.into(), origin, headers: Vec::new(), via });
+        };
+        let mut headers = vec![("host".to_owned(), place.authority())];
+        if let Some(user) = proxy.username() {
+            let login = STANDARD.encode(format!("{user}:{}", proxy.password().unwrap_or_default()));
+            headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
+        }
+        let connector = DefaultConnector::default().chain(AbsoluteForm(origin));
+        let scheme = if is_proxy_https { "https" } else { "http" };
+        Ok(Client {
+            agent: Agent::with_parts(config, connector, DefaultResolver::default()),
+            origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()),
+            headers,
+            via,
+        })
+    }
+
+    /// The headers that the client adds by itself. One of them may be the login for the proxy.
+    pub(super) fn headers(&self) -> &[(String, String)] {
+        &self.headers
+    }
+
+    /// Sends a request and waits for the whole answer, whatever its status.
+    pub(super) fn send(
+        &self,
+        method: &str,
+        target: &Target,
+        headers: &[(String, String)],
+        body: &[u8],
+    ) -> Result<Response, Trouble> {
+        let Target { path, query } = target;
+        let mark = if query.is_empty() { "" } else { "?" };
+        let mut built = http::Request::builder().method(method).uri(format!("{}{path}{mark}{query}", self.origin));
+        for (name, value) in self.headers.iter().chain(headers) {
+            built = built.header(name, value);
+        }
+        match body.is_empty() && !["PUT", "POST", "PATCH"].contains(&method) {
+            true => self.run(built.body(())),
+            false => self.run(built.body(body)),
+        }
+    }
+
+    fn run(&self, request: http::Result<http::Request<impl AsSendBody>>) -> Result<Response, Trouble> {
+        let request = request.map_err(|error| Trouble::denied(error.to_string()))?;
+        let trouble = |error: ureq::Error| Trouble {
+            error: kind_of(&error),
+            text: format!("{error}{}", self.via),
+            lacks_credentials: false,
+        };
+        let mut response = self.agent.run(request).map_err(trouble)?;
+        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(trouble)?;
+        let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
+            Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
+        };
+        let headers = response.headers().iter().filter_map(text).collect();
+        Ok(Response { status: response.status().as_u16(), headers, body })
+    }
+}
+
+/// The value of a header, by its name in any case.
+pub(super) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+}
+
+/// The CAs that may sign the certificate of the server.
+fn authorities(route: &Route<'_>) -> Result<Vec<Certificate<'static>>, String> {
+    static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
+    let mut found = Vec::new();
+    if let Some(file) = route.ca_file {
+        let told = |problem: String| format!("the CA file {}: {problem}", file.display());
+        let text = files::named::read(file).and_then(|bytes| files::text::normalize(&bytes));
+        let text = text.map_err(|error| told(error.to_string()))?;
+        let list = CertificateDer::pem_slice_iter(&text).collect::<Result<_, _>>();
+        found = list.map_err(|error| told(error.to_string()))?;
+        if found.is_empty() {
+            return Err(told("it has no certificate in PEM".to_owned()));
+        }
+    }
+    if route.ca_file.is_none() || route.keeps_system_cas {
+        found.extend_from_slice(SYSTEM.get_or_init(|| rustls_native_certs::load_native_certs().certs));
+    }
+    match found.is_empty() {
+        true => Err("the system has no CA certificates; name a ca_file in the credentials".to_owned()),
+        false => Ok(found.iter().map(|one| Certificate::from_der(one).to_owned()).collect()),
+    }
+}
+
+fn kind_of(error: &ureq::Error) -> HttpError {
+    use std::io::ErrorKind;
+    match error {
+        ureq::Error::HostNotFound => HttpError::Dns,
+        ureq::Error::Timeout(_) => HttpError::Timeout,
+        ureq::Error::Tls(_) | ureq::Error::Rustls(_) | ureq::Error::Pem(_) => HttpError::Tls,
+        ureq::Error::BodyExceedsLimit(_) => HttpError::TooLarge,
+        ureq::Error::Io(io) if io.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => HttpError::Tls,
+        ureq::Error::Io(io) if matches!(io.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock) => HttpError::Timeout,
+        ureq::Error::Io(_) | ureq::Error::ConnectionFailed | ureq::Error::ConnectProxyFailed(_) => HttpError::Connect,
+        _ => HttpError::Protocol,
+    }
+}

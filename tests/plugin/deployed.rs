@@ -1,0 +1,248 @@
+//! The host's part of S3 as it is deployed: sources of keys, proxies, retries and read-ahead.
+//!
+//! Each server is a mock on loopback. Hosts behind a proxy have names below `localhost`, and the mock answers for them.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use kuorum_tests::clock::{Deadline, date_before};
+use kuorum_tests::cluster::Cluster;
+use kuorum_tests::http_mock::{Asked, Mock, Reply};
+use kuorum_tests::plugin_command::{Printed, ask, run_with};
+use kuorum_tests::plugin_file::golden_path;
+use kuorum_tests::s3::write_private;
+use kuorum_tests::subject::Subject;
+use rustls::pki_types::PrivateKeyDer;
+
+use crate::outside::kuorum;
+use crate::{POLL, block_on, load, put};
+
+const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
+/// Keys in the environment that no entry asks for.
+const UNASKED: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "UNASKED"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
+
+/// A bucket in memory, for objects of one part. It checks no signatures.
+fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
+    let objects = Mutex::new(BTreeMap::<String, Vec<u8>>::new());
+    move |asked| {
+        let target = asked.target.replace("%40", "@");
+        let (_, rest) = target.split_once("/backups").unwrap();
+        let (mut objects, name) = (objects.lock().unwrap(), rest[1..].to_owned());
+        let reply = match asked.method.as_str() {
+            _ if rest.starts_with('?') => {
+                let prefix = name.split('&').find_map(|pair| pair.strip_prefix("prefix=")).unwrap();
+                let listed = objects.iter().filter(|(name, _)| name.starts_with(prefix));
+                let listed = listed
+                    .map(|(name, bytes)| format!("<Contents><Key>{name}</Key><Size>{}</Size></Contents>", bytes.len()));
+                Reply::new(200, format!("<ListBucketResult>{}</ListBucketResult>", listed.collect::<String>()))
+            }
+            "GET" => {
+                let (first, last) = asked.header("range")["bytes=".len()..].split_once('-').unwrap();
+                let (first, bytes) = (first.parse::<usize>().unwrap(), &objects[&name]);
+                let last = last.parse::<usize>().unwrap().min(bytes.len() - 1);
+                match first <= last {
+                    true => Reply::new(206, &bytes[first..=last])
+                        .with("content-range", format!("bytes {first}-{last}/{}", bytes.len())),
+                    false => Reply::new(416, ""),
+                }
+            }
+            method => {
+                if method == "PUT" {
+                    objects.insert(name, asked.body.clone());
+                } else if method == "DELETE" {
+                    objects.remove(&name);
+                }
+                Reply::new(200, "")
+            }
+        };
+        reply.with("date", "Sat, 19 Dec 2026 18:20:00 GMT")
+    }
+}
+
+/// Runs `kuorum plugin test`, which writes 6 MB, reads them and deletes them. `fields` are those of the credentials.
+fn keep(server: &str, fields: &str, variables: &[(&str, &str)]) -> Printed {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, component) = (dir.path().join("credentials.toml"), golden_path("backup-s3"));
+    write_private(&file, &format!("[s3]\nserver = \"{server}\"\n{fields}\n"));
+    let words = ["plugin", "test", component.to_str().unwrap(), "--config-json", CONFIG, "--credentials", "store=s3"];
+    let more = ["--http", &format!("store={server}"), "--credentials-file", file.to_str().unwrap()];
+    let printed = run_with(variables, &[&words[..], &more].concat());
+    assert!(!printed.err.contains("s3cret") && !printed.out.contains("s3cret"), "{printed:?}");
+    printed
+}
+
+/// The key id, region and session token of the requests to a server, without repetitions.
+fn signers(server: &Mock) -> Vec<String> {
+    let signer = |asked: &Asked| {
+        let scope: Vec<&str> = asked.header("authorization").split(['=', '/']).collect();
+        format!("{} {} {}", scope[1], scope[3], asked.header("x-amz-security-token"))
+    };
+    let mut signers: Vec<String> = server.asked().iter().map(signer).collect();
+    signers.dedup();
+    signers
+}
+
+/// The time so many seconds from now, in RFC 3339.
+fn in_seconds(seconds: u64) -> String {
+    let now: SystemTime = humantime::parse_rfc3339(&date_before(Duration::ZERO)).unwrap();
+    humantime::format_rfc3339(now + Duration::from_secs(seconds)).to_string()
+}
+
+#[test]
+fn a_key_comes_from_the_environment_if_the_entry_asks_for_it() {
+    let s3 = Mock::start(bucket());
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", "KEY"),
+        ("AWS_SECRET_ACCESS_KEY", "s3cret\n"),
+        ("AWS_SESSION_TOKEN", "s3cret-token"),
+        ("AWS_REGION", "eu-north-1"),
+    ];
+    let entry = r#"aws = { from = "environment" }"#;
+    let kept = keep(&s3.url(), entry, &variables);
+    assert_eq!((kept.code, signers(&s3)), (0, vec!["KEY eu-north-1 s3cret-token".to_owned()]), "{kept:?}");
+    let lacking = keep(&s3.url(), entry, &variables[1..]);
+    assert!(lacking.refusal().contains("the environment variable AWS_ACCESS_KEY_ID, which is not set"), "{lacking:?}");
+}
+
+#[test]
+fn a_member_trades_its_web_identity_for_keys_and_refreshes_them() {
+    let issued = AtomicUsize::new(0);
+    let sts = Mock::start(move |_| {
+        let (number, expires) = (issued.fetch_add(1, Ordering::Relaxed), in_seconds(14));
+        let key = format!("<AccessKeyId>KEY{number}</AccessKeyId><SecretAccessKey>s3cret</SecretAccessKey>");
+        let more = format!("<SessionToken>s3cret{number}</SessionToken><Expiration>{expires}</Expiration>");
+        Reply::new(200, format!("<AssumeRoleWithWebIdentityResponse>{key}{more}</AssumeRoleWithWebIdentityResponse>"))
+    });
+    let (s3, dir) = (Mock::start(bucket()), tempfile::tempdir().unwrap());
+    let (file, token) = (dir.path().join("credentials.toml"), dir.path().join("token"));
+    write_private(&file, &format!("[s3]\nserver = \"{}\"\naws.from = \"web-identity\"\n", s3.url()));
+    write_private(&token, "first+\n");
+    let variables = [
+        ("AWS_ROLE_ARN", "arn:role/a"),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", token.to_str().unwrap()),
+        ("AWS_ENDPOINT_URL_STS", &sts.url()),
+        ("AWS_DEFAULT_REGION", "r"),
+    ];
+    let variables = variables.iter().chain(&UNASKED).map(|(name, value)| format!("{name}={value}").into());
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[&format!("--plugin-credentials={}", file.display())]);
+    cluster.members[0].wrapper = std::iter::once("env".into()).chain(variables).collect();
+    block_on(async {
+        cluster.start().await;
+        let known = ["--config-json", CONFIG, "--http", &format!("store={}", s3.url()), "--credentials", "store=s3"];
+        load(&cluster, 0, &golden_path("backup-s3"), &known).json();
+        ask(&cluster.members[0], &["activate", "backup-s3"]).json();
+        let deadline = Deadline::after(Duration::from_secs(120));
+        let is_rotated = || sts.asked().iter().any(|asked| asked.body.ends_with(b"=second"));
+        while !(is_rotated() && signers(&s3).len() > 1) {
+            assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
+            put(&cluster, 0, "key", "value").await.unwrap();
+            kuorum(&["backup", "now", "--endpoints", &cluster.members[0].endpoint()]);
+            write_private(&dir.path().join("new"), "second");
+            std::fs::rename(dir.path().join("new"), &token).unwrap();
+            tokio::time::sleep(20 * POLL).await;
+        }
+    });
+    assert_eq!(signers(&s3)[..2], ["KEY0 r s3cret0", "KEY1 r s3cret1"]);
+    let form = "Action=AssumeRoleWithWebIdentity&Version=2011-06-15&RoleArn=arn%3Arole%2Fa&RoleSessionName=kuorum";
+    assert_eq!(String::from_utf8_lossy(&sts.asked()[0].body), format!("{form}&WebIdentityToken=first%2B"));
+    assert!(!cluster.members[0].log().contains("s3cret"));
+}
+
+#[test]
+fn a_container_endpoint_is_asked_once_and_its_refusal_is_named() {
+    let agent = Mock::start(|asked| match asked.header("authorization") {
+        "s3cret-pod" => {
+            let key = r#""AccessKeyId": "POD", "SecretAccessKey": "s3cret", "Token": "s3cret\/1""#;
+            Reply::new(200, format!(r#"{{{key}, "Expiration": "{}"}}"#, in_seconds(3_600)))
+        }
+        other => Reply::new(403, format!(r#"{{"code": "Denied", "message": "{other} is unknown"}}"#)),
+    });
+    let (s3, dir) = (Mock::start(bucket()), tempfile::tempdir().unwrap());
+    let (url, token) = (format!("{}/v1/credentials", agent.url()), dir.path().join("token"));
+    write_private(&token, "s3cret-pod\r\n");
+    let variables = [
+        UNASKED[0],
+        UNASKED[1],
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &url),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN", "s3cret-old"),
+        ("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", token.to_str().unwrap()),
+    ];
+    let entry = r#"aws = { from = "container", region = "r" }"#;
+    let kept = keep(&s3.url(), entry, &variables);
+    assert_eq!((kept.code, signers(&s3)), (0, vec!["POD r s3cret/1".to_owned()]), "{kept:?}");
+    assert_eq!(agent.asked().iter().map(|asked| &asked.target).collect::<Vec<_>>(), ["/v1/credentials"]);
+
+    let refused = keep(&s3.url(), entry, &variables[..4]);
+    let why = format!(
+        "no access key from the container endpoint {}: it answers with status 403: Denied: * is unknown",
+        agent.address
+    );
+    assert!(refused.code == 1 && refused.err.trim_end().ends_with(&why), "{refused:?}");
+}
+
+#[test]
+fn plain_http_goes_to_the_proxy_with_whole_urls() {
+    let proxy = Mock::start(bucket());
+    let url = format!("http://ann:s3cret%21@{}", proxy.address);
+    let variables = [("http_proxy", &*url), ("NO_PROXY", "other.localhost"), UNASKED[0], UNASKED[1]];
+    let kept = keep("http://s3.localhost:9000", "", &variables);
+    assert_eq!(kept.code, 0, "{kept:?}");
+    for asked in proxy.asked() {
+        assert!(asked.target.starts_with("http://s3.localhost:9000/backups"), "{}", asked.target);
+        let headers = ["host", "proxy-authorization", "authorization"].map(|name| asked.header(name));
+        assert_eq!(headers, ["s3.localhost:9000", "Basic YW5uOnMzY3JldCE=", ""]);
+    }
+}
+
+#[test]
+#[expect(deprecated, reason = "the node has no other provider either")]
+fn https_goes_through_a_tunnel_of_the_proxy() {
+    let made = rcgen::generate_simple_self_signed(["s3.localhost".to_owned()]).unwrap();
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let proxy = Mock::tunnel(tls.with_single_cert(vec![made.cert.der().clone()], key).unwrap(), bucket());
+    let ca_file = tempfile::NamedTempFile::new().unwrap();
+    write_private(ca_file.path(), &format!("\u{feff}{}", made.cert.pem()));
+    let fields = format!("bearer = \"s3cret\"\nca_file = {:?}", ca_file.path());
+    let kept = keep("https://s3.localhost", &fields, &[("HTTPS_PROXY", &format!("ann:a@{}", proxy.address))]);
+    assert_eq!(kept.code, 0, "{kept:?}");
+    for asked in proxy.asked() {
+        let logins = ["proxy-authorization", "authorization"].map(|name| asked.header(name));
+        match asked.method.as_str() {
+            "CONNECT" => assert_eq!((&*asked.target, logins), ("s3.localhost:443", ["Basic YW5uOmE=", ""])),
+            _ => assert_eq!(logins, ["", "Bearer s3cret"]),
+        }
+    }
+}
+
+#[test]
+fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
+    let start_of = |asked: &Asked| Some(asked.header("range").split(['=', '-']).nth(1)?.parse::<usize>().ok()? >> 20);
+    let (bucket, lists, is_fourth_asked) = (bucket(), AtomicUsize::new(0), AtomicBool::new(false));
+    let s3 = Mock::start(move |asked| {
+        // The first list belongs to the upload, which the schedule of backups would repeat.
+        let is_busy = match start_of(asked) {
+            None => asked.target.contains("list-type") && lists.fetch_add(1, Ordering::Relaxed) % 2 == 1,
+            Some(3) => !is_fourth_asked.swap(true, Ordering::Relaxed),
+            Some(2) => {
+                let deadline = Deadline::after(Duration::from_secs(30));
+                while !is_fourth_asked.load(Ordering::Relaxed) && !deadline.has_passed() {
+                    std::thread::sleep(POLL);
+                }
+                assert!(!deadline.has_passed(), "the fourth piece waits for the third");
+                false
+            }
+            Some(_) => false,
+        };
+        if is_busy { Reply::new(503, "<Error><Code>SlowDown</Code></Error>") } else { bucket(asked) }
+    });
+    let kept = keep(&s3.url(), "", &[]);
+    assert_eq!(kept.code, 0, "{kept:?}");
+    let mut pieces: Vec<usize> = s3.asked().iter().filter_map(start_of).collect();
+    pieces.sort_unstable();
+    // The last request finds the end, within the sixth MiB.
+    assert_eq!(pieces, [0, 1, 2, 3, 3, 4, 5, 5]);
+}

@@ -14,7 +14,7 @@ use std::cell::RefCell;
 
 #[doc(hidden)]
 pub use self::blobs::Writing;
-pub use self::blobs::{BlobWriter, Blobs};
+pub use self::blobs::{BlobWriter, Blobs, is_blob_name};
 pub use crate::bindings::backup_target::exports::kuorum::policy::backup_target::{Meta, Object, Stored};
 use crate::{
     Failure, Plugin,

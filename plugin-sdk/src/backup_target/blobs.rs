@@ -95,6 +95,11 @@ impl<T: Blobs> BackupTarget for T {
     }
 }
 
+/// Whether a name has the form that [`Blobs`] gives to backups. In a place that others use too, leave all other names alone.
+pub fn is_blob_name(name: &str) -> bool {
+    meta_of(name, 0).is_some()
+}
+
 /// The beginning of the name of a backup's blob, whatever its other details are.
 fn beginning_of(id: &str) -> String {
     format!("{}@", escaped(id))

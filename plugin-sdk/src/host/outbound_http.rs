@@ -14,6 +14,8 @@ use crate::testing::outbound_http as raw;
 const RETRY_MS: u32 = 5_000;
 
 /// Sends a request and waits for its answer, whatever its status.
+///
+/// To retry, send the same request again, a bounded number of times. The host waits before each retry, with exponential backoff.
 pub fn send(request: Request) -> Result<Response, HttpError> {
     raw::send(request)
 }

@@ -3,11 +3,15 @@
 use kuorum_plugin_sdk::FieldError;
 use serde::Deserialize;
 
+use crate::bucket::Headers;
+
 /// S3 takes no smaller parts, but for the last.
 const PART_MIB_MIN: u32 = 5;
 /// The host hands over no larger ones.
 const PART_MIB_MAX: u32 = 16;
 const DAYS_MAX: u32 = 36_500;
+/// SSE-C is not among them: its key would stand in the configuration, which is replicated and shown.
+const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 
 /// The configuration.
 #[derive(Deserialize)]
@@ -25,6 +29,28 @@ pub struct Config {
     pub(crate) abort_unfinished_hours: u32,
     #[serde(default)]
     pub(crate) lock: Option<Lock>,
+    /// Whether the granted host names the bucket, so that paths do not.
+    #[serde(default)]
+    pub(crate) virtual_host: bool,
+    #[serde(default)]
+    pub(crate) encryption: Option<Encryption>,
+}
+
+/// The server-side encryption that each backup asks for.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Encryption {
+    /// One of [`ENCRYPTIONS`].
+    mode: String,
+    #[serde(default)]
+    kms_key_id: Option<String>,
+}
+
+impl Encryption {
+    pub(crate) fn headers(&self) -> Headers {
+        let key = self.kms_key_id.clone().map(|id| ("x-amz-server-side-encryption-aws-kms-key-id".into(), id));
+        [("x-amz-server-side-encryption".into(), self.mode.clone())].into_iter().chain(key).collect()
+    }
 }
 
 /// The lock that backups get, so that nobody can delete them for some time.
@@ -75,6 +101,16 @@ impl Config {
         if let Some(lock) = self.lock {
             expect((1..=DAYS_MAX).contains(&lock.days), "lock.days", "from 1 to 36500 days");
             expect(self.checksums, "checksums", "true, since servers demand them with a lock");
+        }
+        if let Some(Encryption { mode, kms_key_id }) = &self.encryption {
+            expect(ENCRYPTIONS.contains(&mode.as_str()), "encryption.mode", "AES256, aws:kms or aws:kms:dsse");
+            let is_key =
+                |id: &String| mode != "AES256" && !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_graphic());
+            expect(
+                kms_key_id.as_ref().is_none_or(is_key),
+                "encryption.kms_key_id",
+                "the id or ARN of a key, with aws:kms or aws:kms:dsse",
+            );
         }
         errors
     }

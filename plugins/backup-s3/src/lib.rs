@@ -1,21 +1,28 @@
 //! Keeps backups in a bucket of S3, or of a server that speaks it. README.md has the configuration.
 
+mod answer;
 mod bucket;
 mod checksum;
 mod config;
+mod listing;
 mod moment;
 mod upload;
+mod xml;
 
 use std::rc::Rc;
 
-use bucket::{Bucket, escaped};
+use bucket::{Bucket, Call, escaped};
 use config::Config;
-use kuorum_plugin_sdk::{Failure, FieldError, Plugin, backup_target::Blobs};
+use kuorum_plugin_sdk::{Failure, FieldError, Plugin, backup_target::Blobs, host::log};
 use moment::Moment;
 use upload::Upload;
 
-/// The plugin. It has the bucket, and remembers nothing of what is in it.
-pub struct S3(Rc<Bucket>);
+/// The plugin.
+pub struct S3 {
+    bucket: Rc<Bucket>,
+    /// The name and size of the last blob that was listed. A download begins with such a list.
+    listed: Option<(String, u64)>,
+}
 
 impl Plugin for S3 {
     type Config = Config;
@@ -25,7 +32,7 @@ impl Plugin for S3 {
     }
 
     fn new(config: Config) -> Result<Self, Failure> {
-        Ok(Self(Rc::new(Bucket(config))))
+        Ok(Self { bucket: Rc::new(Bucket(config)), listed: None })
     }
 }
 
@@ -33,28 +40,44 @@ impl Blobs for S3 {
     type Writer = Upload;
 
     fn create(&mut self, name: &str) -> Result<Upload, Failure> {
-        let now = self.0.abort_unfinished()?;
-        let key = self.0.key(name);
-        match self.0.objects(name)?.iter().any(|(known, _)| known == name) {
-            true => Err(Failure::Permanent(format!("{key} is there already"))),
-            false => Ok(Upload::new(Rc::clone(&self.0), key, now)),
+        let (key, listed) = (self.bucket.key(name), self.bucket.objects(name)?);
+        if listed.blobs.iter().any(|(known, _)| known == name) {
+            return Err(Failure::Permanent(format!("{key} is there already")));
         }
+        let now = listed.now?;
+        // It is no reason to take no backup.
+        if let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
+            self.bucket.abort_unfinished(now)
+        {
+            log::warn("unfinished uploads can't be cleaned up", &[("reason", &why)]);
+        }
+        Ok(Upload::new(Rc::clone(&self.bucket), key, now))
     }
 
     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure> {
-        self.0.objects(prefix)
+        let blobs = self.bucket.objects(prefix)?.blobs;
+        self.listed = blobs.last().cloned();
+        Ok(blobs)
     }
 
     fn get(&mut self, name: &str, offset: u64, max: u32) -> Result<Vec<u8>, Failure> {
-        let range = format!("bytes={offset}-{}", offset + u64::from(max.max(1)) - 1);
-        let headers = vec![("range".into(), range)];
-        let answer = self.0.find("GET", &self.0.key(name), headers)?;
-        answer.map(|answer| answer.body).ok_or_else(|| Failure::Permanent(format!("{name} is not in the bucket")))
+        let size_of = |(known, size): &(String, u64)| (known == name).then_some(*size);
+        let size = match self.listed.as_ref().and_then(size_of) {
+            Some(size) => Some(size),
+            None => self.list(name)?.iter().find_map(size_of),
+        };
+        let size = size.ok_or_else(|| Failure::Permanent(format!("{name} is not in the bucket")))?;
+        if offset >= size || max == 0 {
+            return Ok(Vec::new());
+        }
+        let (key, max) = (self.bucket.key(name), u64::from(max));
+        let headers = vec![("range".into(), format!("bytes={offset}-{}", offset + max - 1))];
+        self.bucket.ask(&Call { headers, ..Call::new("GET", &key, "") }, |answer| answer.piece(offset, max, size))
     }
 
     fn delete(&mut self, name: &str) -> Result<(), Failure> {
-        let key = self.0.key(name);
-        let Some(object) = self.0.find("HEAD", &key, Vec::new())? else { return Ok(()) };
+        let key = self.bucket.key(name);
+        let Some(object) = self.bucket.head(&key)? else { return Ok(()) };
         let until = object.header("x-amz-object-lock-retain-until-date").and_then(Moment::of_list);
         if let Some(until) = until.filter(|until| object.now().is_ok_and(|now| now < *until)) {
             return Err(Failure::Permanent(format!("{name} is locked until {}", until.text())));
@@ -62,7 +85,7 @@ impl Blobs for S3 {
         // Without its version, an object of a bucket with versions would only be hidden.
         let version =
             object.header("x-amz-version-id").map(|version| format!("?versionId={}", escaped(version, false)));
-        self.0.ask("DELETE", &key, &version.unwrap_or_default(), Vec::new(), Vec::new()).map(|_| ())
+        self.bucket.delete(&key, &version.unwrap_or_default())
     }
 }
 

@@ -5,17 +5,17 @@ use std::{mem, rc::Rc};
 use kuorum_plugin_sdk::{Failure, backup_target::BlobWriter, host::log};
 
 use crate::{
-    bucket::{Bucket, Headers, element, error_code, escaped},
-    config::Lock,
+    answer::{Answer, unfit},
+    bucket::{Bucket, Call, Headers, escaped},
+    config::{Encryption, Lock},
     moment::Moment,
+    xml::{element, unescaped},
 };
 
 const MIB: usize = 1 << 20;
 
 /// Parts that one object can have.
 const PARTS_MAX: usize = 10_000;
-/// How often a part is sent to a busy server. The host makes a pause each time.
-const PART_ATTEMPTS_MAX: usize = 3;
 /// Bytes of a date down to its second: 2026-12-19T18:20:00.
 const SECOND_BYTES: usize = 19;
 
@@ -28,6 +28,8 @@ pub struct Upload {
     /// The server's name for an upload in parts. `None` while all fits into one.
     id: Option<String>,
     parts: Vec<Part>,
+    /// Bytes in all parts.
+    sent: u64,
     begun: Moment,
 }
 
@@ -38,35 +40,35 @@ struct Part {
 
 impl Upload {
     pub(crate) fn new(bucket: Rc<Bucket>, key: String, begun: Moment) -> Self {
-        Self { bucket, key, rest: Vec::new(), id: None, parts: Vec::new(), begun }
+        Self { bucket, key, rest: Vec::new(), id: None, parts: Vec::new(), sent: 0, begun }
     }
 
     fn part_bytes(&self) -> usize {
         self.bucket.0.part_mib as usize * MIB
     }
 
-    /// The lock that the object gets, as headers.
-    fn lock(&self) -> Headers {
-        let Some(Lock { mode, days }) = self.bucket.0.lock else { return Vec::new() };
-        let until = self.begun.plus_days(days).text();
-        vec![
-            ("x-amz-object-lock-mode".into(), mode.as_str().into()),
-            ("x-amz-object-lock-retain-until-date".into(), until),
-        ]
+    /// The headers that give the object its encryption and its lock.
+    fn properties(&self) -> Headers {
+        let mut headers = self.bucket.0.encryption.as_ref().map(Encryption::headers).unwrap_or_default();
+        if let Some(Lock { mode, days }) = self.bucket.0.lock {
+            headers.push(("x-amz-object-lock-mode".into(), mode.as_str().into()));
+            headers.push(("x-amz-object-lock-retain-until-date".into(), self.begun.plus_days(days).text()));
+        }
+        headers
     }
 
     fn begin_parts(&mut self) -> Result<String, Failure> {
-        let mut headers = self.lock();
+        let mut headers = self.properties();
         if self.bucket.0.checksums {
             headers.push(("x-amz-checksum-algorithm".into(), "CRC32C".into()));
         }
-        let answer = self.bucket.ask("POST", &self.key, "?uploads", headers, Vec::new())?;
-        let id = element(answer.text()?, "UploadId").map(str::to_string);
-        let id = id.ok_or_else(|| Failure::Permanent("the server begins no upload, and does not say why".into()))?;
+        let id = self.bucket.ask(&Call { headers, ..Call::new("POST", &self.key, "?uploads") }, |answer| {
+            element(answer.accepted()?.text(), "UploadId").map(unescaped).ok_or_else(|| unfit("has no UploadId"))
+        })?;
         Ok(self.id.insert(id).clone())
     }
 
-    fn send_part(&mut self, bytes: Vec<u8>) -> Result<(), Failure> {
+    fn send_part(&mut self, body: &[u8]) -> Result<(), Failure> {
         let id = match &self.id {
             Some(id) => id.clone(),
             None => self.begin_parts()?,
@@ -77,20 +79,13 @@ impl Upload {
                 "the backup has more than {PARTS_MAX} parts; make `part_mib` larger"
             )));
         }
-        let checksum = self.bucket.checksum(&bytes);
         let query = format!("?partNumber={number}&uploadId={}", escaped(&id, false));
-        let send = || self.bucket.ask_with("PUT", &self.key, &query, checksum.clone(), &bytes);
-        // A busy server refuses one part of a thousand. All of the others would be lost.
-        let mut answer = send();
-        for _ in 1..PART_ATTEMPTS_MAX {
-            if !matches!(answer, Err(Failure::Transient(_))) {
-                break;
-            }
-            answer = send();
-        }
-        let answer = answer?;
-        let tag = answer.header("etag").unwrap_or_default().to_string();
-        self.parts.push(Part { tag, checksum });
+        let call = Call { headers: self.bucket.checksum(body), body, ..Call::new("PUT", &self.key, &query) };
+        let tag = self.bucket.ask(&call, |answer| {
+            answer.accepted()?.header("etag").map(str::to_string).ok_or_else(|| unfit("has no ETag"))
+        })?;
+        self.parts.push(Part { tag, checksum: call.headers });
+        self.sent += body.len() as u64;
         Ok(())
     }
 
@@ -103,18 +98,24 @@ impl Upload {
         };
         let parts: String = self.parts.iter().enumerate().map(part).collect();
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into_bytes();
-        let answer =
-            self.bucket.ask("POST", &self.key, &format!("?uploadId={}", escaped(id, false)), Vec::new(), body)?;
-        // The server may begin its answer before it knows.
-        match error_code(&answer.body) {
-            "" => Ok(()),
-            code => Err(Failure::Permanent(format!("the server can't join the parts: {code}"))),
+        let query = format!("?uploadId={}", escaped(id, false));
+        let call = Call { body: &body, ..Call::new("POST", &self.key, &query) };
+        match self.bucket.ask(&call, |answer| answer.document("CompleteMultipartUpload")) {
+            // An attempt whose answer was lost may have worked. The next one finds no upload then.
+            Err(failure) if !self.is_stored() => Err(failure),
+            _ => Ok(()),
         }
+    }
+
+    /// Whether the server lists the object with all its bytes.
+    fn is_stored(&self) -> bool {
+        let name = &self.key[self.bucket.0.prefix.len()..];
+        self.bucket.objects(name).is_ok_and(|listed| listed.blobs.contains(&(name.to_string(), self.sent)))
     }
 
     /// Whether a lock lasts at least so long. No server makes one shorter.
     fn is_locked(&self, key: &str, until: &str) -> Result<bool, Failure> {
-        let found = self.bucket.find("HEAD", key, Vec::new())?;
+        let found = self.bucket.head(key)?;
         let lasts = found.as_ref().and_then(|found| found.header("x-amz-object-lock-retain-until-date"));
         // Both begin with the same form of a date, down to the second.
         Ok(lasts
@@ -127,15 +128,16 @@ impl Upload {
         let Some(Lock { mode, days }) = self.bucket.0.lock else { return Ok(()) };
         let (mode, until) = (mode.as_str(), self.begun.plus_days(days).text());
         let body = format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
-        let all = self.bucket.objects("")?;
+        let all = self.bucket.objects("")?.blobs;
         let mut name = self.key.as_str();
         // Each backup is gone through once at most, whatever their names say.
         for _ in 0..all.len() {
             let Some(base) = name.rsplit('@').next().filter(|base| !base.is_empty()) else { break };
             let begin = format!("{base}@");
             let Some((found, _)) = all.iter().find(|(name, _)| name.starts_with(&begin)) else { break };
-            let (body, key) = (body.clone().into_bytes(), self.bucket.key(found));
-            let locked = self.bucket.ask("PUT", &key, "?retention", self.bucket.checksum(&body), body);
+            let (body, key) = (body.as_bytes(), self.bucket.key(found));
+            let call = Call { headers: self.bucket.checksum(body), body, ..Call::new("PUT", &key, "?retention") };
+            let locked = self.bucket.ask(&call, Answer::accepted);
             if locked.is_err() && !self.is_locked(&key, &until)? {
                 locked?;
             }
@@ -152,9 +154,12 @@ impl BlobWriter for Upload {
             self.rest.reserve_exact(part_bytes + MIB);
         }
         self.rest.extend_from_slice(chunk);
-        if self.rest.len() >= part_bytes {
-            let part = mem::take(&mut self.rest);
-            self.send_part(part)?;
+        // Cloudflare R2 joins parts only if all but the last have one size.
+        while self.rest.len() >= part_bytes {
+            let mut rest = mem::take(&mut self.rest);
+            self.send_part(&rest[..part_bytes])?;
+            rest.drain(..part_bytes);
+            self.rest = rest;
         }
         Ok(())
     }
@@ -164,10 +169,10 @@ impl BlobWriter for Upload {
         self.lock_bases()?;
         let rest = mem::take(&mut self.rest);
         if self.id.is_none() {
-            let headers = [self.lock(), self.bucket.checksum(&rest)].concat();
-            self.bucket.ask("PUT", &self.key, "", headers, rest)?;
+            let headers = [self.properties(), self.bucket.checksum(&rest)].concat();
+            self.bucket.ask(&Call { headers, body: &rest, ..Call::new("PUT", &self.key, "") }, Answer::accepted)?;
         } else if !rest.is_empty() {
-            self.send_part(rest)?;
+            self.send_part(&rest)?;
         }
         if let Some(id) = self.id.clone() {
             self.join(&id)?;

@@ -29,6 +29,19 @@ fn server(mut answer: impl FnMut(&Request) -> (u16, &'static str) + 'static) -> 
     asked
 }
 
+/// The answer of an empty bucket that takes everything.
+fn answer(request: &Request) -> (u16, &'static str) {
+    match request.method {
+        "GET" if request.path.contains("?uploads") => {
+            (200, "<ListMultipartUploadsResult></ListMultipartUploadsResult>")
+        }
+        "GET" => (200, "<ListBucketResult></ListBucketResult>"),
+        "POST" if request.path.ends_with("?uploads") => (200, "<UploadId>u/1</UploadId>"),
+        "POST" => (200, "<CompleteMultipartUploadResult></CompleteMultipartUploadResult>"),
+        _ => (200, ""),
+    }
+}
+
 fn keep(s3: &mut S3, base: Option<&str>, pieces: usize) -> Result<(), Failure> {
     let meta = Meta { id: "b2".into(), base: base.map(str::to_string), revision: 7, ..Meta::default() };
     let mut upload = s3.begin(meta)?;
@@ -43,15 +56,17 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
     let config = r#"{"bucket": "backups", "prefix": "a/", "lock": {"mode": "compliance", "days": 7}}"#;
     let mut s3: S3 = testing::plugin(config);
     let asked = server(|request| match request.path.contains("list-type") && request.path.ends_with("=a%2F") {
-        true => (200, "<Contents><Key>a/b1@3@0@0@@</Key><Size>5</Size></Contents>"),
-        false => (200, ""),
+        true => {
+            (200, "<ListBucketResult><Contents><Key>a/b1@3@0@0@@</Key><Size>5</Size></Contents></ListBucketResult>")
+        }
+        false => answer(request),
     });
     keep(&mut s3, Some("b1"), 1).expect("all is answered");
     let lock = "x-amz-object-lock-mode=COMPLIANCE x-amz-object-lock-retain-until-date=2026-12-26T18:20:00Z";
     let expected = [
-        "GET /backups?uploads&prefix=a%2F 0".to_string(),
-        "GET /backups?list-type=2&prefix=a%2Fb2%407%400%400%40%40b1 0".to_string(),
-        "GET /backups?list-type=2&prefix=a%2F 0".to_string(),
+        "GET /backups?list-type=2&delimiter=%2F&prefix=a%2Fb2%407%400%400%40%40b1 0".to_string(),
+        "GET /backups?uploads&delimiter=%2F&prefix=a%2F 0".to_string(),
+        "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),
         "PUT /backups/a/b1%403%400%400%40%40?retention 101 x-amz-checksum-crc32c=j+wUxQ==".to_string(),
         format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} x-amz-checksum-crc32c=FCmMEg=="),
     ];
@@ -61,9 +76,6 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
 #[test]
 fn a_large_backup_is_sent_in_parts_and_aborted_if_one_fails() {
     let mut s3: S3 = testing::plugin(r#"{"bucket": "backups", "part_mib": 5, "checksums": false}"#);
-    fn answer(request: &Request) -> (u16, &'static str) {
-        if request.path.ends_with("?uploads") { (200, "<UploadId>u/1</UploadId>") } else { (200, "") }
-    }
     let asked = server(answer);
     keep(&mut s3, None, 6).expect("all is answered");
     let key = "/backups/b2%407%400%400%40%40";
@@ -85,23 +97,51 @@ fn a_large_backup_is_sent_in_parts_and_aborted_if_one_fails() {
 }
 
 #[test]
+fn a_virtual_host_leaves_the_bucket_out_and_each_new_object_asks_for_encryption() {
+    let mut s3: S3 = testing::plugin(
+        r#"{"bucket": "backups", "virtual_host": true, "part_mib": 5, "checksums": false,
+            "encryption": {"mode": "aws:kms", "kms_key_id": "alias/k"}}"#,
+    );
+    let asked = server(answer);
+    keep(&mut s3, None, 1).and_then(|()| keep(&mut s3, None, 5)).expect("all is answered");
+    let (key, encryption) = ("/b2%407%400%400%40%40", "x-amz-server-side-encryption");
+    let encryption = format!("{encryption}=aws:kms {encryption}-aws-kms-key-id=alias/k");
+    let asked = asked.take();
+    assert_eq!(asked[1..3], ["GET /?uploads&delimiter=%2F&prefix= 0".into(), format!("PUT {key} {MIB} {encryption}")]);
+    let part = format!("PUT {key}?partNumber=1&uploadId=u%2F1 {}", 5 * MIB);
+    assert_eq!(asked[5..7], [format!("POST {key}?uploads 0 {encryption}"), part]);
+
+    server(|_| (200, "<ListBucketResult><Name>other</Name></ListBucketResult>"));
+    let why = "the granted host is the bucket other, and not backups";
+    assert_eq!(s3.list_objects(), Err(Failure::Permanent(why.into())));
+}
+
+#[test]
 fn a_refusal_says_why() {
     let mut s3: S3 = testing::plugin(r#"{"bucket": "backups"}"#);
     for (status, body, expected) in [
         (404, "<Error><Code>NoSuchBucket</Code></Error>", "the server refuses with NoSuchBucket"),
         (403, "", "the server answers with status 403"),
         (307, "", "the server sends its callers elsewhere, which is not granted"),
+        (
+            301,
+            "<Error><Code>PermanentRedirect</Code><Endpoint>b.example</Endpoint><Region>eu-west-1</Region></Error>",
+            "the server sends its callers elsewhere (b.example), which is not granted; the bucket is in the region eu-west-1: \
+             use it in the server's URL and in the credentials",
+        ),
     ] {
-        server(move |_| (status, body));
+        let asked = server(move |_| (status, body));
         assert_eq!(s3.list_objects(), Err(Failure::Permanent(expected.into())));
+        assert_eq!(asked.borrow().len(), 1, "no retry helps");
     }
 }
 
 #[test]
 fn a_wrong_configuration_is_told_by_field() {
     let errors = testing::config_errors::<S3>(
-        r#"{"bucket": "B", "prefix": "../a", "part_mib": 4, "lock": {"mode": "governance", "days": 0}}"#,
+        r#"{"bucket": "B", "prefix": "../a", "part_mib": 4, "lock": {"mode": "governance", "days": 0},
+            "encryption": {"mode": "SSE-C", "kms_key_id": ""}}"#,
     );
     let fields: Vec<&str> = errors.iter().filter_map(|error| error.split(':').next()).collect();
-    assert_eq!(fields, ["bucket", "prefix", "part_mib", "lock.days"]);
+    assert_eq!(fields, ["bucket", "prefix", "part_mib", "lock.days", "encryption.mode", "encryption.kms_key_id"]);
 }

@@ -6,6 +6,7 @@
 //! A file on its way has a name that begins with a dot, which plugins can neither use nor see, and a lock. What a killed
 //! process left has no lock, and goes with the next file that is begun in its directory.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -19,6 +20,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use crate::clock::date;
 use crate::files::room;
 use crate::files::unsynced::Unsynced;
 use crate::plugin::bindings::kuorum::policy::files::{Entry, FsError};
@@ -27,8 +29,7 @@ use crate::plugin::bindings::kuorum::policy::files::{Entry, FsError};
 const DEPTH_MAX: usize = 8;
 /// Bytes of one part, the most that file systems take, less those that are added to the name of a file on its way.
 const NAME_BYTES_MAX: usize = 220;
-/// Files in one list, and the bytes of their paths together. Where there is more, the last ones in order count. Backups are named
-/// by time, so these are the newest.
+/// Files in one list, and the bytes of their paths together. Where there is more, see [`Last`].
 const ENTRIES_MAX: usize = 100_000;
 const PATHS_BYTES_MAX: usize = 48 << 20;
 /// Bytes of one read.
@@ -109,8 +110,7 @@ impl Directory {
     pub(in crate::plugin) fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
         let mut last = Last::new(ENTRIES_MAX);
         list_below(&self.top()?, "", under, DEPTH_MAX, &mut last)?;
-        let entry = |(path, (bytes, modified_ms))| Entry { path, bytes, modified_ms };
-        Ok(last.entries.into_iter().map(entry).collect())
+        Ok(last.into_entries())
     }
 
     /// Opens the directory anew each time. Another disk may have been mounted there.
@@ -149,9 +149,11 @@ impl Drop for Writer {
     }
 }
 
-/// The last files in the order of their paths, with their sizes and times.
+/// The files that a list keeps, with their sizes and times. Backups are named by time, so the last in order are the newest.
+/// Where the directory is shared, foreign names are dropped first, and then the backups in deeper folders.
 struct Last {
-    entries: BTreeMap<String, (u64, u64)>,
+    /// The key has whether a file is named like a backup, its depth, and its path.
+    entries: BTreeMap<(bool, Reverse<usize>, String), (u64, u64)>,
     entries_max: usize,
     paths_bytes: usize,
 }
@@ -163,11 +165,20 @@ impl Last {
 
     fn add(&mut self, path: String, facts: (u64, u64)) {
         self.paths_bytes += path.len();
-        self.entries.insert(path, facts);
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let is_backup = name.split_once("-r").is_some_and(|(time, _)| date::parse_compact(time).is_some());
+        self.entries.insert((is_backup, Reverse(path.matches('/').count()), path), facts);
         while self.entries.len() > self.entries_max || self.paths_bytes > PATHS_BYTES_MAX {
-            let Some((first, _)) = self.entries.pop_first() else { return };
+            let Some(((.., first), _)) = self.entries.pop_first() else { return };
             self.paths_bytes -= first.len();
         }
+    }
+
+    fn into_entries(self) -> Vec<Entry> {
+        let entry = |((_, _, path), (bytes, modified_ms))| Entry { path, bytes, modified_ms };
+        let mut entries: Vec<Entry> = self.entries.into_iter().map(entry).collect();
+        entries.sort_by(|one, other| one.path.cmp(&other.path));
+        entries
     }
 }
 
@@ -323,11 +334,21 @@ mod tests {
             last.add(path.to_owned(), (1, 1));
         }
         assert_eq!(
-            (last.entries.keys().map(String::as_str).collect::<Vec<_>>(), last.paths_bytes),
+            (last.entries.keys().map(|(.., path)| path.as_str()).collect::<Vec<_>>(), last.paths_bytes),
             (vec!["b3", "b4"], 4)
         );
         last.add("b".repeat(PATHS_BYTES_MAX), (1, 1));
         assert_eq!((last.entries.len(), last.paths_bytes), (1, PATHS_BYTES_MAX));
+    }
+
+    #[test]
+    fn foreign_files_push_no_backup_out_of_a_list() {
+        let backups = ["20261219T182000123Z-r7-full@7", "20261219T183000000Z-r8-increment@8"];
+        let mut last = Last::new(2);
+        for path in [backups[1], "logs/1", "other/20261220T000000000Z-r1-full@1", backups[0], "zebra"] {
+            last.add(path.to_owned(), (1, 1));
+        }
+        assert_eq!(last.into_entries().into_iter().map(|entry| entry.path).collect::<Vec<_>>(), backups);
     }
 
     #[test]

@@ -14,8 +14,8 @@ const HEAD_BYTES: usize = 8;
 /// Kind and payload of one frame. An append holds some mebibytes of entries, or a single larger one; a request of more than
 /// this many bytes can't be replicated.
 pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
-/// Bytes asked for in one read.
-const READ_BYTES: usize = 256 << 10;
+/// Bytes asked for in one read. Few under the fuzzer, whose short inputs then make the buffer grow and move.
+const READ_BYTES: usize = if cfg!(fuzzing) { 32 } else { 256 << 10 };
 /// A buffer that has grown beyond this for one large frame is given back afterwards.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 

@@ -98,8 +98,11 @@ pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     let document =
         yaml::parse(&text).map_err(|error| reader.refuse(error.line, &format!("this is not YAML: {}", error.cause)))?;
     document.dropped.iter().try_for_each(|dropped| reader.dropped(dropped))?;
-    if let Some(root) = document.root.filter(|root| !root.is_null()) {
-        reader.root(&root)?;
+    match document.root.filter(|root| !root.is_null()) {
+        Some(root) => reader.root(&root)?,
+        None => {
+            reader.settings.warn("the config file is empty, so all defaults count", vec![("path", path.to_owned())])
+        }
     }
     Ok(reader.settings)
 }

@@ -415,7 +415,7 @@ fn a_file_is_read_as_etcd_reads_it() {
     let unknown: Vec<_> = warnings.iter().filter(|warning| warning.message.contains("unknown key")).collect();
     assert_eq!(unknown.len(), 1);
     assert_eq!(unknown[0].fields[0], ("key", "no-such-key".to_owned()));
-    served_from_file("");
+    assert_eq!(served_from_file("# name: n1").1[0].message, "the config file is empty, so all defaults count");
 }
 
 #[test]

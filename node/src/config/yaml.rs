@@ -123,6 +123,9 @@ impl Composer<'_> {
             let line = self.text.lines().nth(usize::try_from(index).unwrap_or(usize::MAX)).unwrap_or_default();
             let hint = match error.context().zip(error.context_mark()) {
                 _ if line.trim_start_matches(' ').starts_with('\t') => "; indent with spaces, not tabs".to_owned(),
+                _ if self.text.contains('\u{a0}') => {
+                    "; the file has no-break spaces, which YAML takes for letters".to_owned()
+                }
                 Some((context, mark)) if !context.is_empty() && mark.line != index => {
                     format!(" {context} that begins in line {}", mark.line + 1)
                 }

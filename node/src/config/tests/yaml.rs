@@ -125,6 +125,7 @@ fn what_is_not_yaml_is_refused_with_its_line() {
         ("name: n1\ndata-dir: *dir\n", "line 2: this is not YAML: no anchor &dir"),
         ("name: n1\ndata-dir: a\u{1b}b\n", "line 2: this is not YAML: control characters"),
         ("name: {{ name }}\n", "line 1: this is not YAML: a key is a section"),
+        ("name:\u{a0}n1\ndata-dir: d\n", "the file has no-break spaces"),
         ("<<: text\n", "line 1: this is not YAML: << merges a section"),
         (&"[".repeat(1_000), "values nest more than 64 deep"),
         (&format!("k0: &a0 x\n{chain}"), "line 66: this is not YAML: values nest more than 64 deep"),

@@ -125,8 +125,8 @@ impl Audit {
             code: entry.code,
             took_us: entry.took.map(|took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
         };
-        let mut line = serde_json::to_vec(&line).expect("numbers and texts are always JSON");
-        line.push(b'\n');
+        let line = serde_json::to_string(&line).expect("numbers and texts are always JSON");
+        let line = [trace::escaped(&line).as_bytes(), b"\n"].concat();
         let bytes = line.len();
         if counts.waiting_bytes.fetch_add(bytes, Ordering::Relaxed) > WAITING_BYTES_MAX {
             counts.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);

@@ -17,9 +17,9 @@ use std::io::{self, Write as _};
 use anyhow::Context as _;
 use tokio::runtime::Builder;
 
-/// Writes a line to standard error. A reader that has gone away ends no command.
+/// Writes a line to standard error, with control characters escaped. A reader that has gone away ends no command.
 pub fn say(line: &str) {
-    writeln!(io::stderr(), "{line}").ok();
+    writeln!(io::stderr(), "{}", crate::trace::escaped_lines(line)).ok();
 }
 
 /// Does the work of a command that speaks to others.

@@ -9,6 +9,7 @@
 //! can't be written is dropped, since there is no better place to say so.
 
 mod bridge;
+mod escape;
 mod journal;
 mod line;
 mod outlet;
@@ -24,6 +25,7 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 
+pub(crate) use escape::{escaped, escaped_lines};
 pub(crate) use line::time;
 pub use line::{Field, FieldValue, Shown};
 use outlet::Outlet;

@@ -229,7 +229,7 @@ fn a_connection_that_breaks_is_told_as_one() {
 fn texts_of_plugins_break_no_table_and_are_whole_in_json() {
     block_on(async {
         let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        let description = "one\ntwo\u{1b}[31m \u{7f}\u{85} three";
+        let description = "one\ntwo\u{1b}[31m \u{7f}\u{85} three\u{202e}";
         let manifest = json!({
             "name": "guard", "version": "1", "description": description,
             "admission": {"match": [{"ops": ["put"], "prefix": "/"}]},
@@ -237,9 +237,11 @@ fn texts_of_plugins_break_no_table_and_are_whole_in_json() {
         let file = write_file(&cluster, "texts", &PluginFile::golden("c-guard").with_manifest(&manifest));
         load(&cluster, 0, &file, &["--config-json", "{\n  \"a\":\n 1}"]).json();
         assert_eq!(inspected(&cluster, 0, "guard")["candidate"]["here"]["description"], description);
+        let as_json = ask(&cluster.members[0], &["inspect", "guard"]).out;
+        assert!(as_json.contains(r"\u001b[31m \u007f\u0085 three\u202e"), "{as_json}");
         let shown = plugin(&["inspect", "guard", "--endpoints", &cluster.members[0].endpoint()]);
         assert_eq!((shown.code, shown.out.replace('\n', "").contains(char::is_control)), (0, false), "{shown:?}");
-        assert!(shown.out.lines().any(|line| line.ends_with(" one two [31m    three")), "{shown:?}");
+        assert!(shown.out.lines().any(|line| line.ends_with(" one two [31m    three\\u202e")), "{shown:?}");
         assert!(shown.out.lines().any(|line| line.ends_with(" {\"a\":1}")), "{shown:?}");
     });
 }

@@ -98,3 +98,19 @@ fn calls_are_noted_whichever_way_they_come_in() {
         ]
     );
 }
+
+#[test]
+fn control_characters_of_callers_are_escaped() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let file = member.home().join("audit");
+    member.flags.extend([format!("--audit-log={}", file.display()), "--audit-rules=call=Auth".to_owned()]);
+    member.start();
+    let name = "a\u{1b}\u{7f}\u{9b}\u{202e}\u{2028}ä";
+    block_on(async { log_in(&member.ready().await.channel, name, "").await.unwrap_err() });
+    assert_eq!(
+        noted(&member, "audit", 1),
+        [format!("- Authenticate [{}] FailedPrecondition", serde_json::json!({"name": name}))]
+    );
+    let text = std::fs::read_to_string(file).unwrap();
+    assert!(text.contains(r"a\u001b\u007f\u009b\u202e\u2028ä"), "{text}");
+}

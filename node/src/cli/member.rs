@@ -52,6 +52,6 @@ pub fn run(
 
 fn print(text: &str) -> ExitCode {
     // A reader that has closed the pipe has seen enough.
-    io::stdout().write_all(text.as_bytes()).ok();
+    io::stdout().write_all(crate::trace::escaped_lines(text).as_bytes()).ok();
     ExitCode::SUCCESS
 }

@@ -76,7 +76,7 @@ fn carry_out(action: Action) -> anyhow::Result<()> {
             output::restored(&restore_and_remove(|| server::open_snapshot(&from), &work_dir)?, format)
         }
     };
-    match io::stdout().write_all(text.as_bytes()) {
+    match io::stdout().write_all(crate::trace::escaped_lines(&text).as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(error).context("standard output can't be written")
         }

@@ -204,6 +204,7 @@ pub(super) fn end_if_opening(panic: &str) {
         false => "--initial-cluster names no other member that may have the data: name them, or restore a backup",
     };
     crate::trace::flush();
-    writeln!(io::stderr(), "kuorum: {}: {found}; {advice}", opening.data_dir.display()).ok();
+    let line = format!("kuorum: {}: {found}; {advice}", opening.data_dir.display());
+    writeln!(io::stderr(), "{}", crate::trace::escaped(&line)).ok();
     std::process::exit(1);
 }

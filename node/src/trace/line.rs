@@ -1,4 +1,4 @@
-//! The text of a log line, byte for byte as zap's encoders with etcd's settings write it.
+//! The text of a log line, as zap's encoders with etcd's settings write it. More characters are escaped here.
 //!
 //! The module is pure. Time and caller are arguments.
 
@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{Caller, Level, LogFormat};
+use super::{Caller, Level, LogFormat, escaped};
 
 /// A name and a borrowed value.
 pub struct Field<'a> {
@@ -158,7 +158,7 @@ fn build_console(out: &mut Vec<u8>, event: &Event<'_>) {
             event.level.as_str(),
             short_path(event.caller.file),
             event.caller.line,
-            event.message
+            escaped(event.message)
         ),
     );
     if event.fields.is_empty() {
@@ -207,22 +207,18 @@ fn push_string(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
     out.push(b'"');
 }
 
-/// Writes text with the escapes that JSON needs in a string.
+/// Writes text with the escapes that JSON needs in a string, and those that terminals need.
 struct Escaped<'a>(&'a mut Vec<u8>);
 
 impl fmt::Write for Escaped<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        for byte in text.bytes() {
-            match byte {
-                b'"' => self.0.extend_from_slice(b"\\\""),
-                b'\\' => self.0.extend_from_slice(b"\\\\"),
-                b'\n' => self.0.extend_from_slice(b"\\n"),
-                b'\r' => self.0.extend_from_slice(b"\\r"),
-                b'\t' => self.0.extend_from_slice(b"\\t"),
-                0..0x20 => push_display(self.0, format_args!("\\u{byte:04x}")),
-                _ => self.0.push(byte),
-            }
+        let mut rest = text;
+        while let Some(at) = rest.find(['"', '\\', '\n', '\r', '\t']) {
+            self.0.extend_from_slice(escaped(&rest[..at]).as_bytes());
+            self.0.extend(rest.as_bytes()[at].escape_ascii());
+            rest = &rest[at + 1..];
         }
+        self.0.extend_from_slice(escaped(rest).as_bytes());
         Ok(())
     }
 }
@@ -313,6 +309,11 @@ mod tests {
         let line = check(LogFormat::Json, "a \"quoted\"\n\\ line\u{1}", &[Field::new("none", &None::<u64>)]);
         assert!(line.contains(r#""msg":"a \"quoted\"\n\\ line\u0001","none":null}"#), "{line}");
         serde_json::from_str::<serde_json::Value>(&line).expect("JSON");
+        for format in [LogFormat::Json, LogFormat::Console] {
+            let foreign = "\u{1b}\u{7f}\u{9b}\u{202e}";
+            let line = check(format, foreign, &[Field::new(foreign, &foreign)]);
+            assert_eq!(line.matches(r"\u001b\u007f\u009b\u202e").count(), 3, "{line}");
+        }
         // Plugins choose names too.
         let name = "a\":1,\"msg\":\"forged\\";
         let line = check(LogFormat::Json, "said", &[Field::new(name, &2u64)]);

@@ -9,16 +9,16 @@ use kuorum_proto::kuorum::v1::{
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use time::OffsetDateTime;
 
 use super::outside;
+use crate::trace::escaped;
 
 /// Columns stand this far apart.
 const GAP: usize = 2;
 
-/// Makes a foreign text fit for a line of a terminal. Each control character becomes a space.
+/// Makes a foreign text fit for a line of a terminal. Control characters become spaces, and bidi controls are escaped.
 pub(super) fn fit(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    escaped(&text.replace(char::is_control, " ")).into_owned()
 }
 
 /// Writes a foreign text to standard error, as a line.
@@ -39,10 +39,10 @@ pub(in crate::cli) fn check_written() -> io::Result<()> {
     FAILURE.lock().take().map_or(Ok(()), Err)
 }
 
-/// Writes a line. Returns whether that worked. If not, [`check_written`] has the error.
+/// Writes a line, with control characters escaped. Returns whether that worked. If not, [`check_written`] has the error.
 pub(super) fn try_line(text: &str) -> bool {
     let mut out = io::stdout();
-    let outcome = writeln!(out, "{text}").and_then(|()| out.flush());
+    let outcome = writeln!(out, "{}", escaped(text)).and_then(|()| out.flush());
     let is_written = outcome.is_ok();
     if let Err(error) = outcome
         && error.kind() != io::ErrorKind::BrokenPipe
@@ -52,13 +52,14 @@ pub(super) fn try_line(text: &str) -> bool {
     is_written
 }
 
-/// Writes an object on one line for programs, with every letter as it is.
+/// Writes an object on one line for programs. Escapes leave its meaning as it is.
 pub(in crate::cli) fn json(value: &Value) {
     try_line(&value.to_string());
 }
 
 /// Writes rows of equal length as a table.
 pub(in crate::cli) fn table(rows: Vec<Vec<String>>) {
+    let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| fit(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     for row in &rows {
@@ -155,18 +156,6 @@ pub(super) fn author(change: &PluginChange) -> &str {
     }
 }
 
-/// Day and time in UTC, to the minute.
-pub(super) fn date_text(unix_ms: u64) -> String {
-    let seconds = i64::try_from(unix_ms / 1_000).unwrap_or(i64::MAX);
-    match OffsetDateTime::from_unix_timestamp(seconds) {
-        Ok(at) => {
-            let (year, month, day) = at.to_calendar_date();
-            format!("{year}-{:02}-{day:02} {:02}:{:02}", u8::from(month), at.hour(), at.minute())
-        }
-        Err(_) => "at an unknown time".to_owned(),
-    }
-}
-
 pub(super) fn keys(keys: &[Bytes]) -> Vec<String> {
     keys.iter().map(|key| key_text(key)).collect()
 }
@@ -213,13 +202,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_tells_who_and_when() {
+    fn a_change_tells_who() {
         let mut change = PluginChange { remote: "[::1]:4711".to_owned(), ..PluginChange::default() };
         assert_eq!(author(&change), "[::1]");
         change.user = "ann".to_owned();
         assert_eq!(author(&change), "ann");
-        assert_eq!(date_text(1_796_229_561_407), "2026-12-02 16:39");
-        assert_eq!(date_text(u64::MAX), "at an unknown time");
     }
 
     #[test]

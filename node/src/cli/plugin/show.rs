@@ -12,6 +12,7 @@ use super::connection::Connection;
 use super::output::{self, hex, member_label, mode_text};
 use super::outside;
 use super::quota::{decision_json, decision_text};
+use crate::clock::date;
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
@@ -56,7 +57,7 @@ fn row(plugin: &Plugin, standings: &[PluginStanding]) -> Vec<String> {
     }
     let changed = plugin.changes.last().map_or_else(
         || "-".to_owned(),
-        |last| format!("{} by {}, {}", last.change, output::author(last), output::date_text(last.at_ms)),
+        |last| format!("{} by {}, {}", last.change, output::author(last), date::text(last.at_ms)),
     );
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
@@ -105,7 +106,7 @@ fn change(change: &PluginChange) -> Vec<String> {
         "" => change.remote.clone(),
         user => format!("{user}, {}", change.remote),
     };
-    vec![format!("  {}", output::date_text(change.at_ms)), format!("{} {revision}", change.change), by]
+    vec![format!("  {}", date::text(change.at_ms)), format!("{} {revision}", change.change), by]
 }
 
 fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], standing: Option<&PluginStanding>) {

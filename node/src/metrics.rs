@@ -342,8 +342,8 @@ mod tests {
     #[test]
     fn every_method_is_shown_with_every_code_and_latency_only_if_extensive() {
         let basic = Metrics::new(false).render();
-        let watch = "grpc_server_handled_total{grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\",\
-                     grpc_method=\"Watch\",grpc_code=\"Canceled\"} 0";
+        let watch = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
+                     grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 0";
         assert!(basic.lines().any(|line| line == watch), "no line {watch} in:\n{basic}");
         let handled = basic.lines().filter(|line| line.starts_with("grpc_server_handled_total{"));
         assert_eq!(handled.count(), crate::method::Method::ALL.len() * method::CODES.len());

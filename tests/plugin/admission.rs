@@ -231,8 +231,8 @@ fn warnings_and_shadows_change_nothing() {
         put(&cluster, 0, "/warn/k", "v").await.unwrap();
         let metrics = crate::metrics(&cluster.members[0]);
         for line in [
-            "plugin_verdicts_total{plugin=\"warns\",mode=\"enforce\",verdict=\"warn\"} 2",
-            "plugin_verdicts_total{plugin=\"shadow\",mode=\"shadow\",verdict=\"deny\"} 1",
+            "plugin_verdicts_total{mode=\"enforce\",plugin=\"warns\",verdict=\"warn\"} 2",
+            "plugin_verdicts_total{mode=\"shadow\",plugin=\"shadow\",verdict=\"deny\"} 1",
             "plugin_shadow_differs_total{plugin=\"shadow\"} 1",
         ] {
             assert!(metrics.lines().any(|shown| shown == line), "{line} is not among\n{metrics}");

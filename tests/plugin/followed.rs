@@ -130,9 +130,9 @@ fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
         let shown = metrics(member);
         for series in [
             "plugin_quarantined{plugin=\"guard\"} 1",
-            "plugin_timeouts_total{plugin=\"guard\",budget=\"fuel\"} 5",
+            "plugin_timeouts_total{budget=\"fuel\",plugin=\"guard\"} 5",
             "plugin_traps_total{plugin=\"guard\"} 5",
-            "plugin_unjudged_requests_total{plugin=\"guard\",outcome=\"refused\"} 5",
+            "plugin_unjudged_requests_total{outcome=\"refused\",plugin=\"guard\"} 5",
         ] {
             assert!(shown.contains(series), "{series}: {shown}");
         }

@@ -197,7 +197,7 @@ fn a_slow_plugin_holds_up_nobody_else() {
             told.unwrap();
         }
         let counted = metrics(&cluster.members[0]);
-        let spared = "plugin_unjudged_requests_total{plugin=\"probe\",outcome=\"spared\"} ";
+        let spared = "plugin_unjudged_requests_total{outcome=\"spared\",plugin=\"probe\"} ";
         let line = counted.lines().find(|line| line.starts_with(spared)).expect("the series is there");
         assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
 

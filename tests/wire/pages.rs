@@ -159,7 +159,7 @@ fn the_hashes_that_members_ask_for_are_those_of_etcd() {
     });
 }
 
-/// The types and the series of a member's metrics, without their values. Labels are in order.
+/// The types and the series of a member's metrics, without their values. Labels stay in their order.
 fn series(member: &Member) -> BTreeSet<String> {
     let text = Answer::ask(member.client_port, "GET", "/metrics", "", b"").text();
     let named = text.lines().filter(|line| !line.starts_with("# HELP")).map(|line| {
@@ -171,9 +171,7 @@ fn series(member: &Member) -> BTreeSet<String> {
             return line.split(' ').next().unwrap_or_default().to_owned();
         };
         let (labels, _) = rest.rsplit_once('}').expect("labels end");
-        let mut labels: Vec<&str> = labels.split(',').collect();
-        labels.sort_unstable();
-        format!("{name}{{{}}}", labels.join(","))
+        format!("{name}{{{labels}}}")
     });
     named.collect()
 }

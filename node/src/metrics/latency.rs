@@ -29,8 +29,8 @@ pub(crate) struct Latencies {
 pub(crate) struct Histogram {
     name: &'static str,
     help: &'static str,
-    /// The text before the operation's name. Empty if all series are of one operation.
-    label: &'static str,
+    /// Writes the labels of an operation and its success, sorted by name.
+    labels: fn(&str, bool) -> String,
     first_us: u32,
     buckets: usize,
     /// Each place belongs to the first operation and outcome that came to it.
@@ -46,29 +46,29 @@ struct Series {
 
 impl Default for Latencies {
     fn default() -> Latencies {
-        let histogram = |name, help, label, first_us, buckets| {
+        let histogram = |name, help, labels: fn(&str, bool) -> String, first_us, buckets| {
             let series = [const { OnceLock::new() }; SERIES_MAX];
-            Histogram { name, help, label, first_us, buckets, series }
+            Histogram { name, help, labels, first_us, buckets, series }
         };
         Latencies {
             ranges: histogram(
                 "etcd_server_range_duration_seconds",
                 "Time a range read took in the store.",
-                "",
+                |_, success| format!("success=\"{success}\""),
                 100,
                 20,
             ),
             requests: histogram(
                 "etcd_server_request_duration_seconds",
                 "Time from a request to its answer.",
-                "type=",
+                |kind, success| format!("success=\"{success}\",type=\"{kind}\""),
                 1_000,
                 14,
             ),
             applies: histogram(
                 "etcd_server_apply_duration_seconds",
                 "Time to carry out a committed request.",
-                "version=\"v3\",op=",
+                |op, success| format!("op=\"{op}\",success=\"{success}\",version=\"v3\""),
                 100,
                 20,
             ),
@@ -108,7 +108,7 @@ impl Histogram {
     }
 
     fn append(&self, text: &mut String) {
-        let Histogram { name, help, label, .. } = self;
+        let Histogram { name, help, labels, .. } = self;
         let mut series = self.series.iter().filter_map(OnceLock::get).peekable();
         if series.peek().is_none() {
             return;
@@ -116,11 +116,7 @@ impl Histogram {
         let mut write = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a String takes any text");
         write(format_args!("# HELP {name} {help}\n# TYPE {name} histogram\n"));
         for Series { operation, succeeded, buckets, sum_ns } in series {
-            let labels = if label.is_empty() {
-                format!("success=\"{succeeded}\"")
-            } else {
-                format!("{label}\"{operation}\",success=\"{succeeded}\"")
-            };
+            let labels = labels(operation, *succeeded);
             let mut count = 0;
             for (step, bucket) in (0..).zip(&buckets[..self.buckets]) {
                 count += bucket.load(Ordering::Relaxed);
@@ -151,15 +147,15 @@ mod tests {
         latencies.requests.record("Put", false, Duration::from_secs(7));
         latencies.ranges.record("", true, Duration::from_micros(150));
         latencies.append(&mut text);
-        let put = "etcd_server_request_duration_seconds_bucket{type=\"Put\",success=\"true\",le=";
+        let put = "etcd_server_request_duration_seconds_bucket{success=\"true\",type=\"Put\",le=";
         for line in [
             "# TYPE etcd_server_request_duration_seconds histogram".to_owned(),
             format!("{put}\"0.001\"}} 2"),
             format!("{put}\"0.002\"}} 3"),
             format!("{put}\"8.192\"}} 4"),
             format!("{put}\"+Inf\"}} 5"),
-            "etcd_server_request_duration_seconds_count{type=\"Put\",success=\"false\"} 1".to_owned(),
-            "etcd_server_request_duration_seconds_sum{type=\"Put\",success=\"false\"} 7".to_owned(),
+            "etcd_server_request_duration_seconds_count{success=\"false\",type=\"Put\"} 1".to_owned(),
+            "etcd_server_request_duration_seconds_sum{success=\"false\",type=\"Put\"} 7".to_owned(),
             "etcd_server_range_duration_seconds_bucket{success=\"true\",le=\"0.0001\"} 0".to_owned(),
             "etcd_server_range_duration_seconds_bucket{success=\"true\",le=\"0.0002\"} 1".to_owned(),
             "etcd_server_range_duration_seconds_bucket{success=\"true\",le=\"52.4288\"} 1".to_owned(),

@@ -3,6 +3,8 @@
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 
+use crate::trace::escaped;
+
 /// The upper bounds of histogram buckets. The first is `first`, and each next one doubles it. All come from a running
 /// etcd 3.7.3.
 struct Buckets {
@@ -153,12 +155,17 @@ impl Registrar {
 }
 
 fn key<const N: usize>(name: &'static str, labels: [(&str, &str); N]) -> Key {
-    let labels: Vec<Label> =
-        labels.into_iter().map(|(label, value)| Label::new(label.to_owned(), value.to_owned())).collect();
-    Key::from_parts(name, labels)
+    Key::from_parts(name, sorted(labels.into_iter()))
 }
 
 fn user_key(name: String, labels: Vec<(String, String)>) -> Key {
-    let labels: Vec<Label> = labels.into_iter().map(|(label, value)| Label::new(label, value)).collect();
-    Key::from_parts(name, labels)
+    Key::from_parts(name, sorted(labels.iter().map(|(label, value)| (label.as_str(), value.as_str()))))
+}
+
+/// Sorts labels by name as etcd does, since scripts match whole lines. Clients and plugins choose some of the values.
+fn sorted<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> Vec<Label> {
+    let label = |(name, value): (&str, &str)| Label::new(name.to_owned(), escaped(value).into_owned());
+    let mut labels: Vec<Label> = labels.map(label).collect();
+    labels.sort_by(|one, other| one.key().cmp(other.key()));
+    labels
 }

@@ -175,7 +175,7 @@ impl State {
             }
         }
         let users: Vec<String> = state.users.keys().cloned().collect();
-        state.join_permissions(users);
+        state.link_roles(users);
         Some(state)
     }
 
@@ -193,7 +193,7 @@ impl State {
         let role = |role: authpb::Role| Some((name_of(&role.name)?, Arc::new(Role::new(role))));
         let users = users.into_iter().map(user).collect::<Option<_>>()?;
         let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
-        // What the roles permit is joined when the rows are read.
+        // Users are pointed to their roles when the rows are read.
         Some(State { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
     }
 
@@ -215,12 +215,12 @@ impl State {
         [&[u8::from(self.is_enabled)][..], &self.revision.to_be_bytes()].concat()
     }
 
-    /// Joins what the roles of these users permit, after any of it has changed.
-    fn join_permissions(&mut self, users: impl IntoIterator<Item = String>) {
+    /// Points these users to their roles, after any of them has changed.
+    fn link_roles(&mut self, users: impl IntoIterator<Item = String>) {
         for name in users {
             let Some(user) = self.users.get_mut(&name) else { continue };
             let roles = user.roles().iter().filter_map(|role| self.roles.get(role));
-            let permissions = Permissions::of(roles.flat_map(|role| role.permissions()));
+            let permissions = Permissions::of(roles.cloned().collect());
             Arc::make_mut(user).set_permissions(permissions);
         }
     }

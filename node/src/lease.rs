@@ -17,7 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::log::Term;
-use crate::mvcc::key_ranges::KeyRanges;
+use crate::mvcc::key_ranges::KeySet;
 use crate::refusal::Refusal;
 use crate::sabotage::{Sabotage, is_on};
 
@@ -182,7 +182,7 @@ impl Leases {
     }
 
     /// Whether `ranges` hold all keys of a lease. The cost depends on the number of ranges, not of keys.
-    pub(crate) fn has_keys_within(&self, id: LeaseId, ranges: &KeyRanges) -> bool {
+    pub(crate) fn has_keys_within(&self, id: LeaseId, ranges: &impl KeySet) -> bool {
         self.0.lock().leases.get(&id).is_none_or(|lease| lease.is_within(ranges))
     }
 
@@ -305,7 +305,7 @@ impl Leases {
     }
 
     /// Whether `ranges` hold the keys of all leases.
-    pub(crate) fn have_keys_within(&self, ranges: &KeyRanges) -> bool {
+    pub(crate) fn have_keys_within(&self, ranges: &impl KeySet) -> bool {
         self.0.lock().leases.values().all(|lease| lease.is_within(ranges))
     }
 
@@ -468,7 +468,7 @@ impl Lease {
         now_ms.saturating_add(u64::try_from(seconds).unwrap_or(0).saturating_mul(second_ms))
     }
 
-    fn is_within(&self, ranges: &KeyRanges) -> bool {
+    fn is_within(&self, ranges: &impl KeySet) -> bool {
         let mut rest = Bound::Unbounded;
         while let Some(key) = self.keys.range::<[u8], _>((rest, Bound::Unbounded)).next() {
             match ranges.end_around(key) {
@@ -528,6 +528,7 @@ pub(crate) fn ttl_seconds_min(election_ticks: u64, tick_ms: u64) -> i64 {
 mod tests {
     use super::*;
     use crate::mvcc::key_range::KeyRange;
+    use crate::mvcc::key_ranges::KeyRanges;
 
     const TERM: Term = Term::new(1);
     const A: LeaseId = LeaseId(10);

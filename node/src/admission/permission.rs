@@ -68,7 +68,7 @@ impl<'a> Check<'a> {
         }
         match self.rights()? {
             Rights::All => Ok(()),
-            Rights::Some(permissions) if self.leases.has_keys_within(lease, permissions.keys(access)) => Ok(()),
+            Rights::Some(permissions) if self.leases.has_keys_within(lease, &permissions.keys(access)) => Ok(()),
             Rights::Some(_) => Err(Refused::Denied),
         }
     }

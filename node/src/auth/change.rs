@@ -227,7 +227,7 @@ impl State {
         if !Arc::make_mut(user).grant(role) {
             return Ok(Changed::nothing());
         }
-        self.join_permissions([name.to_owned()]);
+        self.link_roles([name.to_owned()]);
         Ok(self.changed(vec![self.user_row(name)], Ended::Nobody))
     }
 
@@ -237,7 +237,7 @@ impl State {
         }
         let user = self.users.get_mut(name).ok_or(Refused::NoUser)?;
         Arc::make_mut(user).revoke(role)?;
-        self.join_permissions([name.to_owned()]);
+        self.link_roles([name.to_owned()]);
         Ok(self.changed(vec![self.user_row(name)], Ended::Nobody))
     }
 
@@ -262,7 +262,7 @@ impl State {
             let known = self.users.get_mut(&user).expect("it was found a line above");
             Arc::make_mut(known).revoke(name)?;
             rows.push(self.user_row(&user));
-            self.join_permissions([user]);
+            self.link_roles([user]);
         }
         Ok(self.changed(rows, Ended::Nobody))
     }
@@ -280,7 +280,7 @@ impl State {
         change: impl FnOnce(&mut Role) -> Result<(), Refused>,
     ) -> Result<Changed, Refused> {
         change(Arc::make_mut(self.roles.get_mut(name).ok_or(Refused::NoRole)?))?;
-        self.join_permissions(self.users_with(name));
+        self.link_roles(self.users_with(name));
         Ok(self.changed(vec![self.role_row(name)], Ended::Nobody))
     }
 

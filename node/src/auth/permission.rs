@@ -1,9 +1,15 @@
-//! What a user may do with keys: the permissions of all roles, joined.
+//! What a user may do with keys: the union of what the user's roles permit.
+//!
+//! Each role joins its own permissions, and its users point to it. So memory grows with the permissions and with the grants of
+//! roles, and not with their product. The union is never built: a check walks along the ranges of all roles.
+
+use std::sync::Arc;
 
 use kuorum_proto::authpb::{Permission, permission};
 
+use super::role::Role;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::key_ranges::KeyRanges;
+use crate::mvcc::key_ranges::{KeyRanges, KeySet};
 
 /// A kind of access to keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -12,16 +18,47 @@ pub(crate) enum Access {
     Write,
 }
 
-/// The keys that may be read, and those that may be written. Ranges that meet are one, so a request may span several.
+/// The permissions of a user. A request may span ranges that meet, also those of several roles.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Permissions(Vec<Arc<Role>>);
+
+/// The keys to which a user has one kind of access.
+struct Permitted<'a> {
+    roles: &'a [Arc<Role>],
+    access: Access,
+}
+
+/// The keys that one role may read, and those that it may write.
 #[derive(Default, Debug)]
-pub(crate) struct Permissions {
+pub(super) struct RoleKeys {
     read: KeyRanges,
     write: KeyRanges,
 }
 
 impl Permissions {
-    pub(super) fn of<'a>(permissions: impl IntoIterator<Item = &'a Permission>) -> Permissions {
-        let mut joined = Permissions::default();
+    pub(super) fn of(roles: Vec<Arc<Role>>) -> Permissions {
+        Permissions(roles)
+    }
+
+    /// Whether all keys that a request names may be used so.
+    pub(crate) fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+        self.keys(access).covers(range_of(key, range_end))
+    }
+
+    pub(crate) fn keys(&self, access: Access) -> impl KeySet {
+        Permitted { roles: &self.0, access }
+    }
+}
+
+impl KeySet for Permitted<'_> {
+    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.roles.iter().find_map(|role| role.keys().with(self.access).end_around(key))
+    }
+}
+
+impl RoleKeys {
+    pub(super) fn of(permissions: &[Permission]) -> RoleKeys {
+        let mut joined = RoleKeys::default();
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
             // A type outside the enum permits nothing, in etcd as here.
@@ -41,12 +78,7 @@ impl Permissions {
         joined
     }
 
-    /// Whether all keys that a request names may be used so.
-    pub(crate) fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
-        self.keys(access).covers(range_of(key, range_end))
-    }
-
-    pub(crate) fn keys(&self, access: Access) -> &KeyRanges {
+    fn with(&self, access: Access) -> &KeyRanges {
         match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
@@ -64,7 +96,17 @@ fn range_of<'a>(key: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_proto::authpb;
+    use proptest::prelude::*;
+
     use super::*;
+
+    /// A user with one role for each list.
+    fn with_roles(lists: &[&[Permission]]) -> Permissions {
+        let role =
+            |list: &&[Permission]| Role::new(authpb::Role { key_permission: list.to_vec(), ..Default::default() });
+        Permissions::of(lists.iter().map(role).map(Arc::new).collect())
+    }
 
     fn permission(kind: permission::Type, key: &str, range_end: &str) -> Permission {
         Permission { perm_type: kind.into(), key: key.to_owned().into(), range_end: range_end.to_owned().into() }
@@ -80,7 +122,7 @@ mod tests {
             permission(Read, "x", "\0"),
             permission(Read, "\0", "a"),
         ];
-        let permissions = Permissions::of(&permissions);
+        let permissions = with_roles(&[&permissions[..1], &permissions[1..]]);
         let reads = |key: &str, end: &str| permissions.permit(Access::Read, key.as_bytes(), end.as_bytes());
         let writes = |key: &str, end: &str| permissions.permit(Access::Write, key.as_bytes(), end.as_bytes());
         assert!(reads("a", "d") && reads("\0", "d") && reads("c", "") && reads("z", "\0"));
@@ -92,7 +134,28 @@ mod tests {
     #[test]
     fn permissions_may_add_up_to_all_keys() {
         let halves = [permission(permission::Type::Read, "\0", "m"), permission(permission::Type::Read, "m", "\0")];
-        assert!(Permissions::of(&halves).permit(Access::Read, b"\0", b"\0"));
-        assert!(!Permissions::of(&halves[1..]).permit(Access::Read, b"\0", b"\0"));
+        assert!(with_roles(&[&halves]).permit(Access::Read, b"\0", b"\0"));
+        assert!(!with_roles(&[&halves[1..]]).permit(Access::Read, b"\0", b"\0"));
+    }
+
+    proptest! {
+        #[test]
+        fn several_roles_permit_what_their_permissions_permit_when_joined(
+            roles in prop::collection::vec(prop::collection::vec((0..3, "[\0ab]{1,2}", "[\0ab]{0,2}"), 0..4), 0..5),
+            asked in prop::collection::vec(("[\0ab]{0,3}", "[\0ab]{0,3}"), 32),
+        ) {
+            let granted = |(kind, key, end): &(i32, String, String)| permission((*kind).try_into().unwrap(), key, end);
+            let lists: Vec<Vec<Permission>> = roles.iter().map(|list| list.iter().map(granted).collect()).collect();
+            let user = with_roles(&lists.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            let joined = RoleKeys::of(&lists.concat());
+            for (key, end) in &asked {
+                for access in [Access::Read, Access::Write] {
+                    let (range, keys) = (range_of(key.as_bytes(), end.as_bytes()), joined.with(access));
+                    let is_one = matches!(range, KeyRange::One(_)) || range.is_empty();
+                    let expected = if is_one { keys.contains(range.start()) } else { keys.rest(range).is_empty() };
+                    prop_assert_eq!(user.permit(access, key.as_bytes(), end.as_bytes()), expected, "{:?}", range);
+                }
+            }
+        }
     }
 }

@@ -1,26 +1,49 @@
 //! A role: a list of permissions under a name.
 
+use std::sync::{Arc, OnceLock};
+
 use bytes::Bytes;
 use kuorum_proto::authpb::{self, Permission};
 use prost::Message as _;
 
 use super::Refused;
+use super::permission::RoleKeys;
 
-#[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Role(authpb::Role);
+#[derive(Clone, Debug)]
+pub(crate) struct Role {
+    kept: authpb::Role,
+    /// The permissions, joined at the first check after a change. So a series of grants joins them once.
+    keys: OnceLock<Arc<RoleKeys>>,
+}
+
+impl PartialEq for Role {
+    /// Leaves `keys` out, which follow from the permissions.
+    fn eq(&self, other: &Role) -> bool {
+        self.kept == other.kept
+    }
+}
 
 impl Role {
-    pub(super) fn new(role: authpb::Role) -> Role {
-        Role(role)
+    pub(super) fn new(kept: authpb::Role) -> Role {
+        Role { kept, keys: OnceLock::new() }
     }
 
     pub(super) fn named(name: &str) -> Role {
-        Role(authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() })
+        Role::new(authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() })
     }
 
     /// In the order of their keys.
     pub(crate) fn permissions(&self) -> &[Permission] {
-        &self.0.key_permission
+        &self.kept.key_permission
+    }
+
+    pub(super) fn keys(&self) -> &RoleKeys {
+        self.keys.get_or_init(|| Arc::new(RoleKeys::of(self.permissions())))
+    }
+
+    fn permissions_mut(&mut self) -> &mut Vec<Permission> {
+        self.keys.take();
+        &mut self.kept.key_permission
     }
 
     /// Adds a permission, or changes the one for the same range.
@@ -32,7 +55,7 @@ impl Role {
         if key.is_empty() || !(range_end.is_empty() || range_end[..] == [0] || key < range_end) {
             return Err(Refused::BadChange);
         }
-        let permissions = &mut self.0.key_permission;
+        let permissions = self.permissions_mut();
         // etcd finds the one for the same range only where it is the first with its key. It then keeps both, so that a
         // permission can't be narrowed.
         match permissions.iter_mut().find(|known| known.key == *key && known.range_end == *range_end) {
@@ -48,13 +71,13 @@ impl Role {
     }
 
     pub(super) fn revoke(&mut self, key: &[u8], range_end: &[u8]) -> Result<(), Refused> {
-        let permissions = &mut self.0.key_permission;
+        let permissions = self.permissions_mut();
         let before = permissions.len();
         permissions.retain(|known| known.key != key || known.range_end != range_end);
         if permissions.len() < before { Ok(()) } else { Err(Refused::PermissionNotGranted) }
     }
 
     pub(super) fn to_row(&self) -> Vec<u8> {
-        self.0.encode_to_vec()
+        self.kept.encode_to_vec()
     }
 }

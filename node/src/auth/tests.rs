@@ -36,3 +36,39 @@ fn rows_that_can_not_be_read_are_seen() {
         assert_eq!(State::from_rows(damaged), None);
     }
 }
+
+#[test]
+fn users_share_the_permissions_of_a_role_and_see_its_changes() {
+    use kuorum_proto::etcdserverpb as pb;
+
+    use crate::mvcc::key_ranges::KeySet as _;
+
+    let mut state = State::default();
+    let grant = |role: &str, key, end| {
+        let perm = Some(permission(Type::Read, key, end));
+        Change::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm })
+    };
+    let mut changes =
+        vec![Change::AddRole(pb::AuthRoleAddRequest { name: "shared".to_owned() }), grant("shared", "b", "c")];
+    for name in ["ann", "bob"] {
+        let has = |role: &str| {
+            Change::GrantRole(pb::AuthUserGrantRoleRequest { user: name.to_owned(), role: role.to_owned() })
+        };
+        changes.push(Change::AddUser(pb::AuthUserAddRequest { name: name.to_owned(), ..Default::default() }));
+        changes.push(Change::AddRole(pb::AuthRoleAddRequest { name: name.to_owned() }));
+        changes.extend([grant(name, "a", "b"), has(name), has("shared")]);
+    }
+    for change in &changes {
+        state.change(change).unwrap();
+    }
+    let end_in_memory =
+        |user: &str| state.users[user].permissions().keys(Access::Read).end_around(b"b").unwrap().unwrap().as_ptr();
+    assert_eq!(end_in_memory("ann"), end_in_memory("bob"));
+    let reads = |state: &State, end: &[u8]| state.users["bob"].permissions().permit(Access::Read, b"a", end);
+    assert!(reads(&state, b"c") && !reads(&state, b"d"));
+    let before = state.clone();
+    state.change(&grant("shared", "c", "d")).unwrap();
+    assert!(reads(&state, b"d") && !reads(&before, b"d"));
+    state.change(&Change::DeleteRole(pb::AuthRoleDeleteRequest { role: "shared".to_owned() })).unwrap();
+    assert!(reads(&state, b"b") && !reads(&state, b"c"));
+}

@@ -1,7 +1,5 @@
 //! A user: a password, roles, and what these permit together.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kuorum_proto::authpb::{self, UserAddOptions};
 use prost::Message as _;
@@ -13,7 +11,7 @@ use super::{ROOT, Refused};
 pub(crate) struct User {
     kept: authpb::User,
     /// The sum of what the roles permit.
-    permissions: Arc<Permissions>,
+    permissions: Permissions,
 }
 
 impl PartialEq for User {
@@ -26,7 +24,7 @@ impl PartialEq for User {
 impl User {
     pub(super) fn new(mut kept: authpb::User) -> User {
         kept.roles.sort_unstable();
-        User { kept, permissions: Arc::default() }
+        User { kept, permissions: Permissions::default() }
     }
 
     pub(super) fn named(name: &str, options: UserAddOptions, password: Bytes) -> User {
@@ -65,7 +63,7 @@ impl User {
     }
 
     pub(super) fn set_permissions(&mut self, permissions: Permissions) {
-        self.permissions = Arc::new(permissions);
+        self.permissions = permissions;
     }
 
     /// Returns false when the user had the role.

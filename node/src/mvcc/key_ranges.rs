@@ -10,6 +10,37 @@ use bytes::Bytes;
 
 use crate::mvcc::key_range::KeyRange;
 
+/// A set of keys that consists of ranges. The ranges may meet or overlap.
+pub(crate) trait KeySet {
+    /// The exclusive end of a range that a key is in: `None` when it is in none, `Some(None)` when that has no end.
+    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>>;
+
+    /// Whether all keys of a range are in the set. An empty range counts as its first key.
+    fn covers(&self, range: KeyRange<'_>) -> bool {
+        let mut from = range.start();
+        while let Some(to) = self.end_around(from) {
+            match (range.end(), to) {
+                (_, None) | (Bound::Included(_), _) => return true,
+                (Bound::Excluded(end), Some(to)) if end <= to => return true,
+                (_, Some(to)) => from = to,
+            }
+        }
+        false
+    }
+
+    /// Whether all of these keys, which stand in order, are in the set. Takes a look for each range, however many keys there are.
+    fn contains_all(&self, mut keys: &[Bytes]) -> bool {
+        while let Some(key) = keys.first() {
+            match self.end_around(key) {
+                None => return false,
+                Some(None) => return true,
+                Some(Some(end)) => keys = &keys[keys.partition_point(|key| key[..] < *end)..],
+            }
+        }
+        true
+    }
+}
+
 /// Ranges by their start, each with its exclusive end. `None` means no end. No two ranges meet.
 #[derive(Default, Debug)]
 pub(crate) struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
@@ -58,37 +89,6 @@ impl KeyRanges {
         self.end_around(key).is_some()
     }
 
-    /// Whether all keys of a range are in the set. An empty range counts as its first key.
-    pub(crate) fn covers(&self, range: KeyRange<'_>) -> bool {
-        let start = range.start();
-        let Some((_, to)) = self.at_or_before(start) else { return false };
-        match (range.end(), to) {
-            (_, None) => true,
-            (Bound::Unbounded, Some(_)) => false,
-            (Bound::Included(_), Some(to)) => start < &to[..],
-            (Bound::Excluded(end), Some(to)) => start < &to[..] && end <= &to[..],
-        }
-    }
-
-    /// Whether all of these keys, which stand in order, are in the set. Takes a look for each range, however many keys there are.
-    pub(crate) fn contains_all(&self, mut keys: &[Bytes]) -> bool {
-        while let Some(key) = keys.first() {
-            match self.end_around(key) {
-                None => return false,
-                Some(None) => return true,
-                Some(Some(end)) => keys = &keys[keys.partition_point(|key| key[..] < *end)..],
-            }
-        }
-        true
-    }
-
-    /// The exclusive end of the range that a key is in: `None` when it is in none, `Some(None)` when that has no end.
-    pub(crate) fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        let (_, end) = self.at_or_before(key)?;
-        let end = end.as_deref();
-        end.is_none_or(|end| key < end).then_some(end)
-    }
-
     /// The parts of `range` that are not in the set, in order. `range` must not be a single key.
     pub(crate) fn rest<'a>(&'a self, range: KeyRange<'a>) -> Vec<KeyRange<'a>> {
         let (mut from, end) = (range.start(), range.end());
@@ -120,6 +120,14 @@ impl KeyRanges {
 
     fn at_or_before(&self, key: &[u8]) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
         self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+    }
+}
+
+impl KeySet for KeyRanges {
+    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        let (_, end) = self.at_or_before(key)?;
+        let end = end.as_deref();
+        end.is_none_or(|end| key < end).then_some(end)
     }
 }
 

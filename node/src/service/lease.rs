@@ -196,7 +196,7 @@ pub(crate) async fn leases(
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),
         Ok(Rights::All) => Ok(()),
-        Ok(Rights::Some(permissions)) if node.leases.have_keys_within(permissions.keys(Access::Read)) => Ok(()),
+        Ok(Rights::Some(permissions)) if node.leases.have_keys_within(&permissions.keys(Access::Read)) => Ok(()),
         Ok(Rights::Some(_)) => Err(Refused::Denied),
     };
     let permit = users::permit(&node, &caller, may_see).await?;

@@ -20,6 +20,7 @@ use crate::auth::{Access, Auth, Author, Logins, Refused, Rights, Seen, State};
 use crate::clock::{now_ms, unix_ms};
 use crate::lease::LeaseId;
 use crate::method::{Asker, Method};
+use crate::mvcc::key_ranges::KeySet as _;
 use crate::refusal::Refusal;
 
 /// Users and roles, and how they log in.

@@ -35,12 +35,17 @@ ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 .PHONY: run build test lint compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
+# No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
+# which defeats DNS rebinding. ETCD_CORS and ETCD_HOST_WHITELIST choose otherwise.
+RUN_HOSTS := localhost,127.0.0.1,::1
+RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_WHITELIST),,--host-whitelist=$(RUN_HOSTS))
+
 # A first start should come soon, so this program is built without optimizations. `build` makes the fast one.
 run:
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
 	@$(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
 	@echo "Starting Kuorum. It serves 127.0.0.1:2379 and keeps its data in default.etcd. To stop it: Ctrl-C" >&2
-	@exec $(TARGET)/trial/kuorum
+	@exec $(TARGET)/trial/kuorum $(RUN_FLAGS)
 
 build:
 	$(CARGO) build --release --workspace --exclude kuorum-tests

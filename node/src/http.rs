@@ -6,6 +6,7 @@
 mod for_members;
 pub(crate) mod gateway;
 pub(crate) mod health;
+mod origin;
 mod profile;
 mod scrape;
 mod variables;
@@ -18,18 +19,20 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
-    LOCATION, ORIGIN, X_CONTENT_TYPE_OPTIONS,
+    LOCATION, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use axum::middleware::{self, Next};
 use axum::routing::any;
 use serde::Serialize;
 
+use self::origin::Origins;
 use crate::cluster::Members;
 use crate::config::{ETCD_VERSION, HttpConfig};
 use crate::service::Node;
 
 pub(crate) use self::for_members::{HASH_KV, REPLACE, Replacement};
+pub(crate) use self::origin::ForeignOrigin;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -39,17 +42,24 @@ const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 /// Stands for every origin or host in the flags.
 const ALL: &str = "*";
 
-/// Who may read the pages on client URLs, as the flags say.
+/// Who may send requests, as the flags say.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
-    origins: BTreeSet<String>,
+    origins: Origins,
     hosts: BTreeSet<String>,
     profiles: bool,
 }
 
 impl From<&HttpConfig> for Access {
     fn from(config: &HttpConfig) -> Access {
-        Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone(), profiles: config.profiles }
+        Access { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
+    }
+}
+
+impl Access {
+    /// Refuses a request from a web page that may not send it. Every listener calls this before it routes a request.
+    pub(crate) fn check_origin(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
+        self.origins.check(path, headers)
     }
 }
 
@@ -177,8 +187,7 @@ fn clean(path: &str) -> String {
 #[derive(Clone, Copy)]
 pub(crate) struct OverTls;
 
-/// Keeps to --host-whitelist and --cors. A browser of a foreign page must not reach a server on its user's machine
-/// (CVE-2018-5702).
+/// Keeps to --host-whitelist, against DNS rebinding (CVE-2018-5702), and adds the headers of CORS.
 async fn check_access(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response<Body> {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     // A foreign page can't make a browser believe this server's certificate.
@@ -186,7 +195,7 @@ async fn check_access(State(access): State<Arc<Access>>, request: Request, next:
         let sentence = format!("host {host:?} is not in --host-whitelist");
         return error(StatusCode::MISDIRECTED_REQUEST, &sentence);
     }
-    let origin = allowed_origin(&access, request.headers());
+    let origin = access.origins.allowed(request.headers());
     let mut response =
         if request.method() == Method::OPTIONS { Response::new(Body::empty()) } else { next.run(request).await };
     if let Some(origin) = origin {
@@ -209,12 +218,9 @@ fn is_known_host(access: &Access, host: &str) -> bool {
     access.hosts.is_empty() || access.hosts.iter().any(|known| known == ALL || known == name)
 }
 
-fn allowed_origin(access: &Access, headers: &HeaderMap) -> Option<HeaderValue> {
-    if access.origins.contains(ALL) {
-        return Some(HeaderValue::from_static(ALL));
-    }
-    let origin = headers.get(ORIGIN)?;
-    access.origins.contains(origin.to_str().ok()?).then(|| origin.clone())
+/// Refuses a page because of its origin.
+pub(crate) fn forbidden(foreign: &ForeignOrigin) -> Response<Body> {
+    error(StatusCode::FORBIDDEN, &foreign.to_string())
 }
 
 /// Refuses a page because too many requests are under way.
@@ -245,6 +251,7 @@ fn query_values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item
 
 #[cfg(test)]
 mod tests {
+    use axum::http::header::ORIGIN;
     use tower::Service as _;
 
     use super::*;
@@ -261,7 +268,7 @@ mod tests {
 
     fn access(origins: &[&str], hosts: &[&str]) -> Access {
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
-        Access { origins: set(origins), hosts: set(hosts), profiles: false }
+        Access { origins: Origins::new(&set(origins)), hosts: set(hosts), profiles: false }
     }
 
     fn request(method: &str, path: &str) -> Request {

@@ -55,7 +55,7 @@ pub(crate) struct Options {
     slow_unary: Duration,
     /// How often the standing of the leader is looked at for streams that require one.
     election_timeout: Duration,
-    /// Who may read pages.
+    /// The origins and hosts that are served.
     access: http::Access,
     has_gateway: bool,
     /// `None` while calls are not noted.

@@ -60,6 +60,12 @@ fn the_front_page_tells_the_truth() {
         shell.run("timeout 60 sh -c 'until etcdctl endpoint health; do sleep 0.1; done' || cat run.log");
     assert_eq!(status, 0, "{said:#?}");
     assert!(said.iter().any(|line| line.contains("is healthy")), "{said:#?}");
+    for (header, code) in
+        [("Accept: */*", "200"), ("Origin: http://foreign.test", "403"), ("Host: rebound.test", "421")]
+    {
+        let asked = format!("curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}\\n' -H '{header}' {client}/version");
+        assert_eq!(shell.run(&asked).0.concat(), code, "{header}");
+    }
     shell.follow(page, others);
 }
 

@@ -1,6 +1,7 @@
 //! Calls whose messages are the test's own bytes.
 
 use bytes::{Buf, BufMut, Bytes};
+use tokio_stream::Stream;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
@@ -34,16 +35,27 @@ pub async fn call_as(
     message: impl Into<Bytes>,
     token: Option<&str>,
 ) -> Result<Bytes, Status> {
+    let header = token.map(|token| ("token", token));
+    let mut answer = open(channel, method, tokio_stream::once(message.into()), header).await?;
+    Ok(answer.message().await?.unwrap_or_default())
+}
+
+/// Begins a call of any kind, perhaps with one more header, and reads the head of its answer.
+pub async fn open(
+    channel: &Channel,
+    method: &'static str,
+    messages: impl Stream<Item = Bytes> + Send + 'static,
+    header: Option<(&'static str, &str)>,
+) -> Result<Streaming<Bytes>, Status> {
     let mut client = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let mut request = Request::new(tokio_stream::once(message.into()));
-    if let Some(token) = token {
-        let token = token.parse().map_err(|_| Status::invalid_argument("the token is no header"))?;
-        request.metadata_mut().insert("token", token);
+    let mut request = Request::new(messages);
+    if let Some((name, value)) = header {
+        let value = value.parse().map_err(|_| Status::invalid_argument(format!("the {name} is no header")))?;
+        request.metadata_mut().insert(name, value);
     }
     // On the wire all kinds of call are alike.
-    let mut answer = client.streaming(request, PathAndQuery::from_static(method), RawCodec).await?.into_inner();
-    Ok(answer.message().await?.unwrap_or_default())
+    Ok(client.streaming(request, PathAndQuery::from_static(method), RawCodec).await?.into_inner())
 }
 
 /// A codec that leaves the bytes as they are.

@@ -6,6 +6,7 @@
 //! that a wrong answer is noticed. `tidy` has the rules about the source, and `documents` those about the
 //! documentation. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
 //! `chains` compares the verdicts on generated certificate chains.
+//! `origins` sends what web pages send, and `waiters` looks at the queues of locks and elections.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -18,6 +19,7 @@ mod downgrade;
 mod edges;
 mod encodings;
 mod gateway;
+mod origins;
 mod pages;
 mod random;
 mod secured;

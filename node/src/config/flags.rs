@@ -186,7 +186,7 @@ const SECURITY: &[Flag] = &[
     works("self-signed-cert-validity", Unsigned, "1", "Years for which certificates made by this member are valid."),
     works("peer-crl-file", Text, "", "List of revoked member certificates (DER or PEM)."),
     works("cipher-suites", List, "", "Cipher suites of TLS 1.2 to offer; all that are safe if empty."),
-    works("cors", Origins, "*", "Origins allowed in cross-origin requests; * for all."),
+    works("cors", Origins, "*", "Origins of web pages that may send requests, as SCHEME://HOST:PORT; * for all. Others are refused."),
     works("host-whitelist", List, "*", "Host names accepted in HTTP requests; * or nothing for all."),
     works("tls-min-version", Text, "TLS1.2", "Oldest TLS version to speak."),
     works("tls-max-version", Text, "", "Newest TLS version to speak."),

@@ -115,7 +115,7 @@ fn unreadable(refusal: &BadRevision) -> &'static str {
     }
 }
 
-/// The header with the cluster's id is demanded, since a browser lets no foreign page send it.
+/// Takes in a member of this cluster anew. No web page gets here ([`super::origin`]).
 async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -> Response<Body> {
     if !is_of_cluster(&node, &headers) {
         return mismatch();

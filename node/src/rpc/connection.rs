@@ -6,6 +6,7 @@
 //! taken ([`super::places`]). Pings are answered however often they come: etcd sends away clients that ping more often than
 //! every five seconds, which the clients whose users complained about it don't deserve.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::future::{poll_fn, ready};
@@ -24,6 +25,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulConnection;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tower::Service as _;
 
 use super::client::{Client, OpenCall};
@@ -36,7 +38,7 @@ use super::places::Place;
 use super::reply::{self, Open, Reply};
 use super::shards::{Front, becomes_true};
 use super::{gateway, grpc};
-use crate::http;
+use crate::http::{self, ForeignOrigin};
 use crate::refusal::Refusal;
 
 /// Bytes that a connection of HTTP/1.1 may have in memory, which bounds the head of a request.
@@ -58,6 +60,14 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Calls of one connection that may be canceled by the client before this process has looked at them. hyper's own limit
 /// of 20 sends away honest clients that give up a burst of calls; without one, a client could keep a core busy.
 const CANCELED_UNSEEN_MAX: usize = 1024;
+
+/// How often a shard logs a request from a foreign origin. A page can send them without end.
+const FOREIGN_LOGGED_EVERY: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// When this shard last logged one.
+    static FOREIGN_LOGGED: Cell<Option<Instant>> = const { Cell::new(None) };
+}
 
 /// The pages of each kind of listener. Cheap to clone.
 #[derive(Clone)]
@@ -186,6 +196,17 @@ fn refuse(request: &Request<Body>, client: &Arc<Client>) -> Response<Reply> {
     http::busy().map(|page| Reply::Page(page, Arc::clone(client)))
 }
 
+fn refuse_origin(request: &Request<Body>, client: &Arc<Client>, foreign: ForeignOrigin) -> Response<Reply> {
+    if FOREIGN_LOGGED.get().is_none_or(|logged| logged.elapsed() >= FOREIGN_LOGGED_EVERY) {
+        FOREIGN_LOGGED.set(Some(Instant::now()));
+        crate::warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());
+    }
+    if request.version() == Version::HTTP_2 && is_grpc(request) {
+        return reply::refused(&Fault::ForeignOrigin(foreign).status());
+    }
+    http::forbidden(&foreign).map(|page| Reply::Page(page, Arc::clone(client)))
+}
+
 fn is_grpc(request: &Request<Body>) -> bool {
     request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC))
 }
@@ -199,6 +220,9 @@ fn route(
     mut request: Request<Body>,
     is_secure: bool,
 ) -> grpc::Answer {
+    if let Err(foreign) = front.options.access.check_origin(request.uri().path(), request.headers()) {
+        return Box::pin(ready(refuse_origin(&request, client, foreign)));
+    }
     let may_call = client.role != Role::ClientPages && request.version() == Version::HTTP_2;
     if may_call && (!is_secure || is_grpc(&request)) {
         return grpc::answer(Arc::clone(front), Arc::clone(client), request);

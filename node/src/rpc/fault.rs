@@ -9,12 +9,14 @@ use std::io;
 
 use tonic::{Code, Status};
 
+use crate::http::ForeignOrigin;
 use crate::method::NoMethod;
 use crate::refusal::Refusal;
 use crate::service::status;
 
 #[derive(Debug)]
 pub(crate) enum Fault {
+    ForeignOrigin(ForeignOrigin),
     NoMethod(NoMethod),
     NotGrpc {
         content_type: String,
@@ -74,6 +76,7 @@ impl Fault {
 
     fn describe(&self) -> (Code, Cow<'static, str>) {
         match self {
+            Fault::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
             Fault::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
             Fault::NotGrpc { content_type } => {
                 (Code::InvalidArgument, format!("invalid gRPC request content-type {content_type:?}").into())

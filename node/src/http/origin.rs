@@ -1,0 +1,116 @@
+//! Which web pages may send requests to this member.
+//!
+//! A browser names the page behind a request in the header `Origin`, and a page can't suppress that on a POST or a WebSocket.
+//! CORS headers only decide who may read an answer, and a text/plain POST or a WebSocket needs no preflight. So a request from
+//! an origin that `--cors` does not name is refused before it is routed. Requests without the header are from other programs.
+//!
+//! The member's own origin gets no exception: after DNS rebinding a foreign page has the same origin as the member.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use axum::http::header::ORIGIN;
+use axum::http::{HeaderMap, HeaderValue};
+
+use super::{ALL, REPLACE};
+
+/// The start of the paths of Kuorum's own gRPC services.
+const OWN_SERVICES: &str = "/kuorum.";
+/// Bytes of an origin that a refusal repeats.
+const SHOWN_BYTES_MAX: usize = 256;
+
+/// The origins of `--cors`, as browsers write them.
+#[derive(Clone, Debug)]
+pub(super) struct Origins(BTreeSet<String>);
+
+/// A request from a page that may not send it.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct ForeignOrigin {
+    origin: String,
+    is_own_service: bool,
+}
+
+impl Origins {
+    pub(super) fn new(named: &BTreeSet<String>) -> Origins {
+        Origins(named.iter().map(|origin| canonical(origin)).collect())
+    }
+
+    /// Refuses the origins that are not named. Kuorum's own services refuse every origin.
+    pub(super) fn check(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
+        for origin in headers.get_all(ORIGIN) {
+            let is_own_service = path.starts_with(OWN_SERVICES) || path == REPLACE;
+            if is_own_service || !(self.0.contains(ALL) || self.names(origin)) {
+                let shown = &origin.as_bytes()[..origin.len().min(SHOWN_BYTES_MAX)];
+                return Err(ForeignOrigin { origin: shown.escape_ascii().to_string(), is_own_service });
+            }
+        }
+        Ok(())
+    }
+
+    /// The value of `Access-Control-Allow-Origin` in the answer to a request.
+    pub(super) fn allowed(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        if self.0.contains(ALL) {
+            return Some(HeaderValue::from_static(ALL));
+        }
+        headers.get(ORIGIN).filter(|origin| self.names(origin)).cloned()
+    }
+
+    fn names(&self, origin: &HeaderValue) -> bool {
+        origin.to_str().is_ok_and(|origin| self.0.contains(&canonical(origin)))
+    }
+}
+
+impl fmt::Display for ForeignOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.is_own_service {
+            true => write!(f, "origin \"{}\" is refused: this service takes no calls from web pages", self.origin),
+            false => write!(f, "origin \"{}\" is not in --cors", self.origin),
+        }
+    }
+}
+
+/// Lower case, without the default port. `--cors` demands a port, and browsers leave the default one out.
+fn canonical(origin: &str) -> String {
+    let origin = origin.to_ascii_lowercase();
+    let default_port = if origin.starts_with("https://") { ":443" } else { ":80" };
+    origin.strip_suffix(default_port).unwrap_or(&origin).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::method::Method;
+
+    fn is_served(named: &[&str], path: &str, origins: &[&[u8]]) -> bool {
+        let headers = origins.iter().map(|origin| (ORIGIN, HeaderValue::from_bytes(origin).unwrap())).collect();
+        Origins::new(&named.iter().map(ToString::to_string).collect()).check(path, &headers).is_ok()
+    }
+
+    #[test]
+    fn only_named_origins_are_served() {
+        let named = ["https://App.example:443", "http://b.example:80", "http://[::1]:8080"];
+        let served = |origins: &[&[u8]]| is_served(&named, "/v3/kv/put", origins);
+        assert!(served(&[]));
+        for origin in ["https://app.example", "https://app.example:443", "http://b.example", "http://[::1]:8080"] {
+            assert!(served(&[origin.as_bytes()]), "{origin}");
+        }
+        let others = ["null", "", "*", "http://app.example", "http://b.example:443", "https://app.example.evil.test"];
+        for origin in others {
+            assert!(!served(&[origin.as_bytes()]), "{origin}");
+        }
+        assert!(!served(&[b"\xff"]) && !served(&[b"http://b.example", b"http://c.example"]));
+    }
+
+    #[test]
+    fn own_services_take_no_origin_whatever_is_named() {
+        for method in Method::ALL {
+            let path = format!("/{}/{}", method.service(), method.name());
+            let is_etcds = ["/etcdserverpb.", "/v3", "/grpc."].iter().any(|start| path.starts_with(start));
+            for named in ["*", "http://a:1"] {
+                assert_eq!(is_served(&[named], &path, &[b"http://a:1"]), is_etcds, "{path}");
+                assert!(is_served(&[named], &path, &[]));
+            }
+        }
+        assert!(!is_served(&["*"], REPLACE, &[b"null"]));
+    }
+}

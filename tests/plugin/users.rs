@@ -4,14 +4,15 @@ use std::process::Command;
 
 use kuorum_proto::authpb::permission::Type;
 use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::clock::Deadline;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, told};
-use kuorum_tests::plugin_command::ask;
+use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, make_all, told};
+use kuorum_tests::plugin_command::{ask, quota};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use crate::{block_on, load};
+use crate::{POLL, PREPARED_WITHIN, block_on, load, put};
 
 #[test]
 fn policies_are_told_who_asks_and_with_which_roles() {
@@ -69,6 +70,50 @@ fn policies_are_told_who_asks_and_with_which_roles() {
         ] {
             let (success, error) = run(&["list"], user);
             assert!(!success && error.contains(says), "{user:?}: {error}");
+        }
+    });
+}
+
+#[test]
+fn a_limit_tells_the_usage_only_to_those_who_may_read_all_below_it() {
+    block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &["--bcrypt-cost=4"]).await;
+        put(&cluster, 0, "p/other", "12345").await.unwrap();
+        let config = json!({"limits": [{"prefix": "p/", "max_bytes": 20}], "check_seconds": 1});
+        load(&cluster, 0, &golden_path("quota-forecast"), &["--config-json", &config.to_string()]).json();
+        ask(&cluster.members[0], &["activate", "quota-forecast"]).json();
+        let deadline = Deadline::after(PREPARED_WITHIN);
+        while quota(&cluster.members[0], &["show"]).json()["decision"].is_null() {
+            assert!(!deadline.has_passed(), "the limit never comes into force");
+            tokio::time::sleep(POLL).await;
+        }
+        let channel = cluster.client(0).channel;
+        let users = [
+            ("root", Type::Read, ("x", ""), true),
+            ("all", Type::Readwrite, ("p/", "p0"), true),
+            ("own", Type::Readwrite, ("p/own", ""), false),
+            ("blind", Type::Write, ("p/", "p0"), false),
+        ];
+        for (name, kind, range, _) in users {
+            let setup =
+                [add_user(name, name), add_role(name), grant_permission(name, kind, range), grant_role(name, name)];
+            make_all(&channel, &setup, None).await;
+        }
+        make_all(&channel, &[enable()], None).await;
+        let put = pb::PutRequest { key: "p/own".into(), value: "12345".into(), ..Default::default() };
+        let operation = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put.clone())) };
+        let txn = pb::TxnRequest { success: vec![operation], ..Default::default() };
+        for (name, _, _, sees) in users {
+            let token = log_in(&channel, name, name).await.unwrap();
+            let usage = if sees {
+                "keys and values take 12, and this request would make it 22"
+            } else {
+                "this request would exceed it"
+            };
+            for call in [Call::new("/etcdserverpb.KV/Put", &put), Call::new("/etcdserverpb.KV/Txn", &txn)] {
+                let expected = format!("ResourceExhausted: kuorum: the limit below \"p/\" is 20 bytes: {usage}");
+                assert_eq!(told(&channel, &call, Some(&token)).await, expected, "{name}");
+            }
         }
     });
 }

@@ -113,3 +113,33 @@ pub fn grant_permission(role: &str, kind: permission::Type, (key, range_end): (&
 pub fn enable() -> Call {
     Call::new("/etcdserverpb.Auth/AuthEnable", &pb::AuthEnableRequest {})
 }
+
+pub fn delete_user(name: &str) -> Call {
+    Call::new("/etcdserverpb.Auth/UserDelete", &pb::AuthUserDeleteRequest { name: name.to_owned() })
+}
+
+pub fn revoke_role(user: &str, role: &str) -> Call {
+    let request = pb::AuthUserRevokeRoleRequest { name: user.to_owned(), role: role.to_owned() };
+    Call::new("/etcdserverpb.Auth/UserRevokeRole", &request)
+}
+
+/// Makes calls that must succeed.
+pub async fn make_all(channel: &Channel, calls: &[Call], token: Option<&str>) {
+    for call in calls {
+        let answer = told(channel, call, token).await;
+        assert!(answer.starts_with("ok"), "{}: {answer}", call.method);
+    }
+}
+
+/// Makes a call that must succeed as root, whose password is `root`, with a new token.
+pub async fn as_root(channel: &Channel, call: &Call) -> Bytes {
+    let deadline = Deadline::after(std::time::Duration::from_secs(60));
+    loop {
+        let token = log_in(channel, "root", "root").await.expect("root can log in");
+        match raw::call_as(channel, call.method, call.message.clone(), Some(&token)).await {
+            // On a busy machine a short-lived token may end before it is used.
+            Err(status) if status.code() == Code::Unauthenticated && !deadline.has_passed() => {}
+            answer => return answer.expect("root may make the call"),
+        }
+    }
+}

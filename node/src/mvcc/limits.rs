@@ -75,25 +75,31 @@ pub(crate) struct OverLimit {
     limit: PrefixLimit,
     now: Usage,
     then: Usage,
+    shows_usage: bool,
+}
+
+impl OverLimit {
+    pub(crate) fn prefix(&self) -> &[u8] {
+        &self.limit.prefix
+    }
+
+    /// Leaves the usage out of the text, for a user who may not read all keys below the prefix.
+    pub(crate) fn hide_usage(&mut self) {
+        self.shows_usage = false;
+    }
 }
 
 impl fmt::Display for OverLimit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let OverLimit { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, then } = self;
-        let prefix = prefix.escape_ascii();
-        match keys_max {
-            Some(max) if then.keys > *max && then.keys > now.keys => write!(
-                f,
-                "the limit below \"{prefix}\" is {max} keys: there are {}, and this request would make it {}",
-                now.keys, then.keys
-            ),
-            Some(_) | None => write!(
-                f,
-                "the limit below \"{prefix}\" is {} bytes: keys and values take {}, and this request would make it {}",
-                bytes_max.unwrap_or(0),
-                now.bytes,
-                then.bytes
-            ),
+        let OverLimit { limit: PrefixLimit { prefix, keys_max, bytes_max }, now, then, shows_usage } = self;
+        let (max, unit, usage, now, then) = match keys_max {
+            Some(max) if then.keys > *max && then.keys > now.keys => (*max, "keys", "there are", now.keys, then.keys),
+            Some(_) | None => (bytes_max.unwrap_or(0), "bytes", "keys and values take", now.bytes, then.bytes),
+        };
+        write!(f, "the limit below \"{}\" is {max} {unit}: ", prefix.escape_ascii())?;
+        match shows_usage {
+            true => write!(f, "{usage} {now}, and this request would make it {then}"),
+            false => f.write_str("this request would exceed it"),
         }
     }
 }
@@ -167,7 +173,7 @@ impl Limits {
             }
             then -= freed(outline, row, now);
             if !row.allows(before, then) {
-                return Err(Box::new(OverLimit { limit: row.limit.clone(), now: before, then }));
+                return Err(Box::new(OverLimit { limit: row.limit.clone(), now: before, then, shows_usage: true }));
             }
         }
         Ok(())

@@ -21,6 +21,7 @@ use crate::admission::{ReadSet, Write};
 use crate::command::Judgement;
 use crate::consensus::answers::Answer;
 use crate::metrics;
+use crate::mvcc::key_range::prefix_end;
 use crate::mvcc::query::RangeQuery;
 use crate::mvcc::{Meter, ReadError};
 use crate::plugin::{Op, Question, Space};
@@ -80,9 +81,12 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
     loop {
         let epoch = known(node);
         match propose_once(node, caller, &write, &patience).await {
-            Err(refusal @ Refusal::OverLimit(_)) => {
+            Err(Refusal::OverLimit(mut over)) => {
                 metrics::get().policies().over_limits.increment(1);
-                return Err(refusal);
+                if users::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {
+                    over.hide_usage();
+                }
+                return Err(Refusal::OverLimit(over));
             }
             Err(refusal) => patience.after(node, refusal, epoch).await?,
             answer => return answer,

@@ -202,10 +202,10 @@ pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -
     Ok(ids.iter().take_while(|id| renews(&users, &author, **id).is_ok()).count().max(1))
 }
 
-/// Why a caller may not watch keys; `None` if they may. What is refused for its shape is the watch thread's to refuse.
+/// Why a caller may not read keys; `None` if they may. The shape of the range is not checked.
 ///
-/// Asked on the shard, between two messages of a stream, so it rests on what this member knows.
-pub(super) fn refuse_watch(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Option<Refusal> {
+/// It does not wait, as between two messages of a watch stream. So it rests on what this member knows.
+pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Option<Refusal> {
     if !node.users.auth.is_enabled() {
         return None;
     }

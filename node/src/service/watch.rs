@@ -15,7 +15,7 @@ pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, req
         Some(RequestUnion::CreateRequest(create)) => {
             // etcd looks at the revision before it looks who asks.
             let refusal = (create.start_revision >= 0)
-                .then(|| users::refuse_watch(node, caller, &create.key, &create.range_end))
+                .then(|| users::refuse_read(node, caller, &create.key, &create.range_end))
                 .flatten();
             match &refusal {
                 None => requests.create(create),

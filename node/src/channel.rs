@@ -70,6 +70,10 @@ impl Login {
             Err(status) => Err(anyhow!("user {name} can't log in: {}", status.message())),
         }
     }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.0.is_some()
+    }
 }
 
 impl Interceptor for Login {

@@ -4,7 +4,8 @@
 //! [`health`], [`plugin`], [`quota`]) are functions over messages. They know nothing of connections or framing, so every way in calls the same
 //! ones. What a client is told of a refusal is decided in [`status`] alone.
 //!
-//! [`users`] says who a caller is and what they may do. [`judged`] has writes judged by policies and proposes them. What takes long
+//! [`users`] says who a caller is and what they may do, and [`stream_rights`] whether they still may.
+//! [`judged`] has writes judged by policies and proposes them. What takes long
 //! is done beside the shards: [`reads`] says how long a read may take where, [`lanes`] has the threads, where clients take turns.
 //! [`range_answer`] encodes what a range finds while it is read, [`range_stream`] gives it in several messages, and
 //! [`long_answer`] reads those that are too large for memory while they are taken. All of them give [`encoded`] answers.
@@ -39,6 +40,7 @@ pub(crate) mod range_stream;
 mod reads;
 pub(crate) mod snapshot;
 pub(crate) mod status;
+pub(crate) mod stream_rights;
 mod turns;
 pub(crate) mod users;
 pub(crate) mod watch;

@@ -19,6 +19,7 @@
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
+//! | `streams` | long streams whose user loses the rights to them |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -43,6 +44,7 @@ mod recorded;
 mod registry;
 mod reloads;
 mod signed;
+mod streams;
 mod users;
 
 use std::path::PathBuf;

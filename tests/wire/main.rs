@@ -25,6 +25,7 @@ mod random;
 mod secured;
 mod tidy;
 mod users;
+mod waiters;
 
 use std::path::PathBuf;
 

@@ -1,5 +1,6 @@
 //! Users, roles and tokens beside real etcd: every call in everybody's name, and random histories of both.
 
+mod streams;
 mod ways;
 
 use std::collections::BTreeMap;

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
     use crate::alarm::Alarms;
     use crate::apply::Asked;
-    use crate::auth::token::Known;
+    use crate::auth::token::{Known, Lookup};
     use crate::cluster::Members;
     use crate::command::Judgement;
     use crate::lease::Leases;
@@ -264,11 +264,11 @@ mod tests {
         };
         let Ok(Reply::Auth(Some(token))) = member.apply(login(), &ann) else { panic!("no token") };
         assert_eq!(token, format!("abc.{}", member.applied.index));
-        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1), Known::User("ann".into()));
+        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, Lookup::Use), Known::User("ann".into()));
         let password =
             kuorum_proto::etcdserverpb::AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
         member.change(Change::SetPassword(password), &root);
-        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1), Known::Nobody);
+        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, Lookup::Use), Known::Nobody);
         // Its password was compared with the one before.
         assert_eq!(member.apply(login(), &ann), Err(Refused::OldRevision.into()));
     }

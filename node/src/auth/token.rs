@@ -38,6 +38,15 @@ pub(crate) enum Known {
     Nobody,
 }
 
+/// The purpose for which a token is looked up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Lookup {
+    /// A client sent it, which makes it last longer.
+    Use,
+    /// The member checks that it has not ended.
+    Check,
+}
+
 /// The tokens of this member. Cheap to clone.
 // A lock, since every shard looks tokens up while apply adds them; held for map operations.
 #[derive(Clone)]
@@ -90,8 +99,8 @@ impl Tokens {
 
     // ---- requests
 
-    /// Looks a token up, which makes it last longer. `applied` is the last entry that this member has applied.
-    pub(crate) fn user_of(&self, text: &str, applied: Index, now_ms: u64) -> Known {
+    /// Looks a token up. `applied` is the last entry that this member has applied.
+    pub(crate) fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: Lookup) -> Known {
         let Some((word, index)) = text.split_once('.') else { return Known::Nobody };
         let Ok(index) = index.parse().map(Index::new) else { return Known::Nobody };
         let table = self.0.read();
@@ -103,7 +112,9 @@ impl Tokens {
         if has_ended || !bool::from(token.word.as_bytes().ct_eq(word.as_bytes())) {
             return Known::Nobody;
         }
-        token.ends_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
+        if lookup == Lookup::Use {
+            token.ends_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
+        }
         Known::User(Arc::clone(&token.user))
     }
 
@@ -141,9 +152,9 @@ mod tests {
         let ann = Known::User("ann".into());
         assert_eq!(text, "abc.7");
         for now_ms in [5_000, 5_999, 6_998] {
-            assert_eq!(tokens.user_of(&text, Index::new(7), now_ms), ann);
+            assert_eq!(tokens.user_of(&text, Index::new(7), now_ms, Lookup::Use), ann);
         }
-        assert_eq!(tokens.user_of(&text, Index::new(7), 7_998), Known::Nobody);
+        assert_eq!(tokens.user_of(&text, Index::new(7), 7_998, Lookup::Use), Known::Nobody);
         tokens.look(8_000);
         assert!(tokens.0.read().tokens.is_empty());
     }
@@ -153,7 +164,7 @@ mod tests {
         let (tokens, text) = tokens();
         tokens.look(5_000);
         tokens.look(5_900);
-        assert_eq!(tokens.user_of(&text, Index::new(7), 6_000), Known::Nobody);
+        assert_eq!(tokens.user_of(&text, Index::new(7), 6_000, Lookup::Use), Known::Nobody);
         tokens.look(6_000);
         assert!(tokens.0.read().tokens.is_empty());
     }
@@ -162,9 +173,9 @@ mod tests {
     fn forged_tokens_are_nobodys() {
         let (tokens, _) = tokens();
         for forged in ["abd.7", "abc.6", "abc", "abc.x", "abc.7.7", ".7", "", "ab.7", "abc.-7"] {
-            assert_eq!(tokens.user_of(forged, Index::new(7), 1), Known::Nobody, "{forged:?}");
+            assert_eq!(tokens.user_of(forged, Index::new(7), 1, Lookup::Use), Known::Nobody, "{forged:?}");
         }
-        assert_eq!(tokens.user_of("abc.8", Index::new(7), 1), Known::NotYet);
+        assert_eq!(tokens.user_of("abc.8", Index::new(7), 1, Lookup::Use), Known::NotYet);
     }
 
     #[test]
@@ -172,10 +183,10 @@ mod tests {
         let (tokens, ann) = tokens();
         let bob = tokens.add(Index::new(8), "xyz".to_owned(), "bob");
         tokens.end(&Ended::User("ann".to_owned()));
-        assert_eq!(tokens.user_of(&ann, Index::new(8), 1), Known::Nobody);
-        assert_eq!(tokens.user_of(&bob, Index::new(8), 1), Known::User("bob".into()));
+        assert_eq!(tokens.user_of(&ann, Index::new(8), 1, Lookup::Use), Known::Nobody);
+        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, Lookup::Use), Known::User("bob".into()));
         tokens.end(&Ended::All);
-        assert_eq!(tokens.user_of(&bob, Index::new(8), 1), Known::Nobody);
+        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, Lookup::Use), Known::Nobody);
     }
 
     #[test]
@@ -184,8 +195,8 @@ mod tests {
         for index in 0..=TOKENS_MAX as u64 {
             tokens.add(Index::new(index), "a".to_owned(), "ann");
         }
-        assert_eq!(tokens.user_of("a.0", Index::new(u64::MAX), 1), Known::Nobody);
-        assert_eq!(tokens.user_of("a.1", Index::new(u64::MAX), 1), Known::User("ann".into()));
+        assert_eq!(tokens.user_of("a.0", Index::new(u64::MAX), 1, Lookup::Use), Known::Nobody);
+        assert_eq!(tokens.user_of("a.1", Index::new(u64::MAX), 1, Lookup::Use), Known::User("ann".into()));
     }
 
     #[test]

@@ -31,6 +31,8 @@ pub(crate) struct Caller {
     pub(crate) token: Option<String>,
     /// The common name in the certificate of the client, empty if it has none; `None` for a client without a certificate.
     pub(crate) certificate: Option<String>,
+    /// Set for what this member does for a caller that has gone. No request can set it.
+    has_cluster_rights: bool,
     /// Shared by all requests of a connection.
     load: Arc<Load>,
 }
@@ -70,7 +72,15 @@ impl Caller {
     pub(crate) fn unnamed(peer: SocketAddr) -> Caller {
         let [span, keys, passwords] = [const { AtomicU64::new(0) }; 3];
         let load = Load { opened: Instant::now(), span, keys, passwords, written_bytes: AtomicUsize::new(0) };
-        Caller { peer, user: None, roles: Vec::new(), token: None, certificate: None, load: Arc::new(load) }
+        Caller {
+            peer,
+            user: None,
+            roles: Vec::new(),
+            token: None,
+            certificate: None,
+            has_cluster_rights: false,
+            load: Arc::new(load),
+        }
     }
 
     /// The same caller, for a request that came with a token.
@@ -88,6 +98,15 @@ impl Caller {
     /// The same caller, once it is known who that is.
     pub(super) fn known_as(&self, user: String, roles: Vec<String>) -> Arc<Caller> {
         Arc::new(Caller { user: Some(user), roles, ..self.clone() })
+    }
+
+    /// The same caller without its login, whom every permission check lets pass.
+    pub(super) fn with_cluster_rights(&self, user: Option<String>, roles: Vec<String>) -> Arc<Caller> {
+        Arc::new(Caller { user, roles, token: None, has_cluster_rights: true, ..self.clone() })
+    }
+
+    pub(super) fn has_cluster_rights(&self) -> bool {
+        self.has_cluster_rights
     }
 
     /// Notes what a read looked at on the shard, where others waited for it.

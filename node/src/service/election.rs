@@ -13,7 +13,7 @@ use kuorum_proto::v3electionpb::{
 
 use super::Node;
 use super::caller::Caller;
-use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put, revision_of};
+use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put};
 use crate::mvcc::KEY_BYTES_MAX;
 use crate::refusal::{NoTurn, Refusal};
 
@@ -29,30 +29,28 @@ pub(crate) async fn campaign(
     let asker = Asker { node, caller };
     let (line, lease) = (Line::of(&name), asker.lease(lease).await?);
     let key = line.key(lease);
-    let entered = asker.txn(TxnRequest {
+    let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, value.clone(), lease)],
         failure: vec![get(one(&key))],
-    });
-    let response = entered.await?;
+    };
+    let (mut place, response) = asker.enter(line, key, txn).await?;
     let known = if response.succeeded { None } else { found(&response, 0) };
-    let create_revision = known.map_or(revision_of(response.header.as_ref()), |known| known.create_revision);
-    let turn = Turn { key, create_revision };
     let new_value = known.is_some_and(|known| known.value != value).then_some(value);
     let header = response.header;
     // Others may lead for long, and until then the values would stay in memory.
     drop(response);
     if let Some(value) = new_value
-        && let Err(refusal) = set_value(&asker, &turn, value, lease).await
+        && let Err(refusal) = set_value(&asker, place.turn(), value, lease).await
     {
         // Whatever became of the place, the caller hears why it has none.
-        asker.leave(&turn).await.ok();
+        asker.leave(place.turn()).await.ok();
         return Err(refusal);
     }
-    let place = asker.wait_for(&line, &turn).await?;
-    asker.check(&turn, NoTurn::NotLeader).await?;
-    place.keep();
-    let leader = LeaderKey { name, key: turn.key, rev: create_revision, lease };
+    asker.wait_for(&mut place).await?;
+    asker.check(place.turn(), NoTurn::NotLeader).await?;
+    let Turn { key, create_revision } = place.keep();
+    let leader = LeaderKey { name, key, rev: create_revision, lease };
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 

@@ -6,9 +6,7 @@ use kuorum_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnReq
 use kuorum_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 use super::caller::Caller;
-use super::turns::{
-    Asker, Line, Turn, created_at, decoded, found, get, in_turn, one, put, revision_of, without_values,
-};
+use super::turns::{Asker, Line, created_at, decoded, found, get, in_turn, one, put, without_values};
 use super::{Node, kv};
 use crate::refusal::{NoTurn, Refusal};
 
@@ -20,24 +18,20 @@ pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequ
     drop(request);
     let lease = asker.lease(lease).await?;
     let key = line.key(lease);
-    let entered = asker.txn(TxnRequest {
+    let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, bytes::Bytes::new(), lease), get(without_values(line.oldest()))],
+        // A lease that asks again has its place already.
         failure: vec![get(without_values(one(&key))), get(without_values(line.oldest()))],
-    });
-    let response = entered.await?;
-    // A lease that asks again has its place already.
-    let known = if response.succeeded { None } else { found(&response, 0) };
-    let create_revision = known.map_or(revision_of(response.header.as_ref()), |known| known.create_revision);
-    let turn = Turn { key, create_revision };
-    let has_turn = found(&response, 1).is_none_or(|holder| holder.create_revision == create_revision);
+    };
+    let (mut place, response) = asker.enter(line, key, txn).await?;
+    let has_turn = found(&response, 1).is_none_or(|holder| holder.create_revision == place.turn().create_revision);
     if has_turn {
-        return Ok(LockResponse { header: response.header, key: turn.key });
+        return Ok(LockResponse { header: response.header, key: place.keep().key });
     }
-    let place = asker.wait_for(&line, &turn).await?;
-    let header = asker.check(&turn, NoTurn::SessionExpired).await?;
-    place.keep();
-    Ok(LockResponse { header, key: turn.key })
+    asker.wait_for(&mut place).await?;
+    let header = asker.check(place.turn(), NoTurn::SessionExpired).await?;
+    Ok(LockResponse { header, key: place.keep().key })
 }
 
 /// Gives a lock up.

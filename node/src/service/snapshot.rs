@@ -16,10 +16,10 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::Node;
 use super::caller::Caller;
 use super::places::{Place, Places};
-use crate::auth::Refused;
+use super::{Node, users};
+use crate::auth::{Author, Refused, State};
 use crate::clock::rest;
 use crate::metrics;
 use crate::refusal::Refusal;
@@ -64,10 +64,10 @@ impl SnapshotStream {
     /// Waits for a place, and starts the thread.
     pub(crate) async fn open(
         node: Arc<Node>,
-        _caller: Arc<Caller>,
+        caller: Arc<Caller>,
         _request: SnapshotRequest,
     ) -> Result<SnapshotStream, Refusal> {
-        let was_open = !node.users.auth.is_enabled();
+        let author = users::permit(&node, &caller, State::check_root).await?.author;
         let place = node.snapshots.places.take().await?;
         let read = timeout(READ_PATIENCE, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
         let read = read.map_err(|_| Refusal::NoPlace)?.map_err(|_| Refusal::Stopped)?;
@@ -76,7 +76,7 @@ impl SnapshotStream {
         let send = move || {
             rest::be_nice(rest::NICENESS);
             // A client that has gone needs no answer.
-            ended.send(send(&node, &sender, (place, was_open), read)).ok();
+            ended.send(send(&node, &sender, (place, author), read)).ok();
         };
         let started = std::thread::Builder::new().name("snapshot".into()).spawn(send);
         started.map_err(|error| Refusal::Internal(format!("the system gives no thread: {error}")))?;
@@ -93,19 +93,19 @@ impl SnapshotStream {
     }
 }
 
-/// Reads the store, for which `read` is the permit, and sends what it makes of it. `was_open` says whether anybody could ask.
+/// Reads the store, for which `read` is the permit, and sends what it makes of it. `author` has asked for it.
 fn send(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
-    (mut place, was_open): (Place, bool),
+    (mut place, author): (Place, Author),
     read: OwnedSemaphorePermit,
 ) -> Result<(), Refusal> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
     Outgoing::check_room(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
     let outgoing = Outgoing::read(&store, dir, &|| !client.is_closed());
-    if was_open && node.users.auth.is_enabled() {
-        // It may hold what only root may see.
-        return Err(Refused::OldRevision.into());
+    if let Err(refused) = node.users.auth.see().check_root(&author) {
+        // It may hold what was written after the caller's rights ended. Clients log in after `OldRevision`.
+        return Err(if author.is_nobody() { Refused::OldRevision } else { refused }.into());
     }
     // Another store may come in its place while the client reads.
     drop((store, read));

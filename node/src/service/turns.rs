@@ -2,11 +2,12 @@
 //!
 //! Elections and locks are both made of this, on the server as in etcd's client library: a candidate is a key
 //! `NAME/LEASE`, held by the lease. So clients of either kind meet in the same election. All of it is done by the services that
-//! every client uses, as the caller and within the caller's limits.
+//! every client uses, as the caller and within the caller's limits. Only the key of a caller that has gone is deleted with
+//! the cluster's rights ([`place`]).
+
+mod place;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{
@@ -16,8 +17,9 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_proto::mvccpb::{KeyValue, event};
 use prost::Message;
-use tokio::runtime::Handle;
 
+use self::place::Place;
+pub(crate) use self::place::all_have_left;
 use super::caller::Caller;
 use super::encoded::Encoded;
 use super::{Node, kv, lease, watch};
@@ -35,12 +37,26 @@ pub(super) struct Asker {
 }
 
 /// A key that takes part.
+#[derive(Clone)]
 pub(super) struct Turn {
     pub(super) key: Bytes,
     pub(super) create_revision: i64,
 }
 
+impl Turn {
+    /// Deletes the key if it is still the one that was created then.
+    fn deletion(&self) -> TxnRequest {
+        let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
+        TxnRequest {
+            compare: vec![created_at(&self.key, self.create_revision)],
+            success: vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }],
+            failure: Vec::new(),
+        }
+    }
+}
+
 /// The keys under a name.
+#[derive(Clone)]
 pub(super) struct Line {
     pub(super) prefix: Bytes,
 }
@@ -154,8 +170,8 @@ impl Asker {
     }
 
     /// Waits until no key of the line is older than this one. A caller that fails or goes meanwhile gives its place up.
-    pub(super) async fn wait_for<'a>(&'a self, line: &Line, turn: &'a Turn) -> Result<Place<'a>, Refusal> {
-        let place = Place { asker: self, turn, is_waiting: true };
+    pub(super) async fn wait_for(&self, place: &mut Place) -> Result<(), Refusal> {
+        let (line, turn) = place.begin_waiting();
         loop {
             let before = RangeRequest {
                 sort_order: range_request::SortOrder::Descend.into(),
@@ -171,7 +187,7 @@ impl Asker {
             };
             while events.next().await?.is_some_and(|response| !is_delete(&response)) {}
         }
-        Ok(place)
+        Ok(())
     }
 
     /// Refuses a caller whose key is gone: its lease may have ended, or an earlier call of the same lease gave the place up.
@@ -185,67 +201,7 @@ impl Asker {
 
     /// Deletes a key if it is still the one that was created then.
     pub(super) async fn leave(&self, turn: &Turn) -> Result<TxnResponse, Refusal> {
-        let delete = DeleteRangeRequest { key: turn.key.clone(), ..DeleteRangeRequest::default() };
-        self.txn(TxnRequest {
-            compare: vec![created_at(&turn.key, turn.create_revision)],
-            success: vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) }],
-            failure: Vec::new(),
-        })
-        .await
-    }
-}
-
-/// The place of a caller that waits. If the wait ends without the turn, the key is deleted. Others would wait for it until its lease
-/// ends.
-pub(super) struct Place<'a> {
-    asker: &'a Asker,
-    turn: &'a Turn,
-    is_waiting: bool,
-}
-
-impl Place<'_> {
-    /// The caller hears that it has the turn.
-    pub(super) fn keep(mut self) {
-        self.is_waiting = false;
-    }
-}
-
-impl Drop for Place<'_> {
-    fn drop(&mut self) {
-        // Without a runtime the process is ending, and the lease does it.
-        if self.is_waiting
-            && let Ok(runtime) = Handle::try_current()
-        {
-            let (asker, Turn { key, create_revision }) = (self.asker.clone(), self.turn);
-            let turn = Turn { key: key.clone(), create_revision: *create_revision };
-            LEAVING.fetch_add(1, Ordering::AcqRel);
-            runtime.spawn(async move {
-                let _leaves = Leaves;
-                if let Err(refusal) = asker.leave(&turn).await {
-                    crate::debug!("a place was not given up before its lease ends", error = refusal.to_string());
-                }
-            });
-        }
-    }
-}
-
-/// Places that are being given up.
-static LEAVING: AtomicUsize = AtomicUsize::new(0);
-/// How often it is looked whether they are.
-const LEAVING_POLL: Duration = Duration::from_millis(5);
-
-struct Leaves;
-
-impl Drop for Leaves {
-    fn drop(&mut self) {
-        LEAVING.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// Waits until no caller that has gone has a place any more.
-pub(crate) async fn all_have_left() {
-    while LEAVING.load(Ordering::Acquire) > 0 {
-        tokio::time::sleep(LEAVING_POLL).await;
+        self.txn(turn.deletion()).await
     }
 }
 

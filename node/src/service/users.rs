@@ -15,7 +15,7 @@ use super::Node;
 use super::caller::Caller;
 use crate::admission::permission::Check;
 use crate::admission::{Write, shape};
-use crate::auth::token::Known;
+use crate::auth::token::{Known, Lookup};
 use crate::auth::{Access, Auth, Author, Logins, Refused, Rights, Seen, State};
 use crate::clock::{now_ms, unix_ms};
 use crate::lease::LeaseId;
@@ -34,7 +34,7 @@ pub(crate) struct Users {
 
 /// The leave to do something, and who has it.
 pub(super) struct Permit {
-    /// The state of users and roles that it rests on. `None` while authentication is off.
+    /// The state of users and roles that it rests on. `None` while authentication is off, and for the cluster.
     users: Option<Seen>,
     pub(super) author: Author,
 }
@@ -87,6 +87,9 @@ pub(super) async fn permit(
     caller: &Caller,
     check: impl Fn(&State, &Author) -> Result<(), Refused>,
 ) -> Result<Permit, Refusal> {
+    if caller.has_cluster_rights() {
+        return Ok(Permit { users: None, author: Author::cluster() });
+    }
     if !node.users.auth.is_enabled() {
         return Ok(Permit { users: None, author: Author::default() });
     }
@@ -129,8 +132,20 @@ pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     Some(author.user).filter(|name| !name.is_empty())
 }
 
-/// Who a caller is, as far as this member knows.
+/// The caller in whose name this member cleans up after a call, when the login or the user may be gone. It has the cluster's
+/// rights. Policies are still asked, and see the name and the roles that the caller has now.
+pub(super) fn for_cleanup(node: &Node, caller: &Caller) -> Arc<Caller> {
+    let user = node.users.auth.is_enabled().then(|| name_of(node, caller)).flatten();
+    let roles = user.as_ref().and_then(|user| Some(node.users.auth.see().roles_of(user).ok()?.to_vec()));
+    caller.with_cluster_rights(user, roles.unwrap_or_default())
+}
+
+/// Who a caller is, as far as this member knows. It counts as a use of a simple token.
 fn author_of(node: &Node, caller: &Caller, users: &State) -> Result<Author, Refused> {
+    identify(node, caller, users, Lookup::Use)
+}
+
+pub(super) fn identify(node: &Node, caller: &Caller, users: &State, lookup: Lookup) -> Result<Author, Refused> {
     let at_once = |user: &str| Author { user: user.to_owned(), revision: users.revision() };
     let Some(token) = caller.token.as_ref().filter(|_| users.is_enabled()) else {
         let name = caller.certificate.as_deref().filter(|_| node.users.names_by_certificate);
@@ -140,7 +155,7 @@ fn author_of(node: &Node, caller: &Caller, users: &State) -> Result<Author, Refu
         Logins::None => Err(Refused::BadToken),
         Logins::Signed(jwt) => jwt.author_of(token, unix_ms() / 1_000).ok_or(Refused::BadToken),
         Logins::Simple(tokens) => {
-            match tokens.user_of(token, node.consensus.status().applied, now_ms(node.started)) {
+            match tokens.user_of(token, node.consensus.status().applied, now_ms(node.started), lookup) {
                 Known::User(user) => Ok(at_once(&user)),
                 // The caller asks again behind a barrier.
                 Known::NotYet | Known::Nobody => Err(Refused::BadToken),

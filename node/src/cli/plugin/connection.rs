@@ -5,16 +5,19 @@ use std::time::Duration;
 use anyhow::anyhow;
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
+use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 use super::arguments::Members;
-use crate::channel::{Endpoint, LoggedIn};
+use crate::channel::{Channel, Endpoint, LoggedIn};
 use crate::cli::login;
 
 /// How long each endpoint may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged. If it does not answer within the command's timeout, the connection ends.
 const PING_AFTER: Duration = Duration::from_secs(2);
+/// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
+const USE_TOKEN_EVERY: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<LoggedIn>;
 
@@ -31,6 +34,8 @@ pub(super) struct Connection {
     pub(super) client: Client,
     /// For clients of other services.
     pub(super) service: LoggedIn,
+    channel: Channel,
+    has_token: bool,
     endpoint: String,
     timeout: Duration,
 }
@@ -64,10 +69,36 @@ impl Connection {
             member.http2_keep_alive_interval(PING_AFTER).keep_alive_timeout(members.timeout)
         };
         let channel = members.access.connect(endpoint, settings).await?;
+        Connection::over(channel, endpoint.to_owned(), members.timeout).await
+    }
+
+    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<Connection> {
         let login = login::of_variable(&channel).await?;
-        let service = LoggedIn::new(channel, login);
+        let has_token = login.has_token();
+        let service = LoggedIn::new(channel.clone(), login);
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Connection { client, service, endpoint: endpoint.to_owned(), timeout: members.timeout })
+        Ok(Connection { client, service, channel, has_token, endpoint, timeout })
+    }
+
+    /// Logs in again, for a stream that has [lost its rights](is_about_rights).
+    pub(super) async fn log_in_again(&mut self) -> anyhow::Result<()> {
+        *self = Connection::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
+        Ok(())
+    }
+
+    /// Keeps a simple token alive until the result is dropped. A stream ends with its token, and is no use of it.
+    pub(super) fn keep_token(&self) -> JoinSet<()> {
+        let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
+        if self.has_token {
+            tasks.spawn(async move {
+                loop {
+                    tokio::time::sleep(USE_TOKEN_EVERY).await;
+                    // The stream tells what goes wrong.
+                    client.list(PluginListRequest { serializable: true }).await.ok();
+                }
+            });
+        }
+        tasks
     }
 
     /// Checks that the member answers. A process that stands still accepts connections, but answers nothing.
@@ -108,6 +139,12 @@ impl Connection {
             words_of(status)
         }
     }
+}
+
+/// Whether a stream has ended because its token has, or its user is gone or no longer root, or it has no user.
+pub(super) fn is_about_rights(status: &Status) -> bool {
+    let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
+    codes.contains(&status.code())
 }
 
 /// Whether the connection failed, and not the member. Only errors of the connection have a source.

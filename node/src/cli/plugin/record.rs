@@ -1,7 +1,7 @@
 //! `record`: keeps what plugins are asked on running members, and what they could be asked, in a file for `replay`.
 //!
 //! Each member sends its own records. If one goes away, the others are recorded on, and it is recorded again once it is
-//! back.
+//! back. A member that refuses the user ends the recording.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,11 +13,12 @@ use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{PluginRecord, PluginRecordRequest, PluginRecordedKey, PluginRecords};
 use serde_json::json;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::arguments::{Members, Output, Record};
-use super::connection::Connection;
+use super::connection::{Connection, is_about_rights};
 use super::output;
 use super::recording::Writer;
 use crate::mvcc::key_range::prefix_end;
@@ -69,7 +70,7 @@ pub(super) async fn record(members: &Members, output: Output, record: &Record) -
 
 /// Writes records to the file until `end` comes. Returns false if the file is full before that.
 async fn keep(
-    records: &mut (impl Stream<Item = PluginRecords> + Unpin),
+    records: &mut (impl Stream<Item = anyhow::Result<PluginRecords>> + Unpin),
     file: &mut Writer,
     end: impl Future,
 ) -> anyhow::Result<bool> {
@@ -77,7 +78,7 @@ async fn keep(
     loop {
         tokio::select! {
             _ = &mut end => return Ok(true),
-            Some(records) = records.next() => if !file.add(&records)? {
+            Some(records) = records.next() => if !file.add(&records?)? {
                 return Ok(false);
             }
         }
@@ -98,10 +99,10 @@ async fn open(
     members: &Members,
     endpoint: &str,
     request: &PluginRecordRequest,
-) -> anyhow::Result<Streaming<PluginRecords>> {
+) -> anyhow::Result<(Streaming<PluginRecords>, JoinSet<()>)> {
     let mut connection = Connection::to(members, endpoint).await?;
     let records = connection.call(async |client| client.record(request.clone()).await).await;
-    records.with_context(|| endpoint.to_owned())
+    Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token()))
 }
 
 /// The records of one member.
@@ -109,18 +110,27 @@ struct Source<'a> {
     members: &'a Members,
     endpoint: &'a str,
     request: &'a PluginRecordRequest,
-    /// `None` while the member is away.
-    stream: Option<Streaming<PluginRecords>>,
+    /// The stream, and the task that keeps its token alive. `None` while the member is away.
+    stream: Option<(Streaming<PluginRecords>, JoinSet<()>)>,
 }
 
 impl Source<'_> {
-    async fn next(&mut self) -> PluginRecords {
+    async fn next(&mut self) -> anyhow::Result<PluginRecords> {
         loop {
-            if let Some(stream) = &mut self.stream {
-                if let Ok(Some(records)) = stream.message().await {
-                    return records;
+            if let Some((stream, _)) = &mut self.stream {
+                match stream.message().await {
+                    Ok(Some(records)) => return Ok(records),
+                    Err(status) if is_about_rights(&status) => {
+                        let again = open(self.members, self.endpoint, self.request).await;
+                        self.stream = Some(again.context("the recording ends early, with the rights of its user")?);
+                        output::say(&format!(
+                            "logged in again at {}; requests of this moment may be missing",
+                            self.endpoint
+                        ));
+                        continue;
+                    }
+                    Ok(None) | Err(_) => output::say(&format!("{} went away, and is called again", self.endpoint)),
                 }
-                output::say(&format!("{} went away, and is called again", self.endpoint));
             }
             sleep(CALL_AGAIN).await;
             self.stream = open(self.members, self.endpoint, self.request).await.ok();

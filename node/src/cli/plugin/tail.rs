@@ -2,16 +2,30 @@
 
 use kuorum_proto::kuorum::v1::{PluginTailLine, PluginTailRequest, PluginTailWhat};
 use serde_json::json;
+use tonic::{Status, Streaming};
 
 use super::arguments::Output;
-use super::connection::Connection;
+use super::connection::{Connection, is_about_rights};
 use super::output::{self, key_text, mode_text};
 
-/// Goes on until the member stops or nobody reads the output.
+/// Goes on until the member stops, the user is no longer root, or nobody reads the output.
 pub(super) async fn tail(connection: &mut Connection, output: Output, name: &str) -> anyhow::Result<bool> {
     let request = PluginTailRequest { name: name.to_owned() };
-    let mut lines = connection.call(async |client| client.tail(request).await).await?;
-    while let Some(line) = lines.message().await.map_err(|status| connection.error_of(&status))? {
+    let mut lines = connection.call(async |client| client.tail(request.clone()).await).await?;
+    loop {
+        let _token = connection.keep_token();
+        match show(&mut lines, output).await {
+            Ok(()) => return Ok(true),
+            Err(status) if is_about_rights(&status) => connection.log_in_again().await?,
+            Err(status) => return Err(connection.error_of(&status)),
+        }
+        lines = connection.call(async |client| client.tail(request.clone()).await).await?;
+        output::say("logged in again; lines of this moment may be missing");
+    }
+}
+
+async fn show(lines: &mut Streaming<PluginTailLine>, output: Output) -> Result<(), Status> {
+    while let Some(line) = lines.message().await? {
         let is_written = match output {
             Output::Json => output::try_line(&as_json(&line).to_string()),
             Output::Table => output::try_line(&as_text(&line)),
@@ -20,7 +34,7 @@ pub(super) async fn tail(connection: &mut Connection, output: Output, name: &str
             break;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 fn what_text(line: &PluginTailLine) -> &'static str {

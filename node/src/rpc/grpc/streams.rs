@@ -30,6 +30,7 @@ use crate::service::health::HealthWatch;
 use crate::service::plugin::{Following, Loading, Upload};
 use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
+use crate::service::stream_rights::StreamRights;
 use crate::service::{self, Node};
 use crate::watch::{self, WatchRequests, WatchResponses};
 
@@ -171,6 +172,39 @@ impl Source for Recording {
     async fn message(&mut self, tally: &Tally) -> Result<Option<Chunk>, Refusal> {
         Ok(Some(one(&self.next().await, tally)))
     }
+}
+
+/// A source of Kuorum's own services. It ends when its caller's rights end.
+struct ForRoot<S> {
+    source: S,
+    rights: StreamRights,
+}
+
+impl<S: Source> Source for ForRoot<S> {
+    async fn message(&mut self, tally: &Tally) -> Result<Option<Chunk>, Refusal> {
+        tokio::select! {
+            refusal = self.rights.lost() => Err(refusal),
+            message = self.source.message(tally) => self.rights.check().and(message),
+        }
+    }
+}
+
+/// Does the same as [`answers`], as long as the caller is root.
+pub(super) async fn answers_for_root<Q, S, W>(
+    call: Call,
+    messages: Body,
+    open: impl FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send,
+) -> Response<Reply>
+where
+    Q: Message + Name + Default,
+    S: Source,
+    W: Future<Output = Result<S, Refusal>> + Send,
+{
+    let open = |node: Arc<Node>, caller: Arc<Caller>, request: Q| async move {
+        let rights = StreamRights::begin(Arc::clone(&node), Arc::clone(&caller))?;
+        Ok(ForRoot { source: open(node, caller, request).await?, rights })
+    };
+    answers(call, messages, open).await
 }
 
 /// One request, and then what the source that it opens gives.
@@ -330,7 +364,13 @@ const SLOW_LINE_BYTES_PER_SECOND: u64 = 16 << 10;
 
 async fn receive(call: &Call, messages: &mut Body, tally: &Tally) -> Result<PluginUploadResponse, Fault> {
     let node = Arc::clone(&call.front.node);
-    let mut upload = Upload::begin(node, &call.caller, first(messages, tally).await?).await?;
+    let mut rights = StreamRights::begin(Arc::clone(&node), Arc::clone(&call.caller))?;
+    let begin = tokio::select! {
+        begin = first(messages, tally) => begin?,
+        refusal = rights.lost() => return Err(refusal.into()),
+    };
+    rights.check()?;
+    let mut upload = Upload::begin(node, &call.caller, begin).await?;
     let mut waited = Duration::ZERO;
     while !upload.is_over() {
         let begun = Instant::now();
@@ -338,7 +378,11 @@ async fn receive(call: &Call, messages: &mut Body, tally: &Tally) -> Result<Plug
         let came = tokio::select! {
             came = tokio::time::timeout(patience, next::<PluginUploadRequest>(messages, tally)) => came,
             lost = upload.lost() => return Err(lost.into()),
+            refusal = rights.lost() => return Err(refusal.into()),
         };
+        // Each piece is a use of the token, so that a slow upload keeps it alive.
+        call.guard().await?;
+        rights.check()?;
         let Some(request) = came.map_err(|_| Refusal::Timeout)?? else { break };
         waited += begun.elapsed();
         upload.take(request).await?;

@@ -1,0 +1,62 @@
+//! The rights of a stream of Kuorum's own services, which last only while its caller is root.
+//!
+//! They are checked before each message, so nothing is sent that happened after they ended, and now and then on an idle stream.
+//! etcd's streams are checked as etcd checks them: clients count on watches that outlast their token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::caller::Caller;
+use super::{Node, users};
+use crate::auth::Refused;
+use crate::auth::token::Lookup;
+use crate::refusal::Refusal;
+
+/// How often an idle stream is checked.
+const CHECK_EVERY: Duration = Duration::from_millis(250);
+
+pub(crate) struct StreamRights {
+    node: Arc<Node>,
+    caller: Arc<Caller>,
+    /// The user's password hash at the first check of a token. A JWT stays valid when the password changes.
+    password: Option<Bytes>,
+}
+
+impl StreamRights {
+    /// Begins to follow the rights of a caller who has just passed [`users::guard`].
+    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<StreamRights, Refusal> {
+        let mut rights = StreamRights { node, caller, password: None };
+        rights.check()?;
+        Ok(rights)
+    }
+
+    /// Refuses a caller who is no longer logged in, or no longer root. It does not keep a simple token alive.
+    pub(crate) fn check(&mut self) -> Result<(), Refusal> {
+        let auth = &self.node.users.auth;
+        if !auth.is_enabled() {
+            return Ok(());
+        }
+        let state = auth.see();
+        let author = users::identify(&self.node, &self.caller, &state, Lookup::Check)?;
+        state.check_root(&author)?;
+        if self.caller.token.is_some()
+            && let Ok(password) = state.password_of(&author.user)
+            && *self.password.get_or_insert_with(|| password.clone()) != password
+        {
+            return Err(Refused::BadToken.into());
+        }
+        Ok(())
+    }
+
+    /// Resolves when the rights have ended.
+    pub(crate) async fn lost(&mut self) -> Refusal {
+        loop {
+            tokio::time::sleep(CHECK_EVERY).await;
+            if let Err(refusal) = self.check() {
+                return refusal;
+            }
+        }
+    }
+}

@@ -32,7 +32,7 @@ KUORUM_PLUGIN_RELOADS ?= 60
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 
-.PHONY: run build test lint compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
+.PHONY: run build test lint alerts compile unit sim blackbox blackbox-full soak bench bench-quick bench-client profile microbench \
 	fuzz patroni kubernetes client-libraries oracle go-present wasm-present setup clean
 
 # No web page may reach the member of `make run`: it serves only its own origin, and only under names of the loopback address,
@@ -51,7 +51,7 @@ build:
 	$(CARGO) build --release --workspace --exclude kuorum-tests
 
 # Cheap checks first; the suites that start processes come last.
-test: setup lint oracle compile unit blackbox
+test: setup lint alerts oracle compile unit blackbox
 
 # Installs what is missing.
 setup:
@@ -60,6 +60,10 @@ setup:
 lint:
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
+
+# The rules for Prometheus. `make setup` unpacks promtool if the system has none.
+alerts:
+	PATH="$$PATH:$(TARGET)/tools" promtool test rules node/docs/grafana/alerts.test.yaml
 
 # The program and all tests, as the targets below want them.
 compile:

@@ -18,8 +18,8 @@ const KEEPER: &str = "compaction-load-aware";
 /// Its configuration, with which it plans each second.
 const KEPT: &str = r#"{"keep":{"minutes":0,"revisions":100},"check_seconds":1}"#;
 const PLANNED_WITHIN: Duration = Duration::from_secs(60);
-/// Labels that Prometheus gives to all series.
-const OF_PROMETHEUS: [&str; 2] = ["job", "instance"];
+/// Labels that Prometheus gives to the series of a target.
+const OF_PROMETHEUS: [&str; 4] = ["job", "instance", "cluster", "pod"];
 
 /// The metrics of a page, each with its labels and their values.
 fn on_page(page: &str) -> BTreeMap<&str, BTreeSet<(&str, &str)>> {
@@ -58,13 +58,14 @@ fn names_of(query: &str) -> Names<'_> {
         } else {
             let end = from.find(|letter: char| !letter.is_alphanumeric() && letter != '_').unwrap_or(from.len());
             let (word, behind) = from.split_at(end);
-            if word == "by" {
+            if word == "by" || word == "without" {
                 let (list, behind) = behind.trim_start()[1..].split_once(')').expect("a list has an end");
                 names.labels.extend(list.split(", ").map(|label| (label, None)));
                 rest = behind;
                 continue;
             }
-            if !behind.trim_start().starts_with('(') && !behind.starts_with(" by ") {
+            let is_function = ["(", "by ", "without "].iter().any(|next| behind.trim_start().starts_with(next));
+            if !is_function && word != "and" && word != "or" {
                 names.metrics.insert(word);
             }
             rest = behind;
@@ -102,6 +103,10 @@ fn every_metric_and_label_that_is_asked_for_is_there() {
     assert!(conditions.len() > 7, "there are {} rules", conditions.len());
     let mut targets: Vec<&Value> = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten().collect();
     assert!(targets.len() > 30, "the dashboard has {} queries", targets.len());
+    for query in targets.iter().map(|target| target["expr"].as_str().unwrap()) {
+        let of_one_cluster = query.matches(r#"{job="$job",cluster="$cluster","#).count();
+        assert!(of_one_cluster >= names_of(query).metrics.len(), "it mixes clusters: {query}");
+    }
     targets.extend(&conditions);
     let home = tempfile::tempdir().unwrap();
     block_on(async {

@@ -1,0 +1,202 @@
+# Tests of alerts.yaml: `make alerts`. One Prometheus scrapes two clusters and an etcd, whose members have the same names.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: a member that is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kuorum", cluster="a", instance="m0"}', values: 0x9}
+      - {series: 'up{job="kuorum", cluster="b", instance="m0"}', values: 1x9}
+      - {series: 'up{job="etcd", instance="m0"}', values: 0x9}
+    alert_rule_test:
+      - alertname: KuorumMemberDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "m0 does not answer"}
+  - name: a member without a leader
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_has_leader{job="kuorum", cluster="a", instance="m0"}', values: 0x9}
+      - {series: 'etcd_server_has_leader{job="kuorum", cluster="b", instance="m0"}', values: 1x9}
+      - {series: 'etcd_server_has_leader{job="etcd", instance="m0"}', values: 0x9}
+    alert_rule_test:
+      - alertname: KuorumNoLeader
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "m0 knows no leader, so it takes no writes"}
+  - name: many elections
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="kuorum", cluster="a", instance="m0"}', values: 0+1x20}
+      - {series: 'etcd_server_leader_changes_seen_total{job="kuorum", cluster="b", instance="m0"}', values: 1x20}
+      - {series: 'etcd_server_leader_changes_seen_total{job="etcd", instance="m0"}', values: 0+1x20}
+    alert_rule_test:
+      - alertname: KuorumManyElections
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "The leader changes often: look at the disks and the network of the members"}
+  - name: a slow disk is not hidden by a busy fast one
+    interval: 1m
+    input_series:
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="a", instance="m0", le="0.064"}', values: 0x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="b", instance="m0", le="0.064"}', values: 0+9000x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="m0", le="0.064"}', values: 0x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="a", instance="m0", le="0.512"}', values: 0+10x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="b", instance="m0", le="0.512"}', values: 0+9000x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="m0", le="0.512"}', values: 0+10x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="a", instance="m0", le="+Inf"}', values: 0+10x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="kuorum", cluster="b", instance="m0", le="+Inf"}', values: 0+9000x30}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="m0", le="+Inf"}', values: 0+10x30}
+    alert_rule_test:
+      - alertname: KuorumSlowDisk
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "Writes wait for the disk of m0"}
+  - name: a store that is nearly full
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kuorum", cluster="a", instance="m0"}', values: 90x20}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="kuorum", cluster="b", instance="m0"}', values: 10x20}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="m0"}', values: 90x20}
+      - {series: 'etcd_server_quota_backend_bytes{job="kuorum", cluster="a", instance="m0"}', values: 100x20}
+      - {series: 'etcd_server_quota_backend_bytes{job="kuorum", cluster="b", instance="m0"}', values: 100x20}
+      - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="m0"}', values: 100x20}
+    alert_rule_test:
+      - alertname: KuorumStoreNearlyFull
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "m0 will soon refuse writes: compact, defragment, or raise the quota"}
+  - name: backups that fail
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_failures_total{job="kuorum", cluster="a", instance="m0"}', values: 0+1x20}
+      - {series: 'kuorum_backup_failures_total{job="kuorum", cluster="b", instance="m0"}', values: 0x20}
+    alert_rule_test:
+      - alertname: KuorumBackupsFail
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "Backups of m0 fail: kuorum backup list tells why"}
+  - name: the backups of one cluster do not count for another
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="a", instance="m0"}', values: 20x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="a", instance="m0", state="whole"}', values: 10x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="a", instance="m0", state="whole"}', values: -200000x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="b", instance="m0"}', values: 500x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="b", instance="m0", state="whole"}', values: 500x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="b", instance="m0", state="whole"}', values: 0+60x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="etcd", instance="m0"}', values: 9000x40}
+    alert_rule_test:
+      - alertname: KuorumBackupOld
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a}
+            exp_annotations: {summary: "The newest backup is older than two days"}
+  - name: nor for one in another job
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum-a", instance="m0"}', values: 20x40}
+      - {series: 'kuorum_backup_revision{job="kuorum-a", instance="m0", state="whole"}', values: 10x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum-a", instance="m0", state="whole"}', values: -200000x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum-b", instance="m0"}', values: 500x40}
+      - {series: 'kuorum_backup_revision{job="kuorum-b", instance="m0", state="whole"}', values: 500x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum-b", instance="m0", state="whole"}', values: 0+60x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="etcd", instance="m0"}', values: 9000x40}
+    alert_rule_test:
+      - alertname: KuorumBackupOld
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: kuorum-a}
+            exp_annotations: {summary: "The newest backup is older than two days"}
+  - name: a store without changes needs no backup, whatever others write
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="a", instance="m0"}', values: 10x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="a", instance="m0", state="whole"}', values: 10x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="a", instance="m0", state="whole"}', values: -200000x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="b", instance="m0"}', values: 500x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="b", instance="m0", state="whole"}', values: 400x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="b", instance="m0", state="whole"}', values: 0+60x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="etcd", instance="m0"}', values: 9000x40}
+    alert_rule_test:
+      - alertname: KuorumBackupOld
+        eval_time: 30m
+        exp_alerts: []
+  - name: the backups of one member count for its cluster
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="a", instance="m0", pod="p0"}', values: 20x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="a", instance="m0", pod="p0", state="whole"}', values: 10x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="a", instance="m0", pod="p0", state="whole"}', values: -200000x40}
+      - {series: 'etcd_debugging_mvcc_current_revision{job="kuorum", cluster="a", instance="m1", pod="p1"}', values: 20x40}
+      - {series: 'kuorum_backup_revision{job="kuorum", cluster="a", instance="m1", pod="p1", state="whole"}', values: 19x40}
+      - {series: 'kuorum_backup_timestamp_seconds{job="kuorum", cluster="a", instance="m1", pod="p1", state="whole"}', values: 0+60x40}
+    alert_rule_test:
+      - alertname: KuorumBackupOld
+        eval_time: 30m
+        exp_alerts: []
+  - name: a target that has lost its backups
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_target_lost{job="kuorum", cluster="a", instance="m0"}', values: 0 0 1 1 0}
+      - {series: 'kuorum_backup_target_lost{job="kuorum", cluster="b", instance="m0"}', values: 0x4}
+    alert_rule_test:
+      - alertname: KuorumBackupTargetLost
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "The backup target of m0 has lost its backups: see that it is mounted, and run kuorum backup list"}
+      - alertname: KuorumBackupTargetLost
+        eval_time: 4m
+        exp_alerts: []
+  - name: a new gap, and an old one
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_gaps_total{job="kuorum", cluster="a", instance="m0"}', values: 0x9 1x80}
+      - {series: 'kuorum_backup_gaps_total{job="kuorum", cluster="b", instance="m0"}', values: 2x90}
+      - {series: 'process_start_time_seconds{job="kuorum", cluster="a", instance="m0"}', values: -9000x90}
+      - {series: 'process_start_time_seconds{job="kuorum", cluster="b", instance="m0"}', values: -9000x90}
+      - {series: 'process_start_time_seconds{job="etcd", instance="m0"}', values: -9000x90}
+    alert_rule_test:
+      - alertname: KuorumBackupGap
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"}
+      - alertname: KuorumBackupGap
+        eval_time: 80m
+        exp_alerts: []
+  - name: a gap that is found before the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_backup_gaps_total{job="kuorum", cluster="a", instance="m0"}', values: 1x90}
+      - {series: 'kuorum_backup_gaps_total{job="kuorum", cluster="b", instance="m0"}', values: 0x90}
+      - {series: 'process_start_time_seconds{job="kuorum", cluster="a", instance="m0"}', values: 0x90}
+      - {series: 'process_start_time_seconds{job="kuorum", cluster="b", instance="m0"}', values: 0x90}
+      - {series: 'process_start_time_seconds{job="etcd", instance="m0"}', values: 0x90}
+    alert_rule_test:
+      - alertname: KuorumBackupGap
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0}
+            exp_annotations: {summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"}
+      - alertname: KuorumBackupGap
+        eval_time: 80m
+        exp_alerts: []
+  - name: a plugin in quarantine
+    interval: 1m
+    input_series:
+      - {series: 'plugin_quarantined{job="kuorum", cluster="a", instance="m0", plugin="guard"}', values: 1x9}
+      - {series: 'plugin_quarantined{job="kuorum", cluster="b", instance="m0", plugin="guard"}', values: 0x9}
+    alert_rule_test:
+      - alertname: KuorumPluginFails
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: kuorum, cluster: a, instance: m0, plugin: guard}
+            exp_annotations: {summary: "Plugin guard keeps failing on m0: kuorum plugin inspect tells why"}

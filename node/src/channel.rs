@@ -37,7 +37,8 @@ pub(crate) async fn connect(
         }
         _ => endpoint.connect().await,
     };
-    channel.with_context(|| format!("{url} takes no connection"))
+    // tonic's chain of causes says the last one twice.
+    channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
 }
 
 async fn secured(

@@ -77,7 +77,7 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
     }
 }
 
-pub(super) fn words(error: &Error) -> String {
+fn words(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "it shows no certificate, and has to".to_owned(),
         Error::AlertReceived(alert) => format!("it refuses this member's certificate or settings: {}", told(*alert)),
@@ -91,6 +91,9 @@ pub(super) fn words(error: &Error) -> String {
             | PeerIncompatible::ServerDoesNotSupportTls12Or13
             | PeerIncompatible::ServerTlsVersionIsDisabledByOurConfig,
         ) => "it offers no TLS version that is allowed; see --tls-min-version and --tls-max-version".to_owned(),
+        Error::PeerIncompatible(PeerIncompatible::NoKxGroupsInCommon | PeerIncompatible::NoCipherSuitesInCommon) => {
+            "it offers no cipher suite that is allowed, or no key exchange with X25519, P-256 or P-384".to_owned()
+        }
         Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", spaced(reason)),
         Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", spaced(reason)),
         Error::InvalidMessage(reason) => format!("it sends something that is not valid TLS: {}", spaced(reason)),

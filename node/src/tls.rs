@@ -194,7 +194,16 @@ impl Credentials {
     /// The settings of one connection that this member opens to another.
     pub(crate) fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        let verifier = Called(Arc::clone(&loaded.trust));
+        self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: false }, protocols)
+    }
+
+    /// Like [`Self::for_called`] without ALPN, but the CAs of the system count beside those of the CA file.
+    pub(crate) fn for_called_with_system_cas(&self) -> Arc<ClientConfig> {
+        let loaded = Arc::clone(&self.0.loaded.read());
+        self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: true }, &[])
+    }
+
+    fn client_config(&self, loaded: &Loaded, verifier: Called, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite")
@@ -305,7 +314,7 @@ impl Loaded {
     deprecated,
     reason = "rustls advises its other provider for keys that withstand quantum computers; that one builds for minutes"
 )]
-pub(crate) fn ring() -> CryptoProvider {
+fn ring() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 

@@ -219,6 +219,32 @@ fn https_goes_through_a_tunnel_of_the_proxy() {
 }
 
 #[test]
+#[expect(deprecated, reason = "the node has no other provider either")]
+fn a_server_is_checked_by_the_same_rules_as_a_member() {
+    let keep_at = |host: &str| {
+        // As `openssl req -x509` makes it. The rules of browsers refuse a CA as a server.
+        let mut parameters = rcgen::CertificateParams::new(["*.localhost".to_owned()]).unwrap();
+        parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = parameters.self_signed(&key).unwrap();
+        let tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let tls =
+            tls.with_single_cert(vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()));
+        let proxy = Mock::tunnel(tls.unwrap(), bucket());
+        let ca_file = tempfile::NamedTempFile::new().unwrap();
+        write_private(ca_file.path(), &certificate.pem());
+        let fields = format!("bearer = \"s3cret\"\nca_file = {:?}", ca_file.path());
+        keep(&format!("https://{host}"), &fields, &[("HTTPS_PROXY", &proxy.address.to_string())])
+    };
+    let kept = keep_at("s3.localhost");
+    assert_eq!(kept.code, 0, "{kept:?}");
+    let refused = keep_at("a.s3.localhost");
+    let words = "certificate is valid for *.localhost, not a.s3.localhost";
+    assert!(refused.code != 0 && format!("{refused:?}").contains(words), "{refused:?}");
+}
+
+#[test]
 fn pieces_are_read_ahead_and_a_busy_server_is_asked_again() {
     let start_of = |asked: &Asked| Some(asked.header("range").split(['=', '-']).nth(1)?.parse::<usize>().ok()? >> 20);
     let (bucket, lists, is_fourth_asked) = (bucket(), AtomicUsize::new(0), AtomicBool::new(false));

@@ -17,6 +17,7 @@ mod backoff;
 mod client;
 mod credentials;
 mod directory;
+mod https;
 mod place;
 mod proxy;
 mod server;

@@ -42,6 +42,10 @@ impl FromIterator<Certificate> for Pool {
 }
 
 impl Pool {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     fn contains(&self, certificate: &Certificate) -> bool {
         self.0.get(&certificate.subject.der).into_iter().flatten().any(|own| own.signature == certificate.signature)
     }

@@ -22,6 +22,15 @@ pub(super) struct Contents(BTreeMap<PathBuf, Vec<u8>>);
 /// Sentences about parts of files that are not used. They are logged once the files are in use.
 pub(super) type Warnings = Vec<String>;
 
+/// The effect of a certificate in a CA file that can't be parsed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unparsable {
+    /// For a port of a member, as in etcd.
+    Refused,
+    /// For calls alone. Their file is often a bundle of public CAs, and old bundles have a negative serial number.
+    Skipped,
+}
+
 /// A certificate chain with its key.
 #[derive(Clone)]
 pub(super) struct Identity {
@@ -61,12 +70,18 @@ impl Contents {
     /// The certificates of a CA file.
     ///
     /// # Errors
-    /// When it has none, or one that can't be parsed. etcd does not start with the latter either.
-    pub(super) fn authorities(&self, path: &Path, warnings: &mut Warnings) -> Result<Vec<Certificate>, String> {
+    /// When it has none that can be parsed, or `unparsable` refuses one.
+    pub(super) fn authorities(
+        &self,
+        path: &Path,
+        unparsable: Unparsable,
+        warnings: &mut Warnings,
+    ) -> Result<Vec<Certificate>, String> {
         let pem = Pem::parse(self.of(path)).map_err(|words| named(path, &words))?;
         let mut warn = |words: &str| warnings.push(named(path, words));
         pem.damaged.iter().for_each(|damage| warn(damage));
         let mut certificates = Vec::new();
+        let mut flaws = Vec::new();
         for block in &pem.blocks {
             match Certificate::parse(&block.der) {
                 Ok(certificate) => {
@@ -75,16 +90,17 @@ impl Contents {
                     }
                     certificates.push(certificate);
                 }
-                Err(flaw) if block.label == CERTIFICATE => return Err(named(path, &unusable(block, &flaw))),
+                Err(flaw) if block.label == CERTIFICATE => flaws.push(unusable(block, &flaw)),
                 Err(_) => {
                     warn(&format!("the block {:?} at line {} is not a plain certificate", block.label, block.line))
                 }
             }
         }
-        match certificates.is_empty() {
-            true => Err(named(path, &pem.lacks("certificate"))),
-            false => Ok(certificates),
+        if certificates.is_empty() || (unparsable == Unparsable::Refused && !flaws.is_empty()) {
+            return Err(named(path, &flaws.into_iter().next().unwrap_or_else(|| pem.lacks("certificate"))));
         }
+        flaws.iter().for_each(|flaw| warn(flaw));
+        Ok(certificates)
     }
 
     /// # Errors

@@ -10,7 +10,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion, SignatureScheme};
 
 use super::chain::{Pool, Search, Side};
-use super::files::{Contents, Warnings};
+use super::files::{Contents, Unparsable, Warnings};
 use super::refusal::{Alert, Refusal};
 use super::revoked::Revoked;
 use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
@@ -42,13 +42,15 @@ impl Trust {
     /// # Errors
     /// A sentence that names the file, and what is wrong with it.
     pub(super) fn new(contents: &Contents, rules: &SecurityConfig, warnings: &mut Warnings) -> Result<Trust, String> {
-        let roots = rules.authorities.as_ref().map(|path| contents.authorities(path, warnings)).transpose()?;
+        let is_served = rules.own.is_some() || rules.self_signed.is_some();
+        let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
+        let roots =
+            rules.authorities.as_ref().map(|path| contents.authorities(path, unparsable, warnings)).transpose()?;
         let mut seen = HashSet::new();
         let mut subjects: Vec<&[u8]> = roots.iter().flatten().map(|root| &root.subject.der[..]).collect();
         subjects.retain(|subject| seen.insert(*subject));
         // Each name has two bytes for its length. With only a part of the list, clients of the other CAs would send nothing.
         if subjects.iter().map(|subject| subject.len() + 2).sum::<usize>() > CA_NAMES_BYTES_MAX {
-            let is_served = rules.own.is_some() || rules.self_signed.is_some();
             warnings.extend(rules.authorities.iter().filter(|_| is_served).map(|path| {
                 let (path, count) = (path.display(), subjects.len());
                 format!(
@@ -72,10 +74,11 @@ impl Trust {
         self.roots.is_some()
     }
 
+    /// `roots` is `None` for the CAs of the system.
     fn check(
         &self,
-        leaf: &Certificate,
-        others: &[CertificateDer<'_>],
+        (leaf, others): (&Certificate, &[CertificateDer<'_>]),
+        roots: Option<&Pool>,
         side: Side,
         now: UnixTime,
     ) -> Result<(), Refusal> {
@@ -83,7 +86,10 @@ impl Trust {
         let others = others.collect::<Result<Vec<_>, _>>()?;
         let revoked = std::iter::once(leaf).chain(&others).find(|sent| self.revoked.contains(sent));
         let revoked = revoked.map(|sent| format!("its certificate was revoked: the CRL lists {:?}", sent.subject.text));
-        let roots = self.roots.as_ref().unwrap_or_else(|| &*SYSTEM);
+        let roots = roots.unwrap_or_else(|| &*SYSTEM);
+        if roots.is_empty() {
+            return Err(Refusal::new(Alert::UnknownCa, "the system has no CA certificates; name a CA file"));
+        }
         let now_unix_s = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         Search::new(roots, &Pool::from_iter(others), side, now_unix_s).verify(leaf)?;
         if let Some(words) = revoked {
@@ -152,7 +158,9 @@ impl ClientCertVerifier for Caller {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let leaf = parse_sent(certificate, "its certificate");
-        let verdict = leaf.and_then(|leaf| self.trust.check(self.shown.note(leaf), others, Side::Client, now));
+        let verdict = leaf.and_then(|leaf| {
+            self.trust.check((self.shown.note(leaf), others), self.trust.roots.as_ref(), Side::Client, now)
+        });
         verdict.map(|()| ClientCertVerified::assertion()).map_err(|refusal| self.shown.refuse(refusal))
     }
 
@@ -181,12 +189,20 @@ impl ClientCertVerifier for Caller {
 
 /// Checks the certificate of one to whom this member connects.
 #[derive(Debug)]
-pub(super) struct Called(pub(super) Arc<Trust>);
+pub(super) struct Called {
+    pub(super) trust: Arc<Trust>,
+    /// The CAs of the system count beside those of the CA file.
+    pub(super) keeps_system_cas: bool,
+}
 
 impl Called {
     fn check(&self, leaf: &[u8], others: &[CertificateDer<'_>], host: &str, now: UnixTime) -> Result<(), Refusal> {
         let leaf = parse_sent(leaf, "its certificate")?;
-        self.0.check(&leaf, others, Side::Server, now)?;
+        let check = |roots| self.trust.check((&leaf, others), roots, Side::Server, now);
+        match check(self.trust.roots.as_ref()) {
+            Err(refusal) if !self.keeps_system_cas || check(None).is_err() => return Err(refusal),
+            _ => {}
+        }
         match leaf.names().match_host(host) {
             true => Ok(()),
             // The words are Go's.
@@ -204,7 +220,7 @@ impl ServerCertVerifier for Called {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.0.believes_anyone {
+        if !self.trust.believes_anyone {
             self.check(certificate, others, &host.to_str(), now).map_err(Refusal::into_error)?;
         }
         Ok(ServerCertVerified::assertion())

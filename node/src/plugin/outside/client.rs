@@ -1,24 +1,23 @@
 //! An HTTP client for one server. It follows no redirect, and each request has a timeout and a bound on its response.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use rustls::ClientConfig;
 use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Connector as _, DefaultConnector};
+use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, AsSendBody, Proxy, ProxyProtocol, http};
 
 use super::ahead::PIECES_MAX;
+use super::https;
 use super::place::{Place, Target};
 use super::proxy::AbsoluteForm;
-use crate::files;
+use crate::config::SecurityConfig;
 use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Response};
-use crate::tls;
+use crate::tls::{self, Credentials};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of an answer. The parts of a backup are read in pieces of 1 MiB, and a list of 1,000 objects has about half of that.
@@ -68,12 +67,8 @@ impl Client {
     pub(super) fn new(place: &Place, route: &Route<'_>) -> Result<Client, String> {
         let is_https = place.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
-        let mut secured = TlsConfig::builder().unversioned_rustls_crypto_provider(Arc::new(tls::ring()));
-        if is_https || is_proxy_https {
-            secured = secured.root_certs(RootCerts::Specific(Arc::new(authorities(route)?)));
-        }
+        let connector = https::connector((is_https || is_proxy_https).then(|| tls_config(route)).transpose()?);
         let config = Agent::config_builder()
-            .tls_config(secured.build())
             .proxy(route.proxy.clone().filter(|_| is_https))
             .max_redirects(0)
             .max_redirects_will_error(false)
@@ -89,14 +84,15 @@ impl Client {
         let via = route.proxy.as_ref().map(|proxy| format!(", through the proxy {}:{}", proxy.host(), proxy.port()));
         let via = via.unwrap_or_default();
         let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) else {
-            return Ok(Client { agent: config.into(), origin, headers: Vec::new(), via });
+            let agent = Agent::with_parts(config, connector, DefaultResolver::default());
+            return Ok(Client { agent, origin, headers: Vec::new(), via });
         };
         let mut headers = vec![("host".to_owned(), place.authority())];
         if let Some(user) = proxy.username() {
             let login = STANDARD.encode(format!("{user}:{}", proxy.password().unwrap_or_default()));
             headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
         }
-        let connector = DefaultConnector::default().chain(AbsoluteForm(origin));
+        let connector = connector.chain(AbsoluteForm(origin));
         let scheme = if is_proxy_https { "https" } else { "http" };
         Ok(Client {
             agent: Agent::with_parts(config, connector, DefaultResolver::default()),
@@ -135,7 +131,7 @@ impl Client {
         let request = request.map_err(|error| Trouble::denied(error.to_string()))?;
         let trouble = |error: ureq::Error| Trouble {
             error: kind_of(&error),
-            text: format!("{error}{}", self.via),
+            text: format!("{}{}", words_of(error), self.via),
             lacks_credentials: false,
         };
         let mut response = self.agent.run(request).map_err(trouble)?;
@@ -153,26 +149,19 @@ pub(super) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<
     headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
-/// The CAs that may sign the certificate of the server.
-fn authorities(route: &Route<'_>) -> Result<Vec<Certificate<'static>>, String> {
-    static SYSTEM: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
-    let mut found = Vec::new();
-    if let Some(file) = route.ca_file {
-        let told = |problem: String| format!("the CA file {}: {problem}", file.display());
-        let text = files::named::read(file).and_then(|bytes| files::text::normalize(&bytes));
-        let text = text.map_err(|error| told(error.to_string()))?;
-        let list = CertificateDer::pem_slice_iter(&text).collect::<Result<_, _>>();
-        found = list.map_err(|error| told(error.to_string()))?;
-        if found.is_empty() {
-            return Err(told("it has no certificate in PEM".to_owned()));
-        }
-    }
-    if route.ca_file.is_none() || route.keeps_system_cas {
-        found.extend_from_slice(SYSTEM.get_or_init(|| rustls_native_certs::load_native_certs().certs));
-    }
-    match found.is_empty() {
-        true => Err("the system has no CA certificates; name a ca_file in the credentials".to_owned()),
-        false => Ok(found.iter().map(|one| Certificate::from_der(one).to_owned()).collect()),
+fn tls_config(route: &Route<'_>) -> Result<Arc<ClientConfig>, String> {
+    let rules = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
+    let credentials = Credentials::load(&rules).map_err(|words| format!("the CA file {words}"))?;
+    Ok(match route.keeps_system_cas {
+        true => credentials.for_called_with_system_cas(),
+        false => credentials.for_called(&[]),
+    })
+}
+
+fn words_of(error: ureq::Error) -> String {
+    match error {
+        ureq::Error::Io(io) => ureq::Error::Io(tls::explain(io)).to_string(),
+        other => other.to_string(),
     }
 }
 

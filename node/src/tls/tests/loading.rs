@@ -8,6 +8,7 @@ use rustls::client::ResolvesClientCert;
 use rustls::sign::CertifiedKey;
 
 use super::*;
+use crate::tls::files::Unparsable;
 
 fn block(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
@@ -72,12 +73,13 @@ fn a_fault_is_blamed_on_its_own_file() {
 fn no_block_of_a_ca_file_is_skipped_in_silence() {
     let dir = tempfile::tempdir().unwrap();
     let ca = block("CERTIFICATE", Authority::new(dir.path(), "ca").issuer.der());
-    let load = |more: &str| {
+    let load_as = |unparsable, more: &str| {
         let path = write(dir.path(), "all.pem", format!("{ca}{more}"));
         let rules = SecurityConfig { authorities: Some(path.clone()), ..SecurityConfig::default() };
         let mut warnings = Warnings::new();
-        Contents::read(&rules)?.authorities(&path, &mut warnings).map(|found| (found.len(), warnings))
+        Contents::read(&rules)?.authorities(&path, unparsable, &mut warnings).map(|found| (found.len(), warnings))
     };
+    let load = |more: &str| load_as(Unparsable::Refused, more);
     assert_eq!(load(&ca.replace("CERTIFICATE", "X509 CERTIFICATE")), Ok((2, Vec::new())));
     for skipped in [&ca[..99], &block("PRIVATE KEY", b"key"), &ca.replace("\nM", "\n*")] {
         let (count, warnings) = load(skipped).unwrap();
@@ -86,6 +88,7 @@ fn no_block_of_a_ca_file_is_skipped_in_silence() {
     }
     let refused: String = load(&block("CERTIFICATE", b"junk")).unwrap_err();
     assert!(refused.contains("all.pem: the certificate at line 4 can't be used"), "{refused}");
+    assert_eq!(load_as(Unparsable::Skipped, &block("CERTIFICATE", b"junk")), Ok((1, vec![refused])));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::SecurityConfig;
 use crate::policy::plugins::COMPONENT_BYTES_MAX;
-use crate::tls::Credentials;
+use crate::tls::{self, Credentials};
 
 /// The time for one request and its answer. The largest component comes in that time over a slow line.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(300);
@@ -71,7 +71,7 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
     }
     let credentials = Credentials::load(&SecurityConfig::default()).map_err(anyhow::Error::msg)?;
     let connector = TlsConnector::from(credentials.for_called(&[b"http/1.1"]));
-    exchange_on(connector.connect(ServerName::try_from(host)?, socket).await?, request, url).await
+    exchange_on(connector.connect(ServerName::try_from(host)?, socket).await.map_err(tls::explain)?, request, url).await
 }
 
 async fn exchange_on(

@@ -10,6 +10,14 @@ pub(crate) fn text(unix_ms: u64) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
 }
 
+/// A time as `2026-12-19T18:20:00.123Z`, which [`parse`] gives back exactly. Whole seconds have no fraction.
+pub(crate) fn exact(unix_ms: u64) -> String {
+    match unix_ms % 1_000 {
+        0 => text(unix_ms),
+        fraction => text(unix_ms).replace('Z', &format!(".{fraction:03}Z")),
+    }
+}
+
 /// A time as `20261219T182000123Z`, which sorts by time and fits into every file name.
 pub(crate) fn compact(unix_ms: u64) -> String {
     let letters = text(unix_ms).replace(['-', ':', 'Z'], "");

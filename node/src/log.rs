@@ -25,6 +25,7 @@ mod place;
 mod reader;
 mod record;
 mod recovery;
+mod refused;
 mod segment;
 mod tail;
 #[cfg(test)]
@@ -46,6 +47,7 @@ use record::Encoder;
 pub(crate) use recovery::Passed;
 use recovery::Recent;
 pub use recovery::{Recovered, TornTail};
+pub(crate) use refused::{Opening, Refused};
 use segment::SegmentName;
 
 /// etcd's segments have 64 MB too.
@@ -382,10 +384,12 @@ impl Log {
     }
 
     /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the
-    /// last segment and the segment of the newest mark. Removes a few dozen at most, and the next call goes on.
+    /// last segment and the segment of the newest mark. Removes a few dozen at most, and the next call goes on. Keeps what
+    /// [`Reader::keep_behind`] asks for, unless the log is too long.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
-        self.released = self.released.max(index);
+        let kept = self.reader.kept().filter(|kept| *kept < index && !self.is_too_long());
+        self.released = self.released.max(kept.unwrap_or(index));
         let needed = self.released.next();
         let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
             (*sequence <= self.mark_sequence && name.first_index <= needed).then_some(*sequence)

@@ -1,10 +1,10 @@
-//! Reads entries back while the log goes on. A slow follower may need entries that are no longer in memory.
+//! Reads entries back while the log goes on. A slow follower or a backup may need entries that are no longer in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crc32c::crc32c_append;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::disk::DiskFile;
 use super::error::LogError;
@@ -41,11 +41,67 @@ pub struct Reader {
     pub(super) segments: Arc<RwLock<Segments>>,
     /// The last entry that [`Reader::read_from`] found, and its place.
     last: Option<(Index, Position)>,
+    /// The entry behind which the log is asked to release nothing.
+    kept: Arc<Mutex<Option<Index>>>,
 }
 
 impl Reader {
     pub(super) fn new(segments: Segments) -> Self {
-        Self { segments: Arc::new(RwLock::new(segments)), last: None }
+        Self { segments: Arc::new(RwLock::new(segments)), last: None, kept: Arc::default() }
+    }
+
+    /// Asks the log to keep the entries behind this one, in place of those asked for before. `None` asks for none.
+    pub(crate) fn keep_behind(&self, index: Option<Index>) {
+        *self.kept.lock() = index;
+    }
+
+    pub(super) fn kept(&self) -> Option<Index> {
+        *self.kept.lock()
+    }
+
+    /// Finds the committed entries from `first` to `last`. Of several with one index the last counts, as in recovery. The
+    /// list ends early where the log lacks an entry.
+    ///
+    /// # Errors
+    /// `Released` when the log no longer has the first entry.
+    pub(crate) fn locate(&self, first: Index, last: Index) -> Result<Vec<Position>, LogError> {
+        let mut segment = self.segment_of(first)?;
+        let (mut scanner, mut found) = (self.scan(segment, None)?, Vec::new());
+        loop {
+            // Asked first: a segment that has a successor is written no more.
+            let has_next = self.segments.read().contains_key(&(segment + 1));
+            let shape = match scanner.look()? {
+                Found::Record(shape) => shape,
+                // A record may be on its way there.
+                Found::End | Found::Damage(_) if !has_next => return Ok(found),
+                Found::End | Found::Damage(_) => {
+                    // The scanner may have seen the segment before it was complete.
+                    let mut again = self.scan(segment, scanner.chain)?;
+                    again.offset = scanner.offset;
+                    scanner = match again.look()? {
+                        Found::Record(_) => again,
+                        Found::Damage(damage) => return Err(corrupt(again.name, again.offset, damage)),
+                        Found::End => {
+                            segment += 1;
+                            self.scan(segment, again.chain)?
+                        }
+                    };
+                    continue;
+                }
+            };
+            let data = scanner.data(&shape);
+            if let Some(entry) = (shape.kind == RecordKind::Entry).then(|| record::decode_entry(data)).flatten() {
+                found.truncate(usize::try_from(entry.index.since(first)).unwrap_or(usize::MAX));
+                if entry.index == first + found.len() as u64 && entry.index <= last {
+                    found.push(Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end));
+                }
+            }
+            let state = (shape.kind == RecordKind::State).then(|| record::decode_state(data)).flatten();
+            if state.is_some_and(|state| state.commit >= last) && first + found.len() as u64 > last {
+                return Ok(found);
+            }
+            scanner.step(&shape);
+        }
     }
 
     /// Reads one entry and checks its crc.
@@ -102,13 +158,18 @@ impl Reader {
 
     /// Begins to read where the last entry was found, or at the newest segment that can begin before this entry.
     fn start_before(&self, index: Index) -> Result<(u64, Scanner), LogError> {
-        let newest = self.segments.read().iter().rfind(|(_, (first, _))| *first <= index).map(|(segment, _)| *segment);
-        let segment = newest.ok_or(LogError::Released { segment: 0 })?;
+        let segment = self.segment_of(index)?;
         let resumed = self.last.filter(|(last, place)| *last < index && place.segment >= segment);
         let Some((_, place)) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
         let mut scanner = self.scan(place.segment, Some(place.chain))?;
         scanner.offset = place.offset;
         Ok((place.segment, scanner))
+    }
+
+    /// The newest segment that can begin before this entry.
+    fn segment_of(&self, index: Index) -> Result<u64, LogError> {
+        let newest = self.segments.read().iter().rfind(|(_, (first, _))| *first <= index).map(|(segment, _)| *segment);
+        newest.ok_or(LogError::Released { segment: 0 })
     }
 
     fn scan(&self, segment: u64, chain: Option<u32>) -> Result<Scanner, LogError> {

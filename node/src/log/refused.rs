@@ -1,0 +1,204 @@
+//! The entries of the log that apply refused.
+//!
+//! The WAL does not say what became of an entry, and a restore can't find out: policies and limits are not in a backup. So
+//! backups can take entries from the WAL only with this list.
+//!
+//! ```text
+//! 0 u32 | record ...      record: index u64 | crc u32      all little-endian
+//! ```
+//!
+//! The first record names the entry behind which the list is complete. Each further one names a refused entry. Apply syncs
+//! the file before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
+//! A file that can't be written is removed, and is made anew by [`Refused::forget_through`].
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::Index;
+
+const HEAD: [u8; 4] = [0; 4];
+const RECORD_BYTES: usize = 12;
+/// Entries in the list. Past that the oldest is forgotten.
+const ENTRIES_MAX: usize = 1 << 20;
+/// Records of forgotten entries that the file may have before it is written anew.
+const STALE_RECORDS_MAX: usize = 4_096;
+
+/// The list. Cheap to clone. The default one is in memory alone.
+// A lock, since apply adds and the collect thread reads. Apply takes it only for an entry that it refused.
+#[derive(Clone, Default)]
+pub(crate) struct Refused(Arc<Mutex<List>>);
+
+#[derive(Default)]
+struct List {
+    path: Option<PathBuf>,
+    /// `None` while there is no file.
+    file: Option<File>,
+    /// Records in the file.
+    records: usize,
+    /// False under `--unsafe-no-fsync`.
+    syncs: bool,
+    /// The list is complete behind this entry.
+    after: Index,
+    indexes: BTreeSet<Index>,
+}
+
+/// The state of a member when it opens the list.
+#[derive(Clone, Copy)]
+pub(crate) struct Opening {
+    /// The last entry in the store.
+    pub(crate) applied: Index,
+    /// False under `--unsafe-no-fsync`.
+    pub(crate) syncs: bool,
+}
+
+impl Refused {
+    /// Reads the list of the process before. Without one, or with a damaged one, the list begins behind the applied entry.
+    pub(crate) fn open(path: PathBuf, Opening { applied, syncs }: Opening) -> Refused {
+        let read = fs::read(&path).ok().and_then(|bytes| decode(&bytes));
+        let mut list = List { path: Some(path), syncs, after: applied, ..List::default() };
+        match read {
+            Some((after, indexes)) => {
+                // Later entries are applied again.
+                list.indexes = indexes.into_iter().filter(|index| *index <= applied).collect();
+                list.after = after.min(applied);
+                if list.write_anew().is_err() {
+                    list.remove_file();
+                }
+            }
+            None => list.remove_file(),
+        }
+        Refused(Arc::new(Mutex::new(list)))
+    }
+
+    /// The entry behind which the list is complete.
+    pub(crate) fn after(&self) -> Index {
+        self.0.lock().after
+    }
+
+    /// Adds an entry. It outlives the process at once, and a power cut after [`Refused::sync`].
+    pub(crate) fn add(&self, index: Index) {
+        let mut list = self.0.lock();
+        list.indexes.insert(index);
+        list.records += 1;
+        if list.indexes.len() > ENTRIES_MAX {
+            list.after = list.indexes.pop_first().expect("the list is full");
+            list.remove_file();
+        }
+        if list.file.as_mut().is_some_and(|file| file.write_all(&record(index)).is_err()) {
+            list.remove_file();
+        }
+    }
+
+    pub(crate) fn sync(&self) {
+        let mut list = self.0.lock();
+        if list.syncs && list.file.as_ref().is_some_and(|file| file.sync_data().is_err()) {
+            list.remove_file();
+        }
+    }
+
+    /// The refused entries behind `after`, up to `through`. `None` if the list does not reach back so far.
+    pub(crate) fn between(&self, after: Index, through: Index) -> Option<BTreeSet<Index>> {
+        let list = self.0.lock();
+        let behind = list.indexes.range(after.next()..).take_while(|index| **index <= through);
+        (list.after <= after).then(|| behind.copied().collect())
+    }
+
+    /// Forgets the entries up to this one. Makes the file if there is none.
+    pub(crate) fn forget_through(&self, index: Index) -> io::Result<()> {
+        let mut list = self.0.lock();
+        list.indexes = list.indexes.split_off(&index.next());
+        list.after = list.after.max(index);
+        if list.file.is_some() && list.records <= list.indexes.len() + STALE_RECORDS_MAX {
+            return Ok(());
+        }
+        list.write_anew().inspect_err(|_| list.remove_file())
+    }
+
+    /// Forgets everything. To be called when apply adds no more.
+    pub(crate) fn close(&self) {
+        let mut list = self.0.lock();
+        list.indexes.clear();
+        if list.file.is_some() {
+            list.remove_file();
+        }
+    }
+}
+
+impl List {
+    fn write_anew(&mut self) -> io::Result<()> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let half_written = path.with_extension("part");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&half_written)?;
+        let records = [self.after].into_iter().chain(self.indexes.iter().copied()).flat_map(record);
+        file.write_all(&HEAD.into_iter().chain(records).collect::<Vec<u8>>())?;
+        if self.syncs {
+            file.sync_data()?;
+        }
+        fs::rename(&half_written, path)?;
+        if let Some(dir) = path.parent().filter(|_| self.syncs) {
+            File::open(dir)?.sync_all()?;
+        }
+        (self.file, self.records) = (Some(file), self.indexes.len());
+        Ok(())
+    }
+
+    fn remove_file(&mut self) {
+        self.file = None;
+        let removed = self.path.as_ref().map_or(Ok(()), fs::remove_file);
+        if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            crate::warn!("an outdated list of refused entries can't be removed", error = error.to_string());
+        }
+    }
+}
+
+fn record(index: Index) -> Vec<u8> {
+    let number = index.get().to_le_bytes();
+    [&number[..], &crc32c::crc32c(&number).to_le_bytes()].concat()
+}
+
+/// Reads a file. `None` if it is damaged. A record that was cut short is of a batch that was never committed.
+fn decode(bytes: &[u8]) -> Option<(Index, Vec<Index>)> {
+    let mut indexes = bytes.strip_prefix(&HEAD)?.chunks_exact(RECORD_BYTES).map(|found| {
+        let index = Index::new(u64::from_le_bytes(*found.first_chunk()?));
+        (record(index) == found).then_some(index)
+    });
+    Some((indexes.next()??, indexes.collect::<Option<_>>()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_outlives_the_process_or_says_that_it_did_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("refused");
+        let open = |applied| Refused::open(path.clone(), Opening { applied: Index::new(applied), syncs: true });
+        let behind = |refused: &Refused, after| {
+            let indexes = refused.between(Index::new(after), Index::new(99))?;
+            Some(indexes.into_iter().map(Index::get).collect::<Vec<_>>())
+        };
+        let refused = open(2);
+        [3, 5].into_iter().for_each(|index| refused.add(Index::new(index)));
+        refused.forget_through(Index::new(4)).unwrap();
+        [7, 9].into_iter().for_each(|index| refused.add(Index::new(index)));
+        let whole = fs::read(&path).unwrap();
+        fs::write(&path, &whole[..whole.len() - 1]).unwrap();
+        let refused = open(8);
+        assert_eq!([3, 4, 5].map(|after| behind(&refused, after)), [None, Some(vec![5, 7]), Some(vec![7])]);
+        for place in 0..whole.len() {
+            let mut flipped = whole.clone();
+            flipped[place] ^= 1;
+            fs::write(&path, flipped).unwrap();
+            assert_eq!(behind(&open(9), 8), None, "byte {place}");
+        }
+        fs::write(&path, whole).unwrap();
+        open(9).close();
+        assert_eq!(behind(&open(20), 9), None, "nobody noted refusals meanwhile");
+    }
+}

@@ -223,6 +223,38 @@ impl Applier {
         self.writer.is_batch_full()
     }
 
+    /// Whether a command would make a new revision, if it is not refused. For a restore that stops before one.
+    ///
+    /// # Errors
+    /// A failure of the store.
+    pub(crate) fn would_write(&mut self, command: &Command) -> Result<bool, StorageError> {
+        match command {
+            Command::Put(_) => Ok(true),
+            Command::DeleteRange(request) => txn::would_delete(&self.writer.txn(), request),
+            Command::LeaseRevoke(request) => Ok(self.leases.has_keys(LeaseId(request.id))),
+            Command::Txn(request) => {
+                if compare::is_wide(request) {
+                    self.settle()?;
+                }
+                txn::would_write(&self.writer.txn(), request).or_else(|failure| match failure {
+                    Failure::Refused(_) => Ok(false),
+                    Failure::Fatal(error) => Err(error),
+                })
+            }
+            Command::Compact(_)
+            | Command::LeaseGrant(_)
+            | Command::LeaseCheckpoint(_)
+            | Command::Alarm(_)
+            | Command::MemberAttributes(_)
+            | Command::Version(_)
+            | Command::Auth(_)
+            | Command::Plugin(_)
+            | Command::Mark(_)
+            | Command::Quota(_)
+            | Command::Membership(_) => Ok(false),
+        }
+    }
+
     /// Carries out one entry, as part of the batch under way. What it changes and what it is refused for do not depend on
     /// where it was `asked` for, only what its answer shows beside.
     ///

@@ -4,6 +4,8 @@
 //! transaction, then everything that could fail in the branches taken is checked against that same state, and only then
 //! does anything change. So a transaction that is refused has changed nothing, on any member.
 
+use std::ops::ControlFlow;
+
 use kuorum_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
@@ -15,11 +17,13 @@ use crate::apply::unread::Shown;
 use crate::apply::{Failure, header, header_in, quota};
 use crate::lease::{LeaseId, Leases};
 use crate::metrics;
+use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::limits::Outline;
 use crate::mvcc::query::{self, RangeAnswer, RangeQuery};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::{Meter, ReadError, Store, WriteTxn};
 use crate::refusal::Refusal;
+use crate::storage::StorageError;
 
 /// How often a read-only transaction starts over because a compaction overtook the revision it reads at.
 const READ_ATTEMPTS_MAX: usize = 8;
@@ -44,6 +48,43 @@ pub(super) fn execute(
         txn.check_limits(&outline).map_err(Refusal::OverLimit)?;
     }
     run(txn, leases, request, &mut path.into_iter(), shown)
+}
+
+/// Whether a transaction would change a key, if it is not refused.
+pub(super) fn would_write(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<bool, Failure> {
+    let (mut path, mut allowance) = (Path::new(), Allowance::new());
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut allowance), request, &mut path)?;
+    Ok(branches_write(txn, request, &mut path.into_iter())?)
+}
+
+fn branches_write(
+    txn: &WriteTxn<'_>,
+    request: &TxnRequest,
+    path: &mut impl Iterator<Item = bool>,
+) -> Result<bool, StorageError> {
+    let succeeded = path.next().expect("one entry for each transaction of the branches taken");
+    for operation in branch(request, succeeded) {
+        let writes = match &operation.request {
+            Some(request_op::Request::RequestPut(_)) => true,
+            Some(request_op::Request::RequestDeleteRange(delete)) => would_delete(txn, delete)?,
+            Some(request_op::Request::RequestTxn(nested)) => branches_write(txn, nested, path)?,
+            Some(request_op::Request::RequestRange(_)) | None => false,
+        };
+        if writes {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the range of a delete has a key.
+pub(super) fn would_delete(txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> Result<bool, StorageError> {
+    let mut has_key = false;
+    txn.visit(KeyRange::from_wire(&request.key, &request.range_end), false, &mut |_| {
+        has_key = true;
+        ControlFlow::Break(())
+    })?;
+    Ok(has_key)
 }
 
 /// Carries out a transaction that only reads, at one revision.

@@ -68,6 +68,7 @@ fn carry_out(action: Action) -> anyhow::Result<()> {
                     server::into_new_dir(&config, from)?
                 }
             };
+            restored.report().iter().for_each(|line| super::say(line));
             output::restored(&restored, format)
         }
         Action::Verify { file, skip_hash_check, identity, work_dir, format } => {
@@ -99,7 +100,7 @@ fn restore_kept(
     }
     let copies = Scratch::within(&work_dir)?;
     Keeper::open(&from.file, flags)?.fetch(Wanted { moment: from.moment.into(), cluster: from.cluster }, &copies.0)?;
-    server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), ..from.clone() })
+    server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
 /// The configuration that the server makes of these flags.

@@ -24,6 +24,7 @@ use super::data_dir::{self, STORE_HALF_MADE};
 use super::{backups, current, join, predecessor};
 use crate::age::Keys;
 use crate::backup::{self, Moment, Wanted};
+use crate::clock::date;
 use crate::cluster::{ClusterId, Identity, Members, RESTORED_TERM};
 use crate::config::{Config, RestoreConfig};
 use crate::lease;
@@ -207,8 +208,14 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
         revision = revision.0,
         "compact-revision" = compacted.0,
         keys = keys,
-        hash = hash
+        hash = hash,
+        time = restored.at_ms.map(date::exact).unwrap_or_default(),
+        "auth-enabled" = restored.is_auth_enabled,
+        report = restored.report().join(" ")
     );
+    if restored.is_partial {
+        crate::warn!("the backups may lack changes of users, leases and alarms at the restored revision");
+    }
     Ok(())
 }
 

@@ -21,8 +21,9 @@ use super::stopped::Stopped;
 use super::unfit::Unfit;
 use crate::age::{Content, Keys};
 use crate::alarm::{self, Alarms};
-use crate::auth;
-use crate::clock::rest;
+use crate::apply;
+use crate::auth::{self, Auth};
+use crate::clock::{date, rest};
 use crate::cluster::{self, ClusterId, Identity, Members, VERSIONS_ROW};
 use crate::files;
 use crate::lease::{Granted, LeaseId};
@@ -75,6 +76,31 @@ pub(crate) struct Restored {
     pub(crate) cluster_id: ClusterId,
     /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
     pub(crate) proven: Revision,
+    /// The revision before a bump.
+    pub(crate) source_revision: Revision,
+    /// The time of that state. Only backups say it.
+    pub(crate) at_ms: Option<u64>,
+    /// True if the backups may lack some of what happened between that revision and the next.
+    pub(crate) is_partial: bool,
+    pub(crate) is_auth_enabled: bool,
+}
+
+impl Restored {
+    /// Sentences for the operator: the moment, whether the store is open to everybody, and what it lacks.
+    pub(crate) fn report(&self) -> Vec<String> {
+        let revision = self.source_revision;
+        let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
+        let auth = if self.is_auth_enabled { "on" } else { "off" };
+        let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
+        if self.is_partial {
+            lines.push(format!(
+                "The backups that follow revision {revision} are missing or damaged. Later changes of users, leases and alarms \
+                 at this revision may be missing."
+            ));
+        }
+        lines.push("Plugins and the quota of `kuorum quota set` are not restored: set them again.".to_owned());
+        lines
+    }
 }
 
 /// The history of a file.
@@ -189,15 +215,18 @@ impl Incoming {
         if digest_of(&store)? != history.digest {
             return Err(Unfit::Differs);
         }
-        let mut proven = Revision(0);
+        let (mut proven, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
         if let Some(later) = self.later {
             let mut replay = Replay::new(&store, writer, owner.applied, owner.ttl_seconds_min)?;
             later(&mut replay)?;
-            proven = replay.proven;
+            (proven, source_revision) = (replay.proven, replay.revision());
+            (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
             if owner.is_new_cluster {
                 // Members that were restored to different moments differ, though they began with the same file.
                 let hash = replay.hash().map_err(unhashed)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
+                // The hash covers keys alone.
+                cluster_id = replay.unrevised.map_or(cluster_id, |index| cluster_id.restored([index.get(), 0, 0]));
                 replay.identify(Identity { cluster_id, ..owner.identity }.to_row());
             }
             if bump > 0 {
@@ -205,8 +234,18 @@ impl Incoming {
             }
             replay.finish()?;
         }
-        let (revision, compacted) = (store.revision(), store.compacted());
-        Ok(Restored { revision, compacted, keys: store.key_count(), hash: hash(&store)?, cluster_id, proven })
+        Ok(Restored {
+            revision: store.revision(),
+            compacted: store.compacted(),
+            keys: store.key_count(),
+            hash: hash(&store)?,
+            cluster_id,
+            proven,
+            source_revision,
+            at_ms,
+            is_partial,
+            is_auth_enabled: is_auth_enabled(&store)?,
+        })
     }
 
     fn bucket(&self, name: &str) -> Result<Option<Bucket<'_>>, ReadError> {
@@ -420,6 +459,12 @@ impl Progress {
             );
         }
     }
+}
+
+fn is_auth_enabled(store: &Store) -> Result<bool, StorageError> {
+    let auth = Auth::default();
+    apply::auth::recover(store, &auth)?;
+    Ok(auth.is_enabled())
 }
 
 fn hash(store: &Store) -> Result<u32, Unfit> {

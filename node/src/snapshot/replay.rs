@@ -4,10 +4,12 @@
 //! revoked it there does so here.
 
 use bytes::Bytes;
+use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 
 use crate::alarm::Alarms;
 use crate::apply::{self, Applier, Asked};
 use crate::auth::Auth;
+use crate::auth::change::Change;
 use crate::cluster::{self, Members};
 use crate::command::Command;
 use crate::lease::Leases;
@@ -26,6 +28,12 @@ pub(crate) struct Replay {
     applied: AppliedMark,
     /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
     pub(crate) proven: Revision,
+    /// The time of the state that was reached, where backups say it.
+    pub(crate) at_ms: Option<u64>,
+    /// True if the backups may lack some of what happened at the revision that was asked for.
+    pub(crate) is_partial: bool,
+    /// The last entry that changed users, leases or alarms since the last new revision.
+    pub(super) unrevised: Option<Index>,
 }
 
 impl Replay {
@@ -48,6 +56,9 @@ impl Replay {
             epoch,
             applied,
             proven: Revision(0),
+            at_ms: None,
+            is_partial: false,
+            unrevised: None,
         })
     }
 
@@ -57,6 +68,12 @@ impl Replay {
 
     pub(crate) fn compacted(&self) -> Revision {
         self.applier.compacted()
+    }
+
+    /// Whether an entry would make a new revision.
+    pub(crate) fn would_write(&mut self, data: &Bytes) -> Result<bool, StorageError> {
+        let decoded = Command::decode(EntryKind::Normal, data.clone());
+        decoded.map_or(Ok(false), |(_, command)| self.applier.would_write(&command))
     }
 
     /// Carries out an entry. Returns false if it is refused.
@@ -69,9 +86,17 @@ impl Replay {
             }
             // The policies of that time have judged the entry.
             self.epoch.set(header.policy_epoch);
+            let is_unrevised = match &command {
+                Command::Auth(change) => !matches!(**change, Change::Authenticate(_)),
+                Command::Alarm(request) => request.action() != AlarmAction::Get,
+                command => matches!(command, Command::LeaseGrant(_) | Command::LeaseRevoke(_)),
+            };
+            self.unrevised = is_unrevised.then_some(index).or(self.unrevised);
         }
+        let revision = self.revision();
         let entry = LogEntry { term: self.applied.term, index, kind: EntryKind::Normal, data };
         let answer = self.applier.apply(entry, Asked::Elsewhere)?;
+        self.unrevised.take_if(|_| self.applier.revision() > revision);
         if self.applier.is_batch_full() {
             self.applier.commit(self.applied)?;
             // A member's clock does that.

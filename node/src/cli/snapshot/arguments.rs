@@ -29,9 +29,9 @@ pub(super) const USAGE_OF_FILES: &str = "  status FILE              Say what is 
       --from DIR           Take the newest backup in this directory, in place of a file. DIR may also be a plugin that keeps
                            backups, see kuorum backup --help.
       --work-dir DIR       Where the backups of a plugin are copied to first (default: beside the new data).
-      --revision N         Restore the store as it was at this revision. Needs --from.
+      --revision N         Restore the store as it was just before the next revision. Needs --from.
       --time TIME          Restore the store as it was then, such as 2026-12-19T18:20:00Z or '10m ago'. Needs --from.
-      --cluster ID         The cluster whose backups are meant, where several use one directory.
+      --cluster ID         The cluster whose backups are meant, where several use one directory. See kuorum backup list.
       --identity FILE      The secret key of age, for backups that are encrypted.
       --data-dir DIR       Where to, a directory that is new or empty (default NAME.etcd).
       --wal-dir DIR        The directory of the Raft log, if it is to be apart.

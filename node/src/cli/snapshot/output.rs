@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::arguments::Format;
+use crate::clock::date;
 use crate::snapshot::{Contents, Restored};
 
 /// One figure: its heading in a table, its name among fields, and how it is shown.
@@ -41,7 +42,14 @@ pub(super) fn restored(restored: &Restored, format: Format) -> String {
     let Restored { revision, compacted, keys, hash, .. } = restored;
     if format == Format::Json {
         let (revision, compacted) = (revision.0, compacted.0);
-        let value = json!({ "hash": hash, "revision": revision, "compactRevision": compacted, "totalKey": keys });
+        let value = json!({
+            "hash": hash,
+            "revision": revision,
+            "compactRevision": compacted,
+            "totalKey": keys,
+            "time": restored.at_ms.map(date::exact),
+            "authEnabled": restored.is_auth_enabled,
+        });
         return format!("{value}\n");
     }
     let figures = [

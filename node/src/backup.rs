@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   apply --tap--> collecting --> spool        entries since the last backup, on this member's disk
-//!                                   |
+//!   WAL -------------^              |          what the tap lacks after a crash or a burst
 //!   snapshot ------> host <---------+          takes backups, proves them, deletes old ones
 //!                     |
 //!                   target                     a plain directory, or whatever a plugin reaches
@@ -17,17 +17,20 @@
 //! Backups may be encrypted for public keys, see [`sealed`].
 //!
 //! Increments need all entries since the backup before. Each member collects them as they are applied, so another can go on where
-//! the one that took the backups is lost. Where an entry is missing, the next backup is a full one.
+//! the one that took the backups is lost. Where an entry is missing, the next backup is a full one, and the [`gap`] is
+//! reported. Each backup names its [`origin`], so that clusters with the same id are told apart.
 
 mod block;
 mod collecting;
 mod directory;
+mod gap;
 mod history;
 mod host;
 mod increment;
 mod inventory;
 mod name;
 mod notes;
+mod origin;
 mod place;
 mod planning;
 mod plugin_target;
@@ -35,7 +38,6 @@ mod proving;
 mod sealed;
 mod spool;
 mod standing;
-mod strangers;
 mod stream;
 mod taking;
 mod target;
@@ -44,7 +46,7 @@ mod turn;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use increment::fuzz;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -54,7 +56,10 @@ use self::host::Host;
 use self::spool::Spool;
 use crate::admission::Gate;
 use crate::apply::tap::Tap;
+use crate::log::{Opening, Reader, Refused};
+use crate::mvcc::revision::Revision;
 
+pub(crate) use gap::Gap;
 pub(crate) use history::{Moment, Wanted, check, fetch, inventory, listed, open, open_one};
 pub(crate) use host::Parts;
 pub(crate) use inventory::{Inventory, Item};
@@ -67,22 +72,36 @@ pub(crate) use target::Target;
 #[cfg(test)]
 pub(crate) use target::{Meta, TargetError};
 
+/// The directory of the spool, below this member's directory for backups.
+const SPOOL: &str = "spool";
+
 /// The threads that back up.
 pub(crate) struct Running(Collector);
+
+/// Makes the tap for a store at this revision. To be called before anything is applied. The tap is open, and the WAL releases
+/// nothing, until the threads know better.
+pub(crate) fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision) -> Tap {
+    let refused = Refused::open(dir.join(SPOOL).join(spool::REFUSED), opening);
+    wal.keep_behind(Some(refused.after()));
+    Tap::new(refused, opening.applied, revision)
+}
 
 /// Starts both threads. They end when the stop channel closes. `dir` is this member's own directory for backups under way.
 ///
 /// # Errors
 /// When the system gives no thread.
-pub(crate) fn start(parts: Parts, dir: PathBuf, tap: Tap, gate: Gate) -> io::Result<Running> {
-    let spool = Arc::new(Mutex::new(Spool::new(&dir.join("spool"))));
-    let collector = Collector { tap, gate, spool };
+pub(crate) fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) -> io::Result<Running> {
+    let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL))));
+    let collector = Collector { tap, wal, gate, spool };
     let (running, stop) = (Running(collector.clone()), parts.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
-        // Without a spool all backups are full ones.
         let loaded = collector.spool.lock().load();
-        if let Err(error) = loaded.and_then(|()| collector.start(stop)) {
-            crate::warn!("changes are not collected; all backups will be full ones", error = error.to_string());
+        if let Err(error) = loaded {
+            crate::warn!("the changes that were collected for backups can't be read", error = error.to_string());
+        }
+        if let Err(error) = collector.start(stop) {
+            collector.wal.keep_behind(None);
+            crate::warn!("changes are collected only when backups are listed or taken", error = error.to_string());
         }
         Host::new(parts, dir, collector).run();
     })?;
@@ -93,5 +112,7 @@ impl Running {
     /// Keeps what was applied last, for the next start. To be called when nothing is applied any more.
     pub(crate) fn finish(self) {
         self.0.collect();
+        // What is not durable is read from the WAL.
+        self.0.sync().ok();
     }
 }

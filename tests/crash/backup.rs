@@ -22,7 +22,7 @@ use crate::snapshot::{done, kuorum, restore_flags, words};
 /// The time without a write around a moment that is restored by its time. Members know moments to a twentieth of a second.
 const QUIET: Duration = Duration::from_millis(300);
 /// A member that needs longer for something counts as hanging.
-const DONE_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const DONE_WITHIN: Duration = Duration::from_secs(120);
 
 /// Revisions that are restored in a run, and a fifth as many times; a full run takes 100.
 const MOMENTS_VARIABLE: &str = "KUORUM_BACKUP_MOMENTS";
@@ -41,7 +41,7 @@ async fn keys_at(client: &mut Client, revision: i64) -> Vec<KeyValue> {
     client.kv.range(all).await.unwrap().into_inner().kvs
 }
 
-async fn hash_at(client: &mut Client, revision: i64) -> HashKvResponse {
+pub(crate) async fn hash_at(client: &mut Client, revision: i64) -> HashKvResponse {
     let hash = client.maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner();
     HashKvResponse { header: None, ..hash }
 }
@@ -94,7 +94,7 @@ async fn write(client: &mut Client, random: &mut Random, seconds: u64) -> Vec<Se
 }
 
 /// Restores a moment, and starts a member with it.
-async fn restored(dir: &Path, moment: &[&str]) -> (Member, Client) {
+pub(crate) async fn restored(dir: &Path, moment: &[&str]) -> (Member, Client) {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let mut flags = restore_flags(&member, dir);
     flags[2] = format!("--from={}", dir.display());
@@ -109,7 +109,11 @@ async fn check(dir: &Path, seen: &Seen, moment: &[&str]) {
     let (_member, mut client) = restored(dir, moment).await;
     let HashKvResponse { hash_revision: revision, compact_revision, .. } = seen.hash;
     assert_eq!(keys_at(&mut client, revision).await, seen.keys, "{moment:?}");
-    let mut hash = hash_at(&mut client, revision).await;
+    let mut hash = hash_at(&mut client, 0).await;
+    if hash.compact_revision > compact_revision {
+        // A compaction came before the next revision, and the hash covers less than the one that was seen.
+        return assert_eq!(hash.hash_revision, revision, "{moment:?}");
+    }
     if hash.compact_revision < compact_revision {
         // The compaction came after the last write.
         client.kv.compact(CompactionRequest { revision: compact_revision, physical: false }).await.unwrap();

@@ -100,7 +100,16 @@ const EDGES: [Edge; 14] = [
     Edge { name: "SystemTime::now", allowed: &["clock", "trace", "maintenance/disk"] },
     Edge {
         name: "rand",
-        allowed: &["age", "server", "consensus", "service", "maintenance/asking", "backup/planning", "cli/plugin"],
+        allowed: &[
+            "age",
+            "server",
+            "consensus",
+            "service",
+            "maintenance/asking",
+            "backup/planning",
+            "backup/host/lineage",
+            "cli/plugin",
+        ],
     },
     Edge { name: "protobuf", allowed: &["consensus"] },
 ];

@@ -206,7 +206,7 @@ impl Applying {
             tapped.see(&entry);
             let answer = self.parts.applier.apply(entry, asked);
             let answer = answer.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
-            tapped.keep(&answer);
+            self.parts.tap.keep(&mut tapped, &answer);
             self.count(&answer, &mut stopwatch);
             match self.parts.applier.take_reconfiguration() {
                 Some(reconfiguration) => {
@@ -219,6 +219,7 @@ impl Applying {
             }
         }
         let applied = begun.elapsed();
+        self.parts.tap.sync(&tapped);
         let committed = self.parts.applier.commit(self.parts.applied);
         let committed = committed.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());

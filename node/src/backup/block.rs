@@ -20,6 +20,8 @@ use crate::mvcc::revision::Revision;
 const HEAD_BYTES: usize = 32;
 /// Length and checksum of a block or an entry.
 pub(super) const FRAME_BYTES: usize = 8;
+/// The revision of a block that ends within a run of entries from the WAL. The last block of the run has the true one.
+pub(super) const UNKNOWN_REVISION: Revision = Revision(0);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Block {

@@ -1,4 +1,8 @@
 //! The collect thread: brings the entries that apply carried out into the spool.
+//!
+//! Most come from the tap. After a burst the tap has only their numbers, and after a crash the store may be ahead of the
+//! spool. Then they are read from the WAL, without those that apply refused. For that the WAL keeps every entry that is not
+//! yet durable in the spool, unless it gets too long.
 
 use std::io;
 use std::sync::Arc;
@@ -8,21 +12,30 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use parking_lot::Mutex;
 
+use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
 use crate::admission::Gate;
-use crate::apply::tap::Tap;
+use crate::apply::tap::{Applied, Tap, is_command};
 use crate::files::room;
+use crate::log::{Index, Position, Reader};
 use crate::maintenance::clock::DISK_RESERVE_BYTES;
 
 /// How often the thread looks.
 const INTERVAL: Duration = Duration::from_millis(50);
+/// Looks between two syncs of the spool: a second.
+const LOOKS_PER_SYNC: u32 = 20;
+/// Syncs for which the spool keeps its entries on a disk that is nearly full: a minute, in which a backup can take them.
+const SYNCS_WITHOUT_ROOM_MAX: u32 = 60;
 /// Free space that the spool leaves to the log and the store, in bytes.
 const DISK_FREE_BYTES_MIN: u64 = 2 * DISK_RESERVE_BYTES;
+/// The size at which a block of entries from the WAL ends.
+const BLOCK_BYTES: usize = 4 << 20;
 
 /// Moves entries from the apply thread into the spool. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Collector {
     pub(super) tap: Tap,
+    pub(super) wal: Reader,
     pub(super) gate: Gate,
     // A lock, since the backup thread reads what this one writes. It copies nothing under the lock: files that it reads
     // are not written any more.
@@ -33,27 +46,211 @@ impl Collector {
     /// Starts the thread. It ends when the stop channel closes.
     pub(super) fn start(&self, stop: Receiver<()>) -> io::Result<JoinHandle<()>> {
         let collector = self.clone();
-        std::thread::Builder::new().name("collect".into()).spawn(move || {
-            while stop.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                collector.collect();
+        std::thread::Builder::new().name("collect".into()).spawn(move || collector.run(&stop))
+    }
+
+    fn run(&self, stop: &Receiver<()>) {
+        let (mut syncs_without_room, mut has_failed) = (0, false);
+        for look in (0..LOOKS_PER_SYNC).cycle() {
+            if stop.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                return;
             }
-        })
+            self.collect();
+            if look > 0 {
+                continue;
+            }
+            syncs_without_room = if self.has_room() { 0 } else { syncs_without_room + 1 };
+            let outcome = match syncs_without_room == SYNCS_WITHOUT_ROOM_MAX {
+                true => self.spool.lock().clear(),
+                false => self.sync(),
+            };
+            if let (Err(error), false) = (&outcome, has_failed) {
+                crate::warn!("collected changes are not durable: a crash may leave a gap", error = error.to_string());
+            }
+            has_failed = outcome.is_err();
+        }
     }
 
     /// Takes what was applied since the last call.
     pub(super) fn collect(&self) {
         // First, so that two threads that collect add their pieces in order.
         let mut spool = self.spool.lock();
-        let mut pieces = self.tap.take().into_iter();
-        if pieces.len() == 0 {
-            return;
+        let pieces = if spool.is_loaded { self.tap.take() } else { Vec::new() };
+        let Some(last) = pieces.last().map(|last| last.through) else { return };
+        let outcome = match self.has_room() {
+            true => add(&mut spool, pieces, (&self.tap, &self.wal)),
+            false => Err(io::Error::other("the disk of the data directory is nearly full")),
+        };
+        if let Err(error) = outcome {
+            if !spool.is_cut() {
+                crate::warn!(
+                    "changes are not collected; the next backup will be a full one",
+                    error = error.to_string()
+                );
+            }
+            spool.skip_through(last);
         }
+    }
+
+    /// Makes the spool durable, and lets the WAL release what the spool has.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        let mut spool = self.spool.lock();
+        let through = spool.seen_through();
+        if !self.tap.is_open() || through == Index::new(0) {
+            return Ok(());
+        }
+        let synced = spool.sync();
+        self.wal.keep_behind(Some(through));
+        synced.and(self.tap.refused().forget_through(through))
+    }
+
+    /// Collects nothing until the tap is opened again, and drops what was collected.
+    pub(super) fn close(&self) -> io::Result<()> {
+        let mut spool = self.spool.lock();
+        self.tap.close();
+        self.wal.keep_behind(None);
+        spool.clear()
+    }
+
+    fn has_room(&self) -> bool {
         let free_bytes = self.gate.disk_free_bytes();
         // 0 until the disk was looked at.
-        let has_room = free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + room::kept_bytes());
-        let outcome = if has_room { pieces.try_for_each(|piece| spool.add(piece)) } else { spool.clear() };
-        if let Err(error) = outcome {
-            crate::warn!("changes are not collected; the next backup will be a full one", error = error.to_string());
+        free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + room::kept_bytes())
+    }
+}
+
+/// Adds pieces to the spool. Entries that are neither in the tap nor in the WAL leave a gap.
+///
+/// # Errors
+/// When the spool can't be written.
+fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> io::Result<()> {
+    let last = pieces.iter().rfind(|piece| piece.is_in_wal).map_or(Index::new(0), |piece| piece.through);
+    let mut source = Wal { tap, reader: wal, last, first: Index::new(0), positions: Vec::new() };
+    for Applied { after, through, revision, at_ms, entries, is_in_wal } in pieces {
+        let (block, end) = (Block { after, through, revision, at_ms, entries }, spool.end().through);
+        if after > end && end > Index::new(0) {
+            let (after, before) = (end.get(), after.next().get());
+            crate::warn!("this member lacks changes for backups", "after-index" = after, "before-index" = before);
+        }
+        if !is_in_wal {
+            spool.add(block)?;
+        } else if let Err(reason) = source.fill(spool, block.clone())? {
+            crate::warn!("changes for backups can't be read from the WAL", index = through.get(), reason = reason);
+            spool.add(Block { after: through, ..block })?;
+        }
+    }
+    Ok(())
+}
+
+/// The WAL as a source of entries.
+struct Wal<'a> {
+    tap: &'a Tap,
+    reader: &'a Reader,
+    /// The last entry that will be asked for. One scan of the WAL finds all up to it.
+    last: Index,
+    /// The places of the entries from `first` on.
+    first: Index,
+    positions: Vec<Position>,
+}
+
+impl Wal<'_> {
+    /// Adds a block without entries to the spool, with those of the WAL. The inner error says why the WAL can't give them.
+    fn fill(&mut self, spool: &mut Spool, whole: Block) -> io::Result<Result<(), String>> {
+        let (after, through) = (whole.after.max(spool.end().through), whole.through);
+        if after >= through {
+            return spool.add(whole).map(Ok);
+        }
+        let Some(refused) = self.tap.refused().between(after, through) else {
+            return Ok(Err("it is not known which of them were refused".to_owned()));
+        };
+        if self.positions.is_empty() {
+            // A later piece may be found where this one is not.
+            match self.reader.locate(after.next(), self.last) {
+                Ok(positions) => (self.first, self.positions) = (after.next(), positions),
+                Err(error) => return Ok(Err(error.to_string())),
+            }
+        }
+        let (mut block, mut bytes) = (Block { after, ..whole.clone() }, 0);
+        for index in (after.get() + 1..=through.get()).map(Index::new) {
+            let place = usize::try_from(index.since(self.first)).ok().and_then(|place| self.positions.get(place));
+            let entry = match place.map(|place| self.reader.read(*place)) {
+                Some(Ok(entry)) => entry,
+                missing => {
+                    self.positions.clear();
+                    let error = missing.and_then(Result::err).map(|error| error.to_string());
+                    return Ok(Err(error.unwrap_or_else(|| format!("the WAL has no entry {index}"))));
+                }
+            };
+            if is_command(&entry) && !refused.contains(&index) {
+                bytes += entry.data.len();
+                block.entries.push((index, entry.data));
+            }
+            if bytes >= BLOCK_BYTES && index < through {
+                let part = std::mem::replace(&mut block, Block { after: index, ..whole.clone() });
+                spool.add(Block { through: index, revision: UNKNOWN_REVISION, ..part })?;
+                bytes = 0;
+            }
+        }
+        spool.add(block).map(Ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::spool::tests::{indexes, opened};
+    use super::*;
+    use crate::log::{EntryKind, Log, LogEntry, LogOptions, MemDisk, Metadata, SnapshotMark, Term};
+    use crate::mvcc::revision::Revision;
+
+    fn log() -> Log {
+        let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 1 };
+        let options = LogOptions { segment_bytes: 4_096, unsafe_no_fsync: false };
+        Log::create(Arc::new(MemDisk::default()), metadata, options).unwrap()
+    }
+
+    fn append(log: &mut Log, indexes: std::ops::RangeInclusive<u64>, term: u8, bytes: usize) {
+        for index in indexes.map(Index::new) {
+            let (data, term) = (vec![term; bytes].into(), Term::new(term.into()));
+            log.append(&[LogEntry { term, index, kind: EntryKind::Normal, data }], None, true).unwrap();
+        }
+    }
+
+    fn in_wal(after: u64, through: u64) -> Applied {
+        let (after, through, revision) = (Index::new(after), Index::new(through), Revision(through.cast_signed()));
+        Applied { after, through, revision, is_in_wal: true, ..Applied::default() }
+    }
+
+    #[test]
+    fn entries_come_from_the_wal_without_refused_and_replaced_ones() {
+        let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), Tap::default(), log());
+        let mut spool = opened(dir.path());
+        append(&mut log, 1..=6, 1, BLOCK_BYTES / 2);
+        append(&mut log, 4..=8, 2, BLOCK_BYTES / 2);
+        tap.refused().add(Index::new(5));
+        add(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], (&tap, &log.reader())).unwrap();
+        let run = spool.run_behind(Index::new(1)).unwrap();
+        let mut found = Vec::new();
+        run.visit(&mut |_, block| {
+            found.extend(block.entries.iter().map(|(index, data)| (index.get(), data[0])));
+            Ok(())
+        })
+        .unwrap();
+        assert_eq!((found, run.end.revision.0), (vec![(2, 1), (3, 1), (4, 2), (6, 2), (7, 2)], 7));
+    }
+
+    #[test]
+    fn the_wal_keeps_what_the_spool_lacks_and_what_it_released_is_a_gap() {
+        for (kept, expected) in [(Some(Index::new(2)), (2..=20).collect()), (None, vec![2])] {
+            let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), Tap::default(), log());
+            let mut spool = opened(dir.path());
+            append(&mut log, 1..=20, 1, 2_000);
+            add(&mut spool, vec![in_wal(1, 2)], (&tap, &log.reader())).unwrap();
+            log.reader().keep_behind(kept);
+            let mark = SnapshotMark { index: Index::new(18), term: Term::new(1), ..SnapshotMark::default() };
+            log.mark_snapshot(&mark).unwrap();
+            log.release_to(mark.index).unwrap();
+            add(&mut spool, vec![in_wal(2, 19), in_wal(19, 20)], (&tap, &log.reader())).unwrap();
+            assert_eq!((indexes(&mut spool, 1), indexes(&mut spool, 19).last()), (expected, Some(&20)));
         }
     }
 }

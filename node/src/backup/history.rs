@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use super::block::{Block, UNKNOWN_REVISION};
 use super::directory::Directory;
 use super::increment::{Increment, Witness};
 use super::inventory::{Inventory, Item};
 use super::name::{Kind, Name};
+use super::origin;
 use super::sealed::Opened;
 use super::stream::{Sink, Source};
 use super::taking::Failure;
-use super::target::{Download, Object, Target, TargetError};
+use super::target::{Download, Meta, Object, Target, TargetError};
 use crate::age::{Content, Keys};
 use crate::config::RestoreMoment;
 use crate::files;
@@ -35,7 +37,7 @@ pub(crate) enum Moment {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
     pub(crate) moment: Moment,
-    /// The cluster that the backups are of. `None` where it has to be clear by itself.
+    /// The cluster or the history that the backups are of. `None` where it has to be clear by itself.
     pub(crate) cluster: Option<u64>,
 }
 
@@ -49,9 +51,8 @@ impl From<RestoreMoment> for Moment {
     }
 }
 
-/// The whole backups in a target's list, the oldest first. `cluster` leaves out those of other clusters.
+/// The whole backups in a target's list, sorted by id. `cluster` names a cluster or a history, and leaves out all others.
 pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
-    let whole = || objects.iter().filter(|object| object.is_complete);
     let proven: BTreeSet<&str> = proofs(objects).map(|(_, base)| base).collect();
     let backup = |object: &Object| {
         let meta = &object.meta;
@@ -61,18 +62,25 @@ pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing
             Kind::Increment => meta.base.is_some(),
             Kind::Proof => false,
         };
-        let is_ours = cluster.is_none_or(|cluster| cluster == meta.cluster);
-        (is_backup && is_ours).then(|| Existing {
+        is_backup.then(|| Existing {
             id: meta.id.clone(),
             base: meta.base.clone(),
             revision: name.revision.0,
+            index: meta.raft_index,
+            history: 0,
             taken_ms: name.taken_ms,
             bytes: object.bytes,
             is_verified: proven.contains(meta.id.as_str()),
         })
     };
-    let mut existing: Vec<Existing> = whole().filter_map(backup).collect();
-    existing.sort_by(|one, other| one.id.cmp(&other.id));
+    let mut whole: Vec<&Object> = objects.iter().filter(|object| object.is_complete).collect();
+    whole.sort_by_key(|object| &object.meta.id);
+    let (mut all, metas): (Vec<Existing>, Vec<&Meta>) =
+        whole.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
+    origin::assign(&mut all, &metas);
+    let is_named =
+        |(backup, meta): &(Existing, &Meta)| cluster.is_none_or(|id| id == meta.cluster || id == backup.history);
+    let mut existing: Vec<Existing> = all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
     // Whatever a verified backup goes on from was restored with it.
     let mut verified: BTreeSet<String> = BTreeSet::new();
     for backup in existing.iter().rev().filter(|backup| backup.is_verified) {
@@ -152,7 +160,9 @@ pub(crate) fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, T
 pub(crate) fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
     let inventory = inventory(dir, wanted.cluster).map_err(unreadable)?;
     let route = inventory.route(wanted.moment).map_err(Unfit::Backups)?;
-    open_route(Directory::new(dir), &route, wanted.moment, keys)
+    let last = route[route.len() - 1];
+    let is_partial = wanted.moment == Moment::Revision(Revision(last.revision)) && inventory.goes_on_behind(last);
+    open_route(Directory::new(dir), &route, (wanted.moment, is_partial), keys)
 }
 
 /// Opens the store as of the end of one backup in a directory.
@@ -163,7 +173,7 @@ pub(crate) fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unf
     let directory = Directory::new(dir);
     let existing = with_bases(&directory, id).map_err(unreadable)?;
     let route = chain(&existing, id).ok_or_else(|| Unfit::Backups(format!("a part of backup {id} is missing")))?;
-    open_route(directory, &route, Moment::Newest, keys)
+    open_route(directory, &route, (Moment::Newest, false), keys)
 }
 
 /// A backup and all that it goes on from. Looks at no others, of which there may be very many.
@@ -181,16 +191,29 @@ fn unreadable(error: impl ToString) -> Unfit {
     Unfit::Backups(error.to_string())
 }
 
-fn open_route(directory: Directory, route: &[&Existing], moment: Moment, keys: Keys) -> Result<Incoming, Unfit> {
+/// `is_partial` says that the route ends at the revision that is wanted, while the history went on.
+fn open_route(
+    directory: Directory,
+    route: &[&Existing],
+    (moment, is_partial): (Moment, bool),
+    keys: Keys,
+) -> Result<Incoming, Unfit> {
     let incoming = Incoming::open(&directory.file(&route[0].id).map_err(unreadable)?, false, &keys)?;
-    let mut way = Way { moment, reached: incoming.index()? };
-    let increments: Vec<String> = route[1..].iter().map(|backup| backup.id.clone()).collect();
+    let mut way = Way { moment, reached: incoming.index()?, last: None };
+    let route: Vec<Existing> = route.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
-        for id in increments {
-            let wrong = |wrong| Unfit::Increment { id: id.clone(), wrong };
-            let opened = opened(&directory, &id, &keys).map_err(|error| wrong(error.to_string()))?;
-            match way.follow(opened, replay) {
-                Ok(()) => {}
+        (replay.at_ms, replay.is_partial) = (Some(route[0].taken_ms), is_partial);
+        for (base, backup) in route.iter().zip(&route[1..]) {
+            let wrong = |wrong| Unfit::Increment { id: backup.id.clone(), wrong };
+            match way.follow(backup, &|| opened(&directory, &backup.id, &keys), replay) {
+                Ok(true) => replay.at_ms = Some(backup.taken_ms),
+                Ok(false) => break,
+                // The backups before it have the revision. Damage behind them must not keep anybody from it.
+                Err(Stop::Unreadable(_)) if moment == Moment::Revision(Revision(base.revision)) => {
+                    replay.is_partial = true;
+                    break;
+                }
+                Err(Stop::Unreadable(error)) => return Err(wrong(error.to_string())),
                 Err(Stop::Wrong(text)) => return Err(wrong(text)),
                 Err(Stop::Storage(error)) => return Err(error.into()),
             }
@@ -236,11 +259,15 @@ struct Way {
     moment: Moment,
     /// The last entry that is in the store.
     reached: Index,
+    /// The last entry before the time that is wanted, once it is known.
+    last: Option<Index>,
 }
 
 /// The reason why an increment was not carried out.
 enum Stop {
-    /// Something about the increment.
+    /// Its file is damaged, or can't be opened.
+    Unreadable(io::Error),
+    /// It does not fit what came before.
     Wrong(String),
     /// The new store failed.
     Storage(StorageError),
@@ -248,41 +275,64 @@ enum Stop {
 
 impl From<io::Error> for Stop {
     fn from(error: io::Error) -> Stop {
-        Stop::Wrong(error.to_string())
+        Stop::Unreadable(error)
+    }
+}
+
+impl From<StorageError> for Stop {
+    fn from(error: StorageError) -> Stop {
+        Stop::Storage(error)
     }
 }
 
 impl Way {
-    /// Carries out the entries of an increment, up to the moment.
-    fn follow(&mut self, download: Box<dyn Download + '_>, replay: &mut Replay) -> Result<(), Stop> {
-        let mut increment = Increment::open(download)?;
+    /// Carries out the entries of an increment, up to the moment. Returns whether that were all of them.
+    fn follow(
+        &mut self,
+        backup: &Existing,
+        open: &dyn Fn() -> io::Result<Box<dyn Download>>,
+        replay: &mut Replay,
+    ) -> Result<bool, Stop> {
+        if let Moment::Time(at_ms) = self.moment
+            && at_ms < backup.taken_ms
+        {
+            self.last = Some(last_until(Increment::open(open()?)?, at_ms, backup.taken_ms)?);
+        }
+        let mut increment = Increment::open(open()?)?;
         let mut witness = increment.head.witness;
         Way::compare(&mut witness, replay)?;
-        while let Some(block) = increment.next_block()? {
-            if block.after > self.reached {
-                let (after, reached) = (block.after, self.reached);
-                return Err(Stop::Wrong(format!(
-                    "it goes on after entry {after}, and what is before ends with {reached}"
-                )));
+        while self.last.is_none_or(|last| self.reached < last) {
+            let Some(block) = increment.next_block()? else { return Ok(true) };
+            if !self.carry_out(block, &mut witness, replay)? {
+                break;
             }
-            if matches!(self.moment, Moment::Time(at_ms) if block.at_ms > at_ms) {
-                return Ok(());
-            }
-            for (index, data) in block.entries {
-                if matches!(self.moment, Moment::Revision(revision) if replay.revision() >= revision) {
-                    return Ok(());
-                }
-                if index <= self.reached {
-                    continue;
-                }
-                if !replay.apply(index, data).map_err(Stop::Storage)? {
-                    return Err(Stop::Wrong(format!("entry {index} was carried out there, and is refused here")));
-                }
-                Way::compare(&mut witness, replay)?;
-            }
-            self.reached = self.reached.max(block.through);
         }
-        Ok(())
+        Ok(false)
+    }
+
+    /// Carries out the entries of a block, up to the revision behind the moment. Returns whether that were all of them.
+    fn carry_out(&mut self, block: Block, witness: &mut Option<Witness>, replay: &mut Replay) -> Result<bool, Stop> {
+        let Block { after, through, revision, at_ms, entries } = block;
+        if after > self.reached {
+            let reached = self.reached;
+            return Err(Stop::Wrong(format!("it goes on after entry {after}, and what is before ends with {reached}")));
+        }
+        for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
+            if self.moment == Moment::Revision(replay.revision()) && replay.would_write(&data)? {
+                return Ok(false);
+            }
+            if !replay.apply(index, data)? {
+                return Err(Stop::Wrong(format!("entry {index} was carried out there, and is refused here")));
+            }
+            replay.at_ms = Some(at_ms);
+            Way::compare(witness, replay)?;
+        }
+        if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
+            let here = replay.revision();
+            return Err(Stop::Wrong(format!("entry {through} led to revision {revision} there, and to {here} here")));
+        }
+        self.reached = self.reached.max(through);
+        Ok(true)
     }
 
     /// Compares the store with the member's, if both stand at the same point.
@@ -307,9 +357,23 @@ impl Way {
     }
 }
 
+/// Finds the last entry of an increment that was applied by a time. A block that is dated later than its increment was applied
+/// while the clock was ahead. It goes with the next block.
+fn last_until(mut increment: Increment<'_>, at_ms: u64, taken_ms: u64) -> io::Result<Index> {
+    let mut last = Index::new(0);
+    while let Some(block) = increment.next_block()? {
+        if block.at_ms <= at_ms {
+            last = block.through;
+        } else if block.at_ms <= taken_ms {
+            break;
+        }
+    }
+    Ok(last)
+}
+
 #[cfg(test)]
 pub(super) mod tests {
-    use super::super::target::{Meta, Upload};
+    use super::super::target::Upload;
     use super::*;
 
     pub(in crate::backup) fn object(id: &str, base: Option<&str>) -> Object {

@@ -13,25 +13,27 @@
 //! the middle removes the half that it had written, and begins anew.
 
 mod cleaning;
+mod lineage;
+mod losses;
+mod verifying;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, TryRecvError, select};
 
+use self::verifying::Download;
 use super::collecting::Collector;
-use super::history;
 use super::increment::{Head, Witness};
 use super::name::{Kind, Name};
 use super::notes::{Notes, Tip};
 use super::place::{Place, Places};
 use super::planning::{Now, Planner};
-use super::proving::{self, Restored, WORK, clear, distrust_ms, is_equal};
-use super::sealed;
+use super::proving::{WORK, clear, distrust_ms};
+use super::spool::{Run, SPOOL_BYTES_MAX};
 use super::standing::{Handle, Request, Taken};
-use super::strangers::{Look, Strangers};
 use super::taking::{Failure, Writing};
 use super::target::{Object, Stored, Target, find};
 use super::turn;
@@ -41,18 +43,24 @@ use crate::cluster::{Facts, MemberId, Members};
 use crate::consensus;
 use crate::log::Index;
 use crate::metrics;
+use crate::mvcc::CurrentStore;
 use crate::mvcc::revision::Revision;
-use crate::mvcc::{CurrentStore, Store};
-use crate::policy::backup::{Action, Ageing, Existing, Plan, Schedule, chain, count_until, newest_full, tip};
+use crate::policy::backup::{Action, Age, Ageing, Ages, Existing, Plan, Schedule, newest_full, tip};
 use crate::policy::plugins::Registry;
 use crate::roster::Roster;
 use crate::snapshot::Outgoing;
 
 /// How often the thread looks whether something is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the target is asked for its list while nothing is due, and at most one part in so many of the time.
-const LIST_INTERVAL_MS: u64 = 60_000;
+/// How often the target is asked for its list while nothing is due: as often as backups are taken, within these bounds, and at
+/// most one part in so many of the time.
+const LIST_INTERVAL_MS_MIN: u64 = 5_000;
+const LIST_INTERVAL_MS_MAX: u64 = 60_000;
 const LIST_SHARE: u64 = 100;
+/// Lists for operators take at most one part in so many of the time.
+const ASKED_LIST_SHARE: u64 = 4;
+/// Changes that are backed up without waiting for the interval, so that the spool never has to drop any.
+const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// How long a backup waits for the leader's word that this member knows everything.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 /// A backup of this age is new enough for whoever asks for one.
@@ -62,8 +70,6 @@ const LIST_FRESH_MS: u64 = 1_000;
 /// The pause after the first failure. It doubles with each further one, up to the bound.
 const RETRY_MS: u64 = 2_000;
 const RETRY_MS_MAX: u64 = 300_000;
-/// To prove a backup, the member restores it. That takes at most one part in so many of the time.
-const PROOF_SHARE: u64 = 10;
 /// How long a backup may be due before operators are told.
 const OVERDUE_MS: u64 = 1_800_000;
 /// How long an increment waits for the entries up to the revision that it was hashed at.
@@ -105,14 +111,23 @@ pub(super) struct Host {
     planner: Planner,
     /// All that the target has, sorted by id.
     objects: Vec<Object>,
-    /// The whole backups among them.
+    /// This member's history, see [`super::origin`].
+    history: u64,
+    /// The whole backups of that history.
     backups: Vec<Existing>,
     /// The last of the newest chain.
     newest: Option<Existing>,
+    /// The ages of the newest full backup and of the newest of all.
+    full_age: Age,
+    tip_age: Age,
     ageing: Ageing,
     /// When the target was asked for its list, and when to ask again.
     listed_ms: Option<u64>,
     list_at_ms: u64,
+    /// The earliest time of a list for an operator.
+    asked_list_at_ms: u64,
+    /// The earliest time at which a gap or a wrong date has a full backup taken before it is due.
+    mend_at_ms: u64,
     /// The earliest time to delete old backups.
     delete_at_ms: u64,
     /// Since when a backup is due.
@@ -126,7 +141,8 @@ pub(super) struct Host {
     witness: Option<(String, Witness)>,
     /// The reason why the last proof failed, and how many have failed one after the other.
     distrusted: Option<(String, u32)>,
-    strangers: Strangers,
+    /// The last download for a verification.
+    downloaded: Option<Download>,
     /// The keys of the current chain, by backup. They are in memory alone.
     keys: BTreeMap<String, FileKey>,
 }
@@ -135,9 +151,9 @@ impl Host {
     pub(super) fn new(parts: Parts, dir: PathBuf, collector: Collector) -> Host {
         let mut notes = Notes::read(&dir);
         if parts.is_forced_alone
-            && let Err(error) = notes.require_full()
+            && let Err(error) = notes.force()
         {
-            crate::warn!("backups can't note that the next one has to be a full one", error = error.to_string());
+            crate::warn!("backups can't note that this member goes on alone", error = error.to_string());
         }
         let ageing = Ageing::from(notes.ageing_ms());
         let planner = Planner {
@@ -156,11 +172,16 @@ impl Host {
             notes,
             planner,
             objects: Vec::new(),
+            history: 0,
             backups: Vec::new(),
             newest: None,
+            full_age: Age::default(),
+            tip_age: Age::default(),
             ageing,
             listed_ms: None,
             list_at_ms: 0,
+            asked_list_at_ms: 0,
+            mend_at_ms: 0,
             delete_at_ms: 0,
             due_since_ms: None,
             next_ms: 0,
@@ -168,7 +189,7 @@ impl Host {
             prove_at_ms: 0,
             witness: None,
             distrusted: None,
-            strangers: Strangers::default(),
+            downloaded: None,
             keys: BTreeMap::new(),
         }
     }
@@ -179,7 +200,10 @@ impl Host {
         rest::begin();
         // A process that was killed leaves a whole store there. What can't be removed is said before the next trial.
         clear(&self.dir.join(WORK)).ok();
-        let requests = self.parts.handle.to_serve.clone();
+        if self.notes.loss().is_some() && self.parts.places.are_there() {
+            self.show_loss();
+        }
+        let (requests, lists) = (self.parts.handle.to_serve.clone(), self.parts.handle.to_list.clone());
         let stop = self.parts.stop.clone();
         loop {
             select! {
@@ -187,6 +211,11 @@ impl Host {
                 recv(requests) -> request => if let Ok(request) = request {
                     self.parts.handle.set_at_work(true);
                     self.serve(request);
+                },
+                recv(lists) -> listed => if let Ok(listed) = listed {
+                    self.parts.handle.set_at_work(true);
+                    self.list_for_operator();
+                    listed();
                 },
                 default(LOOK_INTERVAL) => {}
             }
@@ -212,20 +241,24 @@ impl Host {
             };
             return (request.done)(Err(reason.to_owned()));
         };
-        let outcome = self.take_now(&mut place, request.is_full).and_then(|taken| self.check_listed(&mut place, taken));
+        let outcome = self.take_now(&mut place, &request).and_then(|taken| self.check_listed(&mut place, taken));
         let told = outcome.clone().map_err(|failure| failure.to_string());
         self.settle(outcome.map(drop));
         (request.done)(told);
     }
 
-    fn take_now(&mut self, place: &mut Place, is_full: bool) -> Result<Taken, Failure> {
-        self.list(&mut *place.target)?;
+    fn take_now(&mut self, place: &mut Place, request: &Request) -> Result<Taken, Failure> {
+        self.list(place)?;
+        if request.accepts_loss {
+            self.notes.set_loss(None)?;
+            self.show_loss();
+        }
         // What was confirmed a moment ago may not be here yet.
         self.collector.collect();
-        let Some(newest) = self.newest.clone().filter(|_| !is_full) else {
+        let Some(newest) = self.newest.clone().filter(|_| !request.is_full) else {
             return self.take(&mut *place.target, None);
         };
-        let is_fresh = unix_ms().saturating_sub(newest.taken_ms) < FRESH_MS;
+        let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
         if is_fresh && self.owns_newest() && self.base().is_some() && !self.has_changes() {
             // It has everything already, and reaches this moment.
             let Existing { id, revision, bytes, .. } = newest;
@@ -235,11 +268,23 @@ impl Host {
         self.take(&mut *place.target, Some(&newest.id))
     }
 
+    /// Lists the backups anew, since another member may have taken some.
+    fn list_for_operator(&mut self) {
+        let Some(mut place) = self.parts.places.choose().filter(|_| self.now_ms() >= self.asked_list_at_ms) else {
+            return;
+        };
+        let outcome = self.list(&mut place);
+        // A list that works says nothing about writes, and trouble that is known counts once.
+        if outcome.is_err() && self.parts.handle.trouble().is_none() {
+            self.settle(outcome);
+        }
+    }
+
     /// Checks that the target has a backup that it has taken. An operator may count on it before its proof.
     fn check_listed(&mut self, place: &mut Place, taken: Taken) -> Result<Taken, Failure> {
         let unsure =
             |failure| Failure::new(format!("the target took {}, but gives no list: {failure}", taken.location));
-        self.list(&mut *place.target).map_err(unsure)?;
+        self.list(place).map_err(unsure)?;
         if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
             return Ok(taken);
         }
@@ -257,7 +302,7 @@ impl Host {
                     Some(format!("the plugin {plugin} does not decide about backups, so old ones stay"))
                 };
                 let trouble = self.parts.places.trouble().or_else(|| self.overdue(now_ms));
-                trouble.or_else(distrust).or_else(|| self.strangers.trouble()).or_else(silence)
+                trouble.or_else(distrust).or_else(silence)
             }
             Err(failure) => Some(failure.to_string()),
         };
@@ -282,33 +327,31 @@ impl Host {
 
     fn overdue(&self, now_ms: u64) -> Option<String> {
         let due_ms = self.due_since_ms?;
-        let last = self.backups.last().map_or("there is none".to_owned(), |last| date::text(last.taken_ms));
+        let last = self.newest.as_ref().map_or("there is none".to_owned(), |last| date::exact(last.taken_ms));
         (now_ms - due_ms > OVERDUE_MS).then(|| format!("a backup is overdue, the last one: {last}"))
     }
 
     /// Does what is due.
     fn look(&mut self) -> Result<(), Failure> {
         // A plugin may need some seconds until it is ready. The changes of that time count too.
-        let takes_backups = self.parts.places.are_there();
-        self.collector.tap.open(takes_backups);
-        if !takes_backups {
-            return Ok(self.collector.spool.lock().clear()?);
+        if !self.parts.places.are_there() {
+            return Ok(self.collector.close()?);
         }
+        self.collector.tap.open();
         let Some(mut place) = self.parts.places.choose() else { return Ok(()) };
-        let target = &mut *place.target;
         if self.now_ms() >= self.list_at_ms {
-            self.list(target)?;
+            self.list(&mut place)?;
         }
         let plan = self.plan();
         // Before the new backup, which may need the room. It is taken even where the old ones can't be deleted.
         if self.owns_newest() && self.now_ms() >= self.delete_at_ms {
-            self.delete(target, &plan);
+            self.delete(&mut *place.target, &plan);
         }
-        self.take_if_due(target, &plan)?;
+        self.take_if_due(&mut place, &plan)?;
         if self.owns_newest() { self.prove(&mut place) } else { Ok(()) }
     }
 
-    fn take_if_due(&mut self, target: &mut dyn Target, plan: &Plan) -> Result<(), Failure> {
+    fn take_if_due(&mut self, place: &mut Place, plan: &Plan) -> Result<(), Failure> {
         if plan.action == Action::Nothing {
             self.due_since_ms = None;
             return Ok(());
@@ -325,17 +368,15 @@ impl Host {
         }
         // Another member may have done it meanwhile.
         if self.listed_ms.is_none_or(|listed_ms| self.now_ms() > listed_ms + LIST_FRESH_MS) {
-            self.list(target)?;
+            self.list(place)?;
         }
-        let plan = self.plan();
+        let (plan, target) = (self.plan(), &mut *place.target);
         if plan.action != Action::Nothing && !self.owns_newest() && self.now_ms() >= self.delete_at_ms {
             // The member whose task it was is gone, and there may be no room.
             self.delete(target, &plan);
         }
         match plan.action {
             Action::Nothing => {}
-            // It would go on from the other cluster's.
-            Action::Increment(_) if self.strangers.are_there() => {}
             Action::Full => drop(self.take(target, None)?),
             Action::Increment(base) => drop(self.take(target, Some(&base))?),
         }
@@ -343,9 +384,13 @@ impl Host {
         Ok(())
     }
 
-    fn list(&mut self, target: &mut dyn Target) -> Result<(), Failure> {
+    fn list(&mut self, place: &mut Place) -> Result<(), Failure> {
         let begun_ms = self.now_ms();
-        let listed = std::mem::replace(&mut self.objects, target.list()?);
+        let listed = place.target.list();
+        let took_ms = self.now_ms() - begun_ms;
+        self.asked_list_at_ms = begun_ms + took_ms * ASKED_LIST_SHARE;
+        self.objects = listed.inspect_err(|_| self.notice_missing_dir(place))?;
+        self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.objects.retain(|object| !self.notes.is_spoiled(&object.meta.id));
         // This member ended while it wrote that backup, or does not know whether it became whole.
         if let Some(unfinished) = self.notes.unfinished().cloned() {
@@ -355,7 +400,7 @@ impl Host {
                 let is_full = found.is_some_and(|found| found.meta.base.is_none());
                 self.notes.finish(unfinished, is_full)?;
             } else {
-                if let Err(error) = target.remove(&unfinished.id) {
+                if let Err(error) = place.target.remove(&unfinished.id) {
                     // Some places let nobody remove anything. New backups go there all the same.
                     let (id, error) = (unfinished.id.as_str(), error.to_string());
                     crate::warn!("a backup that was interrupted stays", id = id, error = error);
@@ -364,57 +409,78 @@ impl Host {
                 self.notes.forget_unfinished()?;
             }
         }
-        self.look_through();
-        self.notes.find(self.backups.last().map(|backup| backup.id.as_str()))?;
-        self.notice_strangers(&listed);
-        let now_ms = self.now_ms();
+        let all = self.of_all_histories();
+        self.notes.find(all.last().map(|backup| backup.id.as_str()))?;
+        self.history = self.choose_history(&all)?;
+        self.choose_from(&all);
+        self.notice_loss(place, &all)?;
+        let (now_ms, interval_ms) = (self.now_ms(), self.parts.schedule.increment_interval_ms);
         self.listed_ms = Some(now_ms);
-        self.list_at_ms = now_ms + LIST_INTERVAL_MS.max((now_ms - begun_ms) * LIST_SHARE);
+        self.list_at_ms =
+            now_ms + interval_ms.clamp(LIST_INTERVAL_MS_MIN, LIST_INTERVAL_MS_MAX).max(took_ms * LIST_SHARE);
+        self.notice_gaps(&mut *place.target)?;
         self.release()
     }
 
     /// Lets go of the changes that no further backup needs. Those since the one before the newest stay, because a full backup that
     /// is under way may begin between the two, see [`Host::full`].
     fn release(&self) -> Result<(), Failure> {
-        let newest = self.newest.as_ref().filter(|_| self.shares_log());
-        let newest = newest.map(|newest| newest.base.as_ref().unwrap_or(&newest.id));
-        let last = newest.and_then(|id| self.last_entry(id));
-        Ok(last.map_or(Ok(()), |last| self.collector.spool.lock().release(last))?)
+        let Some(newest) = &self.newest else { return Ok(()) };
+        let before = self.last_entry(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
+        Ok(self.collector.spool.lock().release(before, Index::new(newest.index))?)
     }
 
     /// Finds the backups in the list.
     fn look_through(&mut self) {
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        let mut backups = history::existing(&self.objects, Some(self.parts.facts.cluster_id.0));
-        backups.truncate(count_until(&backups, unix_ms()));
+        self.choose_from(&self.of_all_histories());
+    }
+
+    /// Takes the backups of this member's history.
+    fn choose_from(&mut self, all: &[Existing]) {
+        let backups: Vec<Existing> = all.iter().filter(|backup| backup.history == self.history).cloned().collect();
         if backups != self.backups {
             self.planner.begin_anew();
         }
         self.newest = tip(&backups).cloned();
+        let clocks = (self.now_ms(), unix_ms());
+        self.full_age.follow(newest_full(&backups), clocks, self.listed_ms);
+        self.tip_age.follow(self.newest.as_ref(), clocks, self.listed_ms);
         self.backups = backups;
         self.parts.handle.set_backups(&self.backups);
+    }
+
+    fn ages(&self) -> Ages {
+        let now_ms = self.now_ms();
+        Ages { full_ms: self.full_age.at(now_ms), tip_ms: self.tip_age.at(now_ms) }
     }
 
     fn plan(&mut self) -> Plan {
         // A backup that can't be restored is as good as none, also while nothing changes.
         let (now_ms, has_changes) = (self.now_ms(), self.distrusted.is_some() || self.has_changes());
         self.ageing.look(now_ms, unix_ms(), self.parts.schedule.keep_ms, &self.backups);
-        let plan = self.planner.plan(Now { now_ms, ageing: &self.ageing, has_changes, backups: &self.backups });
-        let age_ms = newest_full(&self.backups).map_or(u64::MAX, |full| unix_ms().saturating_sub(full.taken_ms));
+        let (ages, is_urgent, ageing, backups) = (self.ages(), self.is_urgent(), &self.ageing, &self.backups);
+        let plan = self.planner.plan(Now { now_ms, ageing, ages, has_changes, is_urgent, backups });
         match &self.distrusted {
-            Some((_, proofs)) if age_ms < distrust_ms(&self.parts.schedule, *proofs) => {
+            Some((_, proofs)) if ages.full_ms < distrust_ms(&self.parts.schedule, *proofs) => {
                 Plan { action: Action::Nothing, ..plan }
             }
             Some(_) | None => plan,
         }
     }
 
-    /// Looks for backups that nobody in this cluster can have taken. `before` is the list of the last look.
-    fn notice_strangers(&mut self, before: &[Object]) {
-        let newest = self.newest.as_ref().map(|newest| (newest.id.as_str(), self.owns_newest()));
-        let own = self.notes.tip().map(|tip| tip.id.as_str());
-        let look = Look { is_alone: self.parts.members.list().len() == 1, newest, own, before, now: &self.objects };
-        self.strangers.look(&look);
+    /// Whether restore points would be lost by waiting for the interval.
+    fn is_urgent(&self) -> bool {
+        let Some(newest) = self.newest.as_ref().filter(|_| self.owns_newest()) else { return false };
+        let is_much = self.collector.spool.lock().bytes_behind(Index::new(newest.index)) > URGENT_BYTES;
+        is_much || (self.needs_new_chain() && self.now_ms() >= self.mend_at_ms)
+    }
+
+    /// Whether no increment can go on from the newest backup, with all changes and with the right time.
+    fn needs_new_chain(&self) -> bool {
+        self.newest.as_ref().is_some_and(|newest| {
+            newest.is_misdated(unix_ms()) || !self.collector.spool.lock().has_all_behind(Index::new(newest.index))
+        })
     }
 
     /// Whether this member took the newest backup. Then the next one is its task, too.
@@ -431,39 +497,28 @@ impl Host {
         Some(Index::new(self.object(id)?.meta.raft_index))
     }
 
-    /// Whether the newest backup has the history of this member's log.
-    fn shares_log(&self) -> bool {
-        let full = newest_full(&self.backups);
-        self.owns_newest() || full.is_some_and(|full| self.notes.shares_log_with(&full.id))
-    }
-
-    /// The newest backup, if this member has all changes since. The log is the same on all members, so each can go on from
-    /// another's backup.
+    /// The newest backup, if this member has the changes that follow it, up to now or up to a gap. The log is the same on all
+    /// members, so each can go on from another's backup.
     fn base(&self) -> Option<Tip> {
-        let newest = &self.newest.as_ref()?.id;
-        if self.notes.needs_full() || !self.shares_log() || self.strangers.are_there() {
-            return None;
-        }
-        let last = self.last_entry(newest)?;
-        let is_reached = self.collector.spool.lock().reaches(last);
-        is_reached.then(|| Tip { id: newest.clone(), raft_index: last.get() })
+        let newest = self.newest.as_ref().filter(|_| !self.notes.needs_full())?;
+        let end = self.collector.spool.lock().end_behind(Index::new(newest.index));
+        end.map(|_| Tip { id: newest.id.clone(), raft_index: newest.index })
     }
 
     fn has_changes(&self) -> bool {
         let Some(newest) = self.newest.as_ref().filter(|_| !self.notes.needs_full()) else { return true };
-        newest.revision != self.revision().0
-            || self.base().is_some_and(|base| self.collector.spool.lock().end().changed.get() > base.raft_index)
+        let spool = self.collector.spool.lock();
+        let changed = if spool.is_cut() { spool.seen_through() } else { spool.end().changed };
+        newest.revision != self.revision().0 || changed.get() > newest.index
     }
 
     /// Whether the newest backup shows that its member is alive. It takes an increment right before each full backup.
     fn is_newest_young(&self, due: &Action) -> bool {
-        let schedule = &self.parts.schedule;
+        let (schedule, ages) = (&self.parts.schedule, self.ages());
         let young_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.taking_ms(due);
-        let age_ms = |backup: &Existing| unix_ms().saturating_sub(backup.taken_ms);
         // It may go on with increments, and fail at each full one.
-        let is_full_late = *due == Action::Full
-            && newest_full(&self.backups).is_some_and(|full| age_ms(full) > schedule.full_interval_ms + young_ms);
-        !is_full_late && self.newest.as_ref().is_some_and(|newest| age_ms(newest) < young_ms)
+        let is_full_late = *due == Action::Full && ages.full_ms > schedule.full_interval_ms.saturating_add(young_ms);
+        !is_full_late && ages.tip_ms < young_ms
     }
 
     /// How long the backup may take that is due.
@@ -473,7 +528,7 @@ impl Host {
             (Action::Full, Some(_)) => full_ms,
             // Perhaps no other member takes backups.
             (Action::Full, None) => full_ms.min(TURN_MS_MAX),
-            (Action::Increment(_), _) => self.collector.spool.lock().bytes() / FULL_BYTES_PER_MS,
+            (Action::Increment(_), _) => self.collector.spool.lock().bytes_behind(Index::new(0)) / FULL_BYTES_PER_MS,
             (Action::Nothing, _) => 0,
         }
     }
@@ -498,26 +553,33 @@ impl Host {
     fn take(&mut self, target: &mut dyn Target, base: Option<&str>) -> Result<Taken, Failure> {
         // On a busy machine the thread that does this may not have come by since the last backup.
         self.collector.collect();
-        let newest = self.base();
-        let taken = match &newest {
-            Some(newest) if base == Some(newest.id.as_str()) => {
+        let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
+        let mut increment = None;
+        match (self.base().filter(|_| !needs_new_chain), base) {
+            (Some(newest), Some(base)) if base == newest.id => {
                 let witness = self.hash_if_due();
-                let taken = self.increment(target, newest, witness).inspect_err(|failure| {
+                let taken = self.increment(target, &newest, witness).inspect_err(|failure| {
                     if failure.is_of_spool {
                         // The next one is a full one.
                         self.collector.spool.lock().clear().ok();
                     }
                 })?;
                 self.witness = witness.map(|witness| (taken.id.clone(), witness));
-                taken
+                // A gap may have arisen meanwhile.
+                increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
             }
-            _ => {
-                if let Some(base) = base.filter(|_| newest.is_some()) {
-                    crate::info!("changes go on from the newest backup only: a full one is taken", asked = base);
-                }
-                self.full(target, newest.as_ref())?
+            (Some(_), Some(base)) => {
+                crate::info!("changes go on from the newest backup only: a full one is taken", asked = base);
             }
+            (None, _) | (_, None) => {}
+        }
+        let taken = match increment {
+            Some(taken) => taken,
+            None => self.full(target)?,
         };
+        if needs_new_chain {
+            self.mend_at_ms = self.now_ms().saturating_add(self.parts.schedule.increment_interval_ms);
+        }
         let kind = taken.kind.as_str();
         crate::info!(
             "backed up",
@@ -526,41 +588,61 @@ impl Host {
             bytes = taken.bytes,
             path = taken.location.as_str()
         );
+        self.note_newest()?;
+        self.notice_gaps(target)?;
         self.release()?;
         Ok(taken)
     }
 
-    /// Takes a full backup. `before` is the last one of the chain that ends here.
-    fn full(&mut self, target: &mut dyn Target, before: Option<&Tip>) -> Result<Taken, Failure> {
+    /// Takes a full backup. The chain before gets its last increment first, so that no moment between the two is missing, even if
+    /// this member does not live to the end of the full backup.
+    fn full(&mut self, target: &mut dyn Target) -> Result<Taken, Failure> {
+        let mut before = self.base();
+        let has_gap = |base: &mut Tip| !self.collector.spool.lock().has_all_behind(Index::new(base.raft_index));
+        if let Some(before) = before.take_if(has_gap) {
+            self.end_at_gap(target, &before)?;
+        }
         let store = self.parts.store.get();
         Outgoing::check_room(&store, &self.dir)?;
         let taken_ms = unix_ms();
         let stop = self.parts.stop.clone();
         let outgoing = Outgoing::read(&store, &self.dir, &|| !is_closed(&stop))?;
-        let (revision, raft_index) = (outgoing.revision, outgoing.applied.index.get());
+        let (revision, index) = (outgoing.revision, outgoing.applied.index);
         let witness = self.hash(revision.0);
         drop(store);
-        if let Some(before) = before {
-            // First, so that no moment between the two chains is missing, even if this member does not live to the end of the
-            // full backup.
-            if let Err(failure) = self.increment(target, before, witness) {
-                crate::warn!("the backups before end early", reason = failure.to_string());
-            }
+        if let Some(Err(failure)) = before.map(|before| self.increment(target, &before, witness)) {
+            crate::warn!("the backups before end early", reason = failure.to_string());
         }
-        let tip = Tip { id: Name { taken_ms, revision, kind: Kind::Full }.to_string(), raft_index };
-        self.notes.begin(&tip, self.ageing.time_ms)?;
-        self.strangers.begins(&tip.id);
+        let tip = Tip { id: Name { taken_ms, revision, kind: Kind::Full }.to_string(), raft_index: index.get() };
+        self.collector.collect();
+        let tail = self.collector.spool.lock().tail_at(index);
+        let origin = self.origin(tail);
+        self.begin(&tip)?;
         self.keys.clear();
-        let stored = self.write(target, &tip.id, |writing| writing.full(&tip, outgoing))?;
+        let stored = self.write(target, &tip.id, |writing| writing.full(&tip, &origin, outgoing))?;
         self.witness = witness.map(|witness| (tip.id.clone(), witness));
         self.finish(tip, Kind::Full, revision, stored)
     }
 
+    /// Backs up the changes between the newest backup and a gap. The spool lets go of them, since its disk may be full.
+    fn end_at_gap(&mut self, target: &mut dyn Target, base: &Tip) -> Result<(), Failure> {
+        let run = self.collector.spool.lock().run_behind(Index::new(base.raft_index));
+        let Some(run) = run.filter(|run| run.end.changed.get() > base.raft_index) else { return Ok(()) };
+        match self.take_run(target, base, (&run, 0), None) {
+            Ok(_) => Ok(self.collector.spool.lock().release(run.end.through, run.end.through)?),
+            Err(failure) if failure.is_of_spool => {
+                crate::warn!("the backups before end early", reason = failure.to_string());
+                Ok(())
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
     fn increment(&mut self, target: &mut dyn Target, base: &Tip, witness: Option<Witness>) -> Result<Taken, Failure> {
+        let after = Index::new(base.raft_index);
         // It reaches to this moment, also where nothing was written lately, if this member knows what the others wrote.
         let asked_ms = unix_ms();
         let knows_all = self.parts.consensus.confirm_and_wait(CONFIRMED_WITHIN).is_ok();
-        let asked_ms = if knows_all { asked_ms } else { 0 };
         // All that clients know of when they ask for a backup, and the revision of the witness.
         let wanted = self.revision();
         self.collector.collect();
@@ -570,26 +652,54 @@ impl Host {
             }
             std::thread::sleep(COLLECT_POLL);
         }
-        let (end, files) = {
-            let base_index = Index::new(base.raft_index);
+        let (run, has_all) = {
             let mut spool = self.collector.spool.lock();
-            if !spool.reaches(base_index) {
-                return Err(Failure::new("changes are missing since the last backup: the next one will be a full one"));
-            }
-            (spool.end(), spool.files_behind(base_index))
+            (spool.run_behind(after), spool.has_all_behind(after))
         };
-        // Where nothing changed since the base, this one would have its name.
+        let run = run.ok_or_else(|| {
+            Failure::new("changes are missing since the last backup: the next one will be a full one")
+        })?;
+        self.take_run(target, base, (&run, if knows_all && has_all { asked_ms } else { 0 }), witness)
+    }
+
+    /// Takes an increment of a run. Nothing else happened until `asked_ms`.
+    fn take_run(
+        &mut self,
+        target: &mut dyn Target,
+        base: &Tip,
+        (run, asked_ms): (&Run, u64),
+        witness: Option<Witness>,
+    ) -> Result<Taken, Failure> {
+        let tip = Host::increment_of(base, run, asked_ms);
+        self.begin(&tip)?;
+        let stored = self.write_increment(target, (base, &tip), run, witness)?;
+        self.finish(tip, Kind::Increment, run.end.revision, stored)
+    }
+
+    /// Names the increment of a run.
+    fn increment_of(base: &Tip, run: &Run, asked_ms: u64) -> Tip {
+        // An id sorts behind that of its base, whatever the clock says.
         let after_ms = Name::parse(&base.id).map_or(0, |base| base.taken_ms + 1);
-        let id =
-            Name { taken_ms: end.at_ms.max(asked_ms).max(after_ms), revision: end.revision, kind: Kind::Increment }
-                .to_string();
-        let tip = Tip { id, raft_index: end.through.get() };
-        self.notes.begin(&tip, self.ageing.time_ms)?;
-        self.strangers.begins(&tip.id);
-        let head = Head { cluster: self.parts.facts.cluster_id.0, witness };
-        let write = |writing: &mut Writing<'_>| writing.increment(&tip, end.revision.0, base, (head, &files));
-        let stored = self.write(target, &tip.id, write)?;
-        self.finish(tip, Kind::Increment, end.revision, stored)
+        let taken_ms = run.end.at_ms.min(unix_ms()).max(asked_ms).max(after_ms);
+        let name = Name { taken_ms, revision: run.end.revision, kind: Kind::Increment };
+        Tip { id: name.to_string(), raft_index: run.end.through.get() }
+    }
+
+    fn write_increment(
+        &mut self,
+        target: &mut dyn Target,
+        (base, tip): (&Tip, &Tip),
+        run: &Run,
+        witness: Option<Witness>,
+    ) -> Result<Stored, Failure> {
+        let (head, origin) = (Head { cluster: self.parts.facts.cluster_id.0, witness }, self.origin(run.end.tail));
+        self.write(target, &tip.id, |writing| writing.increment((base, tip), (head, &origin), run))
+    }
+
+    /// Notes that a backup is about to be written.
+    fn begin(&mut self, tip: &Tip) -> Result<(), Failure> {
+        self.notes.set_history(self.history)?;
+        Ok(self.notes.begin(tip, self.ageing.time_ms)?)
     }
 
     /// Notes that a backup is whole.
@@ -634,116 +744,6 @@ impl Host {
             self.look_through();
         }
         outcome
-    }
-
-    /// The current answer to HashKV, if there is time for a proof.
-    fn hash_if_due(&self) -> Option<Witness> {
-        if self.now_ms() >= self.prove_at_ms { self.hash(0) } else { None }
-    }
-
-    /// This member's answer to HashKV. `None` if a compaction made that impossible.
-    fn hash(&self, revision: i64) -> Option<Witness> {
-        let store: Store = self.parts.store.get();
-        let hash = store.hash_once(revision).ok()??;
-        if hash.compact_revision != store.compacted().0 {
-            // That of an earlier compaction. A restored store has none.
-            return None;
-        }
-        let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
-        Some(Witness { revision, compacted, hash: hash.hash })
-    }
-
-    /// Restores the newest backup, if that was not done yet, and compares it with this member.
-    fn prove(&mut self, place: &mut Place) -> Result<(), Failure> {
-        if self.now_ms() < self.prove_at_ms {
-            return Ok(());
-        }
-        let newest = self.newest.as_ref().map(|newest| newest.id.as_str());
-        let Some((id, seen)) = self.witness.take_if(|(id, _)| Some(id.as_str()) == newest) else { return Ok(()) };
-        let route: Vec<Existing> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
-        if !proving::has_room(route.iter().map(|backup| backup.bytes), self.collector.gate.disk_free_bytes()) {
-            crate::warn!("a backup is not verified: that needs more room on the disk", id = id.as_str());
-            return Ok(());
-        }
-        if !self.has_keys_of(&route) {
-            crate::info!(
-                "a backup is not verified: the backups before it were encrypted by another process",
-                id = id.as_str()
-            );
-            return Ok(());
-        }
-        let begun_ms = self.now_ms();
-        let restored = self.restore(place, &route);
-        let took_ms = self.now_ms() - begun_ms;
-        self.prove_at_ms = self.now_ms() + took_ms * (PROOF_SHARE - 1);
-        let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, seen)?, restored)));
-        match is_equal {
-            Ok((false, _)) => Ok(()),
-            Ok((true, restored)) => {
-                self.distrusted = None;
-                self.note_proof(&mut *place.target, &restored)?;
-                let (id, revision) = (restored.id.as_str(), restored.revision);
-                crate::info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
-                Ok(())
-            }
-            Err(failure) => {
-                // A place that is away says nothing about the backups in it.
-                self.list(&mut *place.target)?;
-                // Nothing may go on from it, so the next backup is a full one.
-                self.notes.require_full()?;
-                let proofs = self.distrusted.as_ref().map_or(0, |(_, proofs)| *proofs) + 1;
-                self.distrusted = Some((failure.to_string(), proofs));
-                Err(failure)
-            }
-        }
-    }
-
-    /// Whether this process can read these backups.
-    fn has_keys_of(&self, route: &[Existing]) -> bool {
-        let is_sealed = |object: &&Object| object.meta.format.ends_with(sealed::SUFFIX);
-        let sealed: BTreeSet<&str> =
-            self.objects.iter().filter(is_sealed).map(|object| object.meta.id.as_str()).collect();
-        route.iter().all(|backup| self.keys.contains_key(&backup.id) || !sealed.contains(backup.id.as_str()))
-    }
-
-    fn restore(&self, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
-        let work_dir = self.dir.join(WORK);
-        clear(&work_dir)?;
-        std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, place, route);
-        clear(&work_dir)?;
-        restored
-    }
-
-    fn restore_in(&self, work_dir: &Path, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
-        let newest = route.last().ok_or_else(|| Failure::new("the newest backup is gone"))?;
-        let keys: String =
-            route.iter().filter_map(|backup| Some(format!("{}\n", self.keys.get(&backup.id)?))).collect();
-        match &place.dir {
-            Some(dir) => proving::restore(dir, &newest.id, work_dir, &keys),
-            None => {
-                let copies = work_dir.join("copies");
-                std::fs::create_dir_all(&copies)?;
-                history::copy(&mut *place.target, &self.objects, &route.iter().collect::<Vec<_>>(), &copies)?;
-                proving::restore(&copies, &newest.id, work_dir, &keys)
-            }
-        }
-    }
-
-    /// Writes beside a backup that it was verified. An earlier note in the same chain says no more than the new one.
-    fn note_proof(&mut self, target: &mut dyn Target, restored: &Restored) -> Result<(), Failure> {
-        let id = Name { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: Kind::Proof }.to_string();
-        let Restored { revision, compacted, hash, .. } = restored;
-        let member = self.parts.facts.member_id;
-        let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
-        self.write(target, "", |writing| writing.note(id, &restored.id, restored.revision, &text.to_string()))?;
-        let chain = chain(&self.backups, &restored.id).unwrap_or_default();
-        let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
-        let older = history::proofs(&self.objects).filter(|(_, base)| is_older(base));
-        let older: Vec<String> = older.map(|(proof, _)| proof.to_owned()).collect();
-        // One that stays does no harm.
-        self.remove(target, &older);
-        Ok(())
     }
 }
 

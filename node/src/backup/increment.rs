@@ -25,7 +25,7 @@ use super::stream::{Sink, Source};
 use super::target::Download;
 use crate::mvcc::revision::Revision;
 
-/// The value of `meta.format` for this file.
+/// The beginning of `meta.format` for this file.
 pub(super) const FORMAT: &str = "kuorum-increment-1";
 const MAGIC: &[u8; 8] = b"KUORUMI1";
 /// The size of the head behind its checksum.

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use super::gap::{self, Gap};
 use super::history::{Moment, existing, proofs};
 use super::name::{Kind, Name};
 use super::target::Object;
-use crate::clock::{date, unix_ms};
-use crate::policy::backup::{Existing, chain, chain_from, count_until, newest_full};
+use crate::clock::unix_ms;
+use crate::policy::backup::{Existing, chain, chain_from, count_until};
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
@@ -20,6 +21,8 @@ pub(crate) struct Item {
     pub(crate) backup: Existing,
     /// The cluster that took it. `None` where that is not known.
     pub(crate) cluster: Option<u64>,
+    /// Its history. `None` for a backup that is lost.
+    pub(crate) history: Option<u64>,
     /// The reason why it can't be restored: it is lost, or one that it goes on from.
     pub(crate) fault: Option<Fault>,
 }
@@ -38,6 +41,10 @@ impl fmt::Display for Fault {
 }
 
 impl Item {
+    fn whole(cluster: Option<u64>, backup: Existing) -> Item {
+        Item { cluster, history: Some(backup.history), backup, fault: None }
+    }
+
     /// Describes a lost backup by its id. `None` if the id is no backup's.
     fn lost(id: &str, cluster: Option<u64>, object: Option<&Object>) -> Option<Item> {
         let name = Name::parse(id).filter(|name| name.kind != Kind::Proof)?;
@@ -45,11 +52,14 @@ impl Item {
             id: id.to_owned(),
             base: object.and_then(|object| object.meta.base.clone()),
             revision: name.revision.0,
+            index: 0,
+            history: 0,
             taken_ms: name.taken_ms,
             bytes: object.map_or(0, |object| object.bytes),
             is_verified: false,
         };
-        Some(Item { backup, cluster, fault: Some(Fault { id: id.to_owned(), is_there: object.is_some() }) })
+        let fault = Some(Fault { id: id.to_owned(), is_there: object.is_some() });
+        Some(Item { backup, cluster, history: None, fault })
     }
 }
 
@@ -69,11 +79,13 @@ impl Inventory {
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
-        let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
         let whole = existing(objects, cluster);
+        // A history stands for its cluster, where a backup says no more.
+        let cluster = whole.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
+        let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
         let newest = whole.last().map_or("", |newest| newest.id.as_str()).to_owned();
         let mut items: Vec<Item> =
-            whole.into_iter().map(|backup| Item { cluster: cluster_of(&backup.id), backup, fault: None }).collect();
+            whole.into_iter().map(|backup| Item::whole(cluster_of(&backup.id), backup)).collect();
         let bases: BTreeSet<String> = items.iter().filter_map(|item| item.backup.base.clone()).collect();
         let damaged = objects.iter().filter(|object| {
             let id = object.meta.id.as_str();
@@ -91,7 +103,7 @@ impl Inventory {
 
     /// Takes the whole backups that a member knows of.
     pub(crate) fn of_member(backups: Vec<Existing>) -> Inventory {
-        Inventory::of(backups.into_iter().map(|backup| Item { backup, cluster: None, fault: None }).collect())
+        Inventory::of(backups.into_iter().map(|backup| Item::whole(None, backup)).collect())
     }
 
     /// Adds the backups that others go on from and that are missing, and finds out what can be restored.
@@ -118,9 +130,28 @@ impl Inventory {
         Inventory { items, restorable }
     }
 
-    /// The clusters whose backups these are.
-    pub(crate) fn clusters(&self) -> BTreeSet<u64> {
-        self.items.iter().filter_map(|item| item.cluster).collect()
+    /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
+    pub(crate) fn names(&self) -> BTreeMap<u64, u64> {
+        let known = self.items.iter().filter_map(|item| item.history.zip(item.cluster));
+        let clusters: BTreeMap<u64, u64> = known.collect();
+        let is_shared = |cluster: u64| clusters.values().filter(|other| **other == cluster).count() > 1;
+        clusters
+            .iter()
+            .map(|(history, cluster)| (*history, if is_shared(*cluster) { *history } else { *cluster }))
+            .collect()
+    }
+
+    /// The revisions between backups that can't be restored.
+    pub(crate) fn gaps(&self) -> Vec<Gap> {
+        gap::gaps(&self.restorable)
+    }
+
+    /// Whether a history went on behind a backup, as far as anything in the target shows it.
+    pub(super) fn goes_on_behind(&self, last: &Existing) -> bool {
+        self.items.iter().any(|Item { backup, history, .. }| match history {
+            Some(history) => *history == last.history && (backup.revision, backup.index) > (last.revision, last.index),
+            None => backup.revision >= last.revision && backup.id > last.id,
+        })
     }
 
     /// The reason why a restore of the newest backup is refused, if something is lost.
@@ -133,7 +164,7 @@ impl Inventory {
     /// # Errors
     /// A sentence that says why there are none, and what can be restored.
     pub(crate) fn route(&self, moment: Moment) -> Result<Vec<&Existing>, String> {
-        let (place, wanted): (fn(&Existing) -> i64, i64) = match moment {
+        let (place, wanted, route): (fn(&Existing) -> i64, i64, _) = match moment {
             Moment::Newest => {
                 self.check_turns()?;
                 let route = self.newest()?;
@@ -142,129 +173,172 @@ impl Inventory {
             }
             Moment::Revision(revision) => {
                 self.check_timeline(revision.0)?;
-                (|backup| backup.revision, revision.0)
+                (|backup| backup.revision, revision.0, self.route_to_revision(revision.0))
             }
             Moment::Time(at_ms) => {
                 self.check_turns()?;
-                (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed())
+                (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.route_to_time(at_ms))
             }
         };
-        let fulls = || self.restorable.iter().filter(|backup| backup.base.is_none());
-        let mut before: Option<&Existing> = None;
-        for full in fulls().rev().filter(|full| place(full) <= wanted) {
-            let mut chain = chain_from(&self.restorable, full);
-            let needed = chain.iter().take_while(|backup| place(backup) < wanted).count() + 1;
-            if needed <= chain.len() {
-                chain.truncate(needed);
-                return Ok(chain);
+        route.ok_or_else(|| {
+            let before =
+                self.restorable.iter().filter(|backup| place(backup) <= wanted).max_by_key(|backup| place(backup));
+            let after = self.fulls().into_iter().filter(|full| place(full) > wanted).min_by_key(|full| place(full));
+            let nearest: Vec<String> = before.into_iter().chain(after).map(gap::moment).collect();
+            if nearest.is_empty() {
+                return NO_FULL_BACKUP.to_owned();
             }
-            before = before.into_iter().chain(chain.pop()).max_by_key(|backup| place(backup));
-        }
-        let after = fulls().filter(|full| place(full) > wanted).min_by_key(|full| place(full));
-        let text = |backup: &Existing| format!("revision {} at {}", backup.revision, date::text(backup.taken_ms));
-        let nearest: Vec<String> = before.into_iter().chain(after).map(text).collect();
-        if nearest.is_empty() {
-            return Err(NO_FULL_BACKUP.to_owned());
-        }
-        let reaching = self.items.iter().find(|item| place(&item.backup) >= wanted);
-        let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
-        Err(format!(
-            "no backup reaches that moment{}: the nearest that can be restored is {}",
-            reason.unwrap_or_default(),
-            nearest.join(", or ")
-        ))
+            let reaching = self.items.iter().find(|item| place(&item.backup) >= wanted);
+            let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
+            format!(
+                "no backup reaches that moment{}: the nearest that can be restored is {}",
+                reason.unwrap_or_default(),
+                nearest.join(", or ")
+            )
+        })
     }
 
-    /// The backups that lead to the end of the newest one.
+    /// The full backups that can be restored, the furthest first.
+    fn fulls(&self) -> Vec<&Existing> {
+        let mut fulls: Vec<&Existing> = self.restorable.iter().filter(|backup| backup.base.is_none()).collect();
+        fulls.sort_by_key(|full| std::cmp::Reverse(full.order()));
+        fulls
+    }
+
+    /// Users, leases and alarms change without a new revision. So the route ends with the first backup that has a later one, or
+    /// else with the furthest that has this one.
+    fn route_to_revision(&self, revision: i64) -> Option<Vec<&Existing>> {
+        let mut furthest: Option<Vec<&Existing>> = None;
+        for full in self.fulls().into_iter().filter(|full| full.revision <= revision) {
+            let mut chain = chain_from(&self.restorable, full);
+            if let Some(later) = chain.iter().position(|backup| backup.revision > revision) {
+                chain.truncate(later + 1);
+                return Some(chain);
+            }
+            let last = chain[chain.len() - 1];
+            if last.revision == revision
+                && furthest.as_ref().is_none_or(|other| other[other.len() - 1].index < last.index)
+            {
+                furthest = Some(chain);
+            }
+        }
+        furthest
+    }
+
+    fn route_to_time(&self, at_ms: u64) -> Option<Vec<&Existing>> {
+        let dated = || self.restorable.iter().filter(|backup| backup.taken_ms <= at_ms);
+        // Histories take turns, so the time belongs to the last one before it.
+        let history = dated().next_back()?.history;
+        let reached =
+            dated().filter(|backup| backup.history == history).map(|backup| (backup.revision, backup.index)).max()?;
+        let fulls = self.fulls().into_iter().filter(|full| full.history == history && full.taken_ms <= at_ms);
+        fulls.into_iter().find_map(|full| {
+            let mut chain = chain_from(&self.restorable, full);
+            let last = chain.iter().position(|backup| backup.taken_ms >= at_ms)?;
+            chain.truncate(last + 1);
+            // One that is dated later than a backup with more was taken while a clock was ahead.
+            ((chain[last].revision, chain[last].index) >= reached || chain[last].taken_ms == at_ms).then_some(chain)
+        })
+    }
+
+    /// The backups that lead to the end of the newest one: the furthest of the history that was backed up last.
     ///
     /// # Errors
     /// A sentence if it can't be restored, or if nobody can tell which it is.
     pub(crate) fn newest(&self) -> Result<Vec<&Existing>, String> {
-        let full = newest_full(&self.restorable);
-        // After a loss a member takes a full backup, and only then the last increment of the chain that is broken.
-        let is_replaced = |lost: &Existing| {
-            let (Some(full), Some(base)) = (full, &lost.base) else { return false };
-            *base < full.id && lost.revision <= full.revision
+        let fulls = self.fulls();
+        // The last increment of a broken chain may be later than the full backup that replaces it.
+        let counts = |item: &&Item| {
+            let Item { backup: Existing { base: Some(base), revision, .. }, fault: Some(_), history, .. } = item else {
+                return true;
+            };
+            let is_same = |full: &Existing| history.is_none_or(|history| history == full.history);
+            !fulls.iter().any(|full| is_same(full) && *base < full.id && *revision <= full.revision)
         };
         // One that was taken while a clock was ahead, and that nobody needs any more.
         let now_ms = unix_ms();
         let is_misdated = |late: &Item| {
-            let is_as_good = |item: &Item| {
-                item.fault.is_none()
-                    && item.cluster == late.cluster
-                    && item.backup.revision >= late.backup.revision
-                    && check_time(&item.backup, now_ms).is_ok()
+            let is_as_good = |other: &Existing| {
+                late.history.is_none_or(|history| history == other.history)
+                    && other.revision >= late.backup.revision
+                    && check_time(other, now_ms).is_ok()
             };
-            check_time(&late.backup, now_ms).is_err() && self.items.iter().any(is_as_good)
+            check_time(&late.backup, now_ms).is_err() && self.restorable.iter().rev().any(is_as_good)
         };
-        let mut counted = self.items.iter().rev().filter(|item| !is_misdated(item));
-        let newest = counted.find(|item| item.fault.is_none() || !is_replaced(&item.backup));
-        let Some(Item { backup, fault, .. }) = newest else { return Err(NO_FULL_BACKUP.to_owned()) };
+        let last = self.items.iter().rev().filter(|item| !is_misdated(item)).find(counts);
+        let last = last.ok_or_else(|| NO_FULL_BACKUP.to_owned())?;
+        let of_history = self.items.iter().filter(|item| last.history.is_some() && item.history == last.history);
+        let Item { backup, fault, .. } =
+            of_history.filter(counts).max_by_key(|item| item.backup.order()).unwrap_or(last);
         if let Some(fault) = fault {
             return Err(format!("the newest backup can't be restored, since {fault}; {}", self.instead()));
         }
-        check_time(backup, now_ms)?;
+        if self.names().len() > 1 {
+            check_time(&last.backup, now_ms)?;
+        }
         chain(&self.restorable, &backup.id).ok_or_else(|| NO_FULL_BACKUP.to_owned())
     }
 
     /// Says how to get the newest state that can be restored.
     fn instead(&self) -> String {
-        let Some(last) = self.items.iter().rev().find(|item| item.fault.is_none()) else {
-            return "nor can any other".to_owned();
-        };
-        let cluster = last.cluster.filter(|_| self.clusters().len() > 1);
+        let history = self.restorable.last().map(|last| last.history);
+        let of_history = self.restorable.iter().filter(|backup| Some(backup.history) == history);
+        let Some(last) = of_history.max_by_key(|backup| backup.order()) else { return "nor can any other".to_owned() };
+        let names = self.names();
+        let cluster = names.get(&last.history).filter(|_| names.len() > 1);
         let cluster = cluster.map(|cluster| format!(" --cluster {cluster:x}")).unwrap_or_default();
-        format!("for the newest state before it, add --revision {}{cluster}", last.backup.revision)
+        format!("for the newest state before it, add --revision {}{cluster}", last.revision)
     }
 
-    /// Refuses a revision that several clusters had. One that was restored goes on from an earlier revision of the one before,
-    /// and gives the next ones to other changes.
+    /// The words that name two histories.
+    fn choice(&self, one: u64, other: u64) -> String {
+        let names = self.names();
+        let [one, other] = [one, other].map(|history| names.get(&history).copied().unwrap_or(history));
+        format!("name one by --cluster, such as {one:x} or {other:x}")
+    }
+
+    /// Refuses a revision that several histories had. A cluster that was restored goes on from an earlier revision of the one
+    /// before, and gives the next ones to other changes.
     fn check_timeline(&self, revision: i64) -> Result<(), String> {
-        let reaching = self.items.iter().filter(|item| item.backup.revision >= revision);
-        let clusters: BTreeSet<u64> = reaching.filter_map(|item| item.cluster).collect();
-        let mut clusters = clusters.into_iter();
-        match (clusters.next(), clusters.next()) {
-            (Some(one), Some(other)) => Err(format!(
-                "there are backups of several clusters that had a revision {revision}: name one by --cluster, such as {one:x} or \
-                 {other:x}"
-            )),
-            _ => Ok(()),
-        }
+        let mut reaching =
+            self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
+        let Some(one) = reaching.next() else { return Ok(()) };
+        let Some(other) = reaching.find(|other| *other != one) else { return Ok(()) };
+        Err(format!(
+            "there are backups of several clusters that had a revision {revision}: {}",
+            self.choice(one, other)
+        ))
     }
 
-    /// Refuses a newest backup if the same cluster was further before. A cluster that lost all its data and was started anew has
-    /// the same id.
+    /// Refuses a newest backup if a cluster with the same id was further before. A cluster that lost all its data and was started
+    /// anew has the same id.
     fn check_rise(&self, newest: &Existing) -> Result<(), String> {
-        let cluster_of = |id: &str| self.items.iter().find(|item| item.backup.id == id).and_then(|item| item.cluster);
-        let cluster = cluster_of(&newest.id);
-        let is_before = |item: &&Item| item.cluster == cluster && item.fault.is_none() && item.backup.id < newest.id;
-        let before = self.items.iter().filter(is_before);
-        match before.map(|item| &item.backup).max_by_key(|backup| backup.revision) {
+        let cluster = self.items.iter().find(|item| item.backup.id == newest.id).and_then(|item| item.cluster);
+        let others = self.items.iter().filter(|item| item.cluster == cluster && item.fault.is_none());
+        match others.map(|item| &item.backup).max_by_key(|backup| backup.revision) {
             Some(before) if before.revision > newest.revision => Err(format!(
-                "the newest backup has revision {}, and the same cluster had revision {} at {}. It may have lost its data and begun \
-                 anew. Name the revision to restore: --revision {} or --revision {}",
+                "the newest backup has revision {}, and a cluster with the same id had {}. It may have lost its data and begun \
+                 anew: {}",
                 newest.revision,
-                before.revision,
-                date::text(before.taken_ms),
-                before.revision,
-                newest.revision
+                gap::moment(before),
+                self.choice(before.history, newest.history)
             )),
             _ => Ok(()),
         }
     }
 
-    /// Refuses clusters that have taken backups at the same time. A cluster that was restored takes its own after those of the
+    /// Refuses histories that were backed up at the same time. A cluster that was restored takes its backups after those of the
     /// one before, so there each time belongs to one of them.
     fn check_turns(&self) -> Result<(), String> {
-        let clusters: Vec<u64> = self.items.iter().filter_map(|item| item.cluster).collect();
+        let now_ms = unix_ms();
+        let dated = self.items.iter().filter(|item| check_time(&item.backup, now_ms).is_ok());
+        let histories: Vec<u64> = dated.filter_map(|item| item.history).collect();
         let mut ended = BTreeSet::new();
-        for pair in clusters.windows(2).filter(|pair| pair[0] != pair[1]) {
+        for pair in histories.windows(2).filter(|pair| pair[0] != pair[1]) {
             ended.insert(pair[0]);
             if ended.contains(&pair[1]) {
-                return Err(format!(
-                    "there are backups of several clusters, taken at the same time: name one by --cluster, such as {:x} or {:x}",
-                    pair[0], pair[1]
-                ));
+                let choice = self.choice(pair[0], pair[1]);
+                return Err(format!("there are backups of several clusters, taken at the same time: {choice}"));
             }
         }
         Ok(())
@@ -277,8 +351,8 @@ fn check_time(newest: &Existing, now_ms: u64) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the newest backup can't be told, since {} is dated in the future: look at this machine's clock, or name the revision \
-         ({} for this backup)",
+        "the newest backup can't be told, since {} is dated in the future: look at this machine's clock, or name a cluster by \
+         --cluster, or a revision ({} for this backup)",
         newest.id, newest.revision
     ))
 }
@@ -313,7 +387,36 @@ mod tests {
             name(40, 400, Kind::Increment),
         ];
         let bases = [None, Some(0), Some(1), None, Some(2), Some(3)];
-        ids.iter().zip(bases).map(|(id, base)| object(id, base.map(|base: usize| ids[base].as_str()))).collect()
+        ids.iter().zip(bases).map(|(id, base)| of(1, id, base.map(|base: usize| ids[base].as_str()))).collect()
+    }
+
+    /// A backup that names its history.
+    fn of(history: u64, id: &str, base: Option<&str>) -> Object {
+        let mut object = object(id, base);
+        object.meta.format = format!("a+h{history:x}");
+        object
+    }
+
+    #[test]
+    fn a_gap_is_named_by_the_moments_around_it() {
+        let mut objects = objects();
+        assert_eq!(inventory(&objects).gaps(), []);
+        objects.remove(4);
+        objects.push(of(2, &name(50, 500, Kind::Full), None));
+        let gaps: Vec<String> = inventory(&objects).gaps().iter().map(Gap::to_string).collect();
+        let between = "revision 250 at 1970-01-01T00:25:00Z and revision 300 at 1970-01-01T00:30:00Z";
+        assert_eq!(gaps, [format!("no moment between {between} can be restored")]);
+    }
+
+    #[test]
+    fn a_clock_that_was_set_back_changes_no_order() {
+        let mut objects = objects();
+        let ids = [name(21, 400, Kind::Full), name(22, 410, Kind::Increment)];
+        objects.extend([of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0]))]);
+        let inventory = inventory(&objects);
+        assert_eq!([Moment::Newest, revision(405)].map(|moment| way(&inventory, moment)), [Ok((400, 2)), Ok((400, 2))]);
+        assert!(way(&inventory, Moment::Time(24 * 60_000)).is_err(), "the backups that reach it are older ones");
+        assert_eq!(inventory.gaps(), []);
     }
 
     #[test]
@@ -322,11 +425,11 @@ mod tests {
         let minute = |minute: u64| Moment::Time(minute * 60_000);
         for (moment, expected) in [
             (Moment::Newest, (300, 2)),
-            (revision(100), (100, 1)),
+            (revision(100), (100, 2)),
             (revision(101), (100, 2)),
-            (revision(200), (100, 2)),
+            (revision(200), (100, 3)),
             (revision(299), (100, 4)),
-            (revision(300), (300, 1)),
+            (revision(300), (300, 2)),
             (revision(310), (300, 2)),
             (minute(10), (100, 1)),
             (minute(25), (100, 3)),
@@ -386,11 +489,14 @@ mod tests {
     #[test]
     fn a_cluster_that_began_anew_does_not_hide_what_it_had() {
         let mut objects = objects();
-        objects.push(object(&name(50, 3, Kind::Full), None));
+        objects.push(of(2, &name(50, 3, Kind::Full), None));
         let inventory = inventory(&objects);
-        let refused = way(&inventory, Moment::Newest).unwrap_err();
-        assert!(refused.ends_with("--revision 400 or --revision 3"), "{refused}");
-        assert_eq!((way(&inventory, revision(400)), way(&inventory, revision(3))), (Ok((300, 2)), Ok((3, 1))));
+        for moment in [Moment::Newest, revision(3)] {
+            let refused = way(&inventory, moment).unwrap_err();
+            assert!(refused.ends_with("by --cluster, such as 1 or 2"), "{refused}");
+        }
+        assert_eq!(way(&inventory, revision(400)), Ok((300, 2)));
+        assert_eq!(way(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
     }
 
     #[test]

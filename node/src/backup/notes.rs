@@ -1,6 +1,7 @@
 //! The facts about backups that a member keeps for its next start.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,27 @@ pub(super) struct Tip {
     pub(super) raft_index: u64,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+/// Backups that the target has lost.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Loss {
+    /// The newest of them.
+    pub(super) id: String,
+    /// The time at which it would have been deleted, in milliseconds since 1970.
+    pub(super) until_ms: u64,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "backup {} is missing, or one that it goes on from: mount the disk or bring the backups back, or run \
+             `kuorum backup now --accept-loss` for this member",
+            self.id
+        )
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Content {
     /// The newest backup that this member took.
     tip: Option<Tip>,
@@ -36,6 +57,18 @@ struct Content {
     /// The last backups that the target has and that are wrong, the newest first.
     #[serde(default, rename = "wrong")]
     spoiled: VecDeque<String>,
+    /// The history that this member's backups belong to.
+    history: Option<u64>,
+    /// True from `--force-new-cluster` until this member's next backup.
+    #[serde(default)]
+    is_forced: bool,
+    /// The revision of the last full backup before which this member looked for gaps.
+    gaps_noticed: Option<i64>,
+    /// The place of the last list.
+    place: Option<String>,
+    /// The newest backup there, whoever took it.
+    newest: Option<String>,
+    loss: Option<Loss>,
 }
 
 /// How many wrong backups are noted. The target has been asked to remove them.
@@ -51,7 +84,65 @@ impl Notes {
     pub(super) fn read(dir: &Path) -> Notes {
         let path = dir.join(NAME);
         let content = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        Notes { path, content: content.unwrap_or_default() }
+        let mut content: Content = content.unwrap_or_default();
+        if content.place.is_none() {
+            content.newest = content.tip.as_ref().map(|tip| tip.id.clone());
+        }
+        Notes { path, content }
+    }
+
+    pub(super) fn history(&self) -> Option<u64> {
+        self.content.history
+    }
+
+    pub(super) fn set_history(&mut self, history: u64) -> io::Result<()> {
+        self.change(|content| {
+            if content.history.replace(history).is_some_and(|before| before != history) {
+                content.gaps_noticed = None;
+            }
+        })
+    }
+
+    pub(super) fn is_forced(&self) -> bool {
+        self.content.is_forced
+    }
+
+    /// Notes that the backups of other members may have entries that this one does not.
+    pub(super) fn force(&mut self) -> io::Result<()> {
+        self.change(|content| content.is_forced = true)
+    }
+
+    pub(super) fn gaps_noticed(&self) -> Option<i64> {
+        self.content.gaps_noticed
+    }
+
+    pub(super) fn set_gaps_noticed(&mut self, revision: i64) -> io::Result<()> {
+        self.change(|content| content.gaps_noticed = Some(revision))
+    }
+
+    /// Notes where backups go. Another place is not expected to have those of the one before.
+    pub(super) fn set_place(&mut self, place: &str) -> io::Result<()> {
+        self.change(|content| {
+            if content.place.replace(place.to_owned()).is_some_and(|before| before != place) {
+                (content.newest, content.loss) = (None, None);
+            }
+        })
+    }
+
+    pub(super) fn newest(&self) -> Option<&str> {
+        self.content.newest.as_deref()
+    }
+
+    pub(super) fn set_newest(&mut self, id: Option<&str>) -> io::Result<()> {
+        self.change(|content| content.newest = id.map(str::to_owned))
+    }
+
+    pub(super) fn loss(&self) -> Option<&Loss> {
+        self.content.loss.as_ref()
+    }
+
+    pub(super) fn set_loss(&mut self, loss: Option<Loss>) -> io::Result<()> {
+        self.change(|content| content.loss = loss)
     }
 
     pub(super) fn tip(&self) -> Option<&Tip> {
@@ -81,7 +172,7 @@ impl Notes {
         self.write()
     }
 
-    /// Whether a backup of another member has the history of this member's log.
+    /// Whether a backup without an origin has the history of this member's log.
     ///
     /// A cluster that lost all its data and was started anew with the same flags has the same id, and counts its entries from 1
     /// again. So chains that were begun before this member first looked may be of another history.
@@ -115,6 +206,7 @@ impl Notes {
     pub(super) fn finish(&mut self, backup: Tip, is_full: bool) -> io::Result<()> {
         (self.content.tip, self.content.unfinished) = (Some(backup), None);
         self.content.needs_full &= !is_full;
+        self.content.is_forced = false;
         self.write()
     }
 
@@ -122,6 +214,13 @@ impl Notes {
     pub(super) fn forget_unfinished(&mut self) -> io::Result<()> {
         self.content.unfinished = None;
         self.write()
+    }
+
+    /// Changes the notes, and writes them if they differ.
+    fn change(&mut self, change: impl FnOnce(&mut Content)) -> io::Result<()> {
+        let before = self.content.clone();
+        change(&mut self.content);
+        if self.content == before { Ok(()) } else { self.write() }
     }
 
     fn write(&self) -> io::Result<()> {

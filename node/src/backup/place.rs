@@ -13,6 +13,8 @@ pub(super) struct Place {
     pub(super) target: Box<dyn Target>,
     /// Where the backups lie as files. Those of any other target are copied before they are restored.
     pub(super) dir: Option<PathBuf>,
+    /// Changes when the operator chooses another place.
+    pub(super) name: String,
 }
 
 /// The ways to keep backups that this member has.
@@ -46,9 +48,10 @@ impl Places {
         if let Some(asked) = self.roster.table().decider(Kind::BackupTarget) {
             // While this member can't ask the plugin, it leaves backups to the others.
             let Readiness::Ready(prepared) = asked.readiness() else { return None };
-            return Some(Place { target: Box::new(PluginTarget::new(prepared.clone())), dir: None });
+            let name = format!("plugin {}, revision {}", asked.name, asked.revision);
+            return Some(Place { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
         }
         let dir = self.dir.as_ref()?;
-        Some(Place { target: Box::new(Directory::new(dir)), dir: Some(dir.clone()) })
+        Some(Place { target: Box::new(Directory::new(dir)), dir: Some(dir.clone()), name: dir.display().to_string() })
     }
 }

@@ -12,7 +12,7 @@ use crate::cluster::MemberId;
 use crate::consensus;
 use crate::mvcc::CurrentStore;
 use crate::plugin::{Kind, backups, with_cpu_ms};
-use crate::policy::backup::{Action, Ageing, Existing, Plan, Schedule};
+use crate::policy::backup::{Action, Ageing, Ages, Existing, Plan, Schedule, tip};
 use crate::policy::plan;
 use crate::policy::plugins::Registry;
 use crate::roster::{self, Asked, Readiness, Roster, Weight};
@@ -41,7 +41,10 @@ pub(super) struct Answer {
 pub(super) struct Now<'a> {
     pub(super) now_ms: u64,
     pub(super) ageing: &'a Ageing,
+    pub(super) ages: Ages,
     pub(super) has_changes: bool,
+    /// True if restore points would be lost by waiting for the interval.
+    pub(super) is_urgent: bool,
     pub(super) backups: &'a [Existing],
 }
 
@@ -58,9 +61,10 @@ impl Planner {
         }
         let decided = decider.and_then(|decider| self.answers.get(&key_of(decider))?.plan.clone());
         if let Some(plan) = decided {
-            return plan.within_rails(unix_ms(), now.ageing, now.backups);
+            return plan.within_rails(now.ages, now.ageing);
         }
-        let mut native = self.schedule.plan(unix_ms(), now.ageing, now.has_changes, now.backups);
+        let ages = if now.is_urgent { Ages { tip_ms: u64::MAX, ..now.ages } } else { now.ages };
+        let mut native = self.schedule.plan(ages, now.ageing, now.has_changes, now.backups);
         if decider.is_some() {
             native.delete.clear();
         }
@@ -126,8 +130,11 @@ impl Planner {
         };
         let store = self.store.get();
         let status = self.consensus.status();
-        let newest = now.backups.last().map_or(0, |newest| newest.revision);
-        let existing: Vec<backups::Backup<'_>> = now.backups.iter().map(shown).collect();
+        let newest = tip(now.backups).map_or(0, |newest| newest.revision);
+        // A plugin goes by the machine's clock. It would wait for the date of a backup from the future.
+        let clock_ms = unix_ms();
+        let dated = now.backups.iter().filter(|backup| !backup.is_misdated(clock_ms));
+        let existing: Vec<backups::Backup<'_>> = dated.map(shown).collect();
         let input = backups::Input {
             ctx: roster::context(&store, &status, self.member, &self.registry, rand::random()),
             db_bytes: store.sizes().allocated_bytes,

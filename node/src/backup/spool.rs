@@ -6,39 +6,47 @@
 //! Every member that could take backups does this, so that another can go on where one is lost. Each lets go of the entries
 //! that it finds in somebody's backup.
 //!
-//! The entries follow each other without a gap. Where one arises, all before it is dropped, and the next backup is a full
-//! one. That happens when the disk is too slow or too full, when another store was installed, and when the machine's clock
-//! was set back. Where too much waits here, the oldest goes.
+//! Entries that follow each other without a gap are a run. A gap arises when the disk is too full, when another store was
+//! installed, and when too much waits here. The run before it stays until a backup has it, and a full backup follows.
 //!
-//! Nothing is synced. A process that is killed leaves what the system has written since. The entries that it lacks are applied
-//! again at the next start, or they leave a gap. After a power cut a torn end is cut off.
+//! The spool is synced each second. What a crash takes from its end is applied again, or read from the WAL.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, BufReader, Write as _};
+use std::io::{self, BufReader};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use super::block::{self, Block};
-use crate::apply::tap::Applied;
+use bytes::Bytes;
+
+use super::block::{self, Block, UNKNOWN_REVISION};
+use crate::files::unsynced::Unsynced;
 use crate::log::Index;
 use crate::mvcc::revision::Revision;
 
 /// The size at which the next file is begun.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
-const SPOOL_BYTES_MAX: u64 = 1 << 30;
+pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
-/// How far the clock may have been set back for entries to stay.
-const SET_BACK_MS_MAX: u64 = 60_000;
+/// The file of [`crate::log::Refused`]. A build that does not keep it up takes it for a torn segment, and removes it.
+pub(super) const REFUSED: &str = "refused.spool";
 
 pub(super) struct Spool {
     dir: PathBuf,
+    bytes_max: u64,
     /// Oldest first. All but the last are complete.
     segments: VecDeque<Segment>,
     /// The last segment. `None` until the next block.
-    file: Option<File>,
-    end: End,
+    file: Option<(File, Unsynced)>,
+    /// The number in the name of the last segment. Names sort as the segments do.
+    number: u64,
+    /// False until [`Spool::load`] has run. Nothing is added before.
+    pub(super) is_loaded: bool,
+    /// The last entry that was skipped.
+    skipped: Index,
+    /// The last entry that the newest backup has.
+    backed_up: Index,
 }
 
 /// The point up to which entries were collected.
@@ -48,30 +56,46 @@ pub(super) struct End {
     pub(super) through: Index,
     pub(super) revision: Revision,
     pub(super) at_ms: u64,
-    /// The last entry that changed anything.
+    /// The last entry that changed anything, or may have.
     pub(super) changed: Index,
+    /// The checksum of that entry, if the spool had it. Requests have random ids, so it tells histories apart.
+    pub(super) tail: Option<u32>,
 }
 
 struct Segment {
     path: PathBuf,
-    /// The entry before the first block.
-    after: Index,
-    through: Index,
+    /// The point before the first block.
+    start: End,
+    end: End,
     bytes: u64,
+    is_synced: bool,
+}
+
+/// Entries without a gap, in files that are not written any more.
+pub(super) struct Run {
+    /// Each file with the bytes of its whole blocks.
+    files: Vec<(PathBuf, u64)>,
+    after: Index,
+    pub(super) end: End,
 }
 
 impl Spool {
     pub(super) fn new(dir: &Path) -> Spool {
-        Spool { dir: dir.to_owned(), segments: VecDeque::new(), file: None, end: End::default() }
+        let (dir, segments, none) = (dir.to_owned(), VecDeque::new(), Index::new(0));
+        let bytes_max = SPOOL_BYTES_MAX;
+        Spool { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
 
     /// Takes up what an earlier process left. To be called first.
     pub(super) fn load(&mut self) -> io::Result<()> {
+        self.is_loaded = true;
         fs::create_dir_all(&self.dir)?;
         let mut paths = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if path.extension().is_some_and(|suffix| suffix == SUFFIX) {
+            let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
+            if let Some(number) = number.filter(|_| path.extension().is_some_and(|suffix| suffix == SUFFIX)) {
+                self.number = self.number.max(number);
                 paths.push(path);
             }
         }
@@ -84,254 +108,353 @@ impl Spool {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let mut reader = BufReader::new(&file);
         let mut segment: Option<Segment> = None;
-        let mut bytes = 0;
         while let Ok(Some(encoded)) = Block::read_bytes(&mut reader) {
             let length = encoded.len() as u64;
             let Ok(block) = Block::decode(encoded) else { break };
-            if block.after != self.end.through {
-                // What stood before has no use: something is missing behind it.
-                if segment.is_some() {
-                    break;
-                }
-                self.clear()?;
+            let follows = match &segment {
+                Some(segment) => block.after == segment.end.through,
+                None => block.after >= self.end().through,
+            };
+            if !follows {
+                break;
             }
-            bytes += length;
-            let known = segment.get_or_insert(Segment {
-                path: path.clone(),
-                after: block.after,
-                through: block.after,
-                bytes: 0,
-            });
-            (known.through, known.bytes) = (block.through, bytes);
-            self.end = self.end.with(&block);
+            segment.get_or_insert_with(|| self.segment_behind(block.after, path.clone())).add(&block, length);
         }
-        file.set_len(bytes)?;
-        match segment {
-            Some(segment) => self.segments.push_back(segment),
-            None => fs::remove_file(path)?,
-        }
+        let Some(segment) = segment else { return fs::remove_file(path) };
+        file.set_len(segment.bytes)?;
+        self.segments.push_back(segment);
         Ok(())
     }
 
-    pub(super) fn end(&self) -> End {
-        self.end
+    fn segment_behind(&self, after: Index, path: PathBuf) -> Segment {
+        let end = self.end();
+        let start = if end.through == after { end } else { End { through: after, changed: after, tail: None, ..end } };
+        Segment { path, start, end: start, bytes: 0, is_synced: false }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.bytes).sum()
+    pub(super) fn end(&self) -> End {
+        self.segments.back().map_or_else(End::default, |last| last.end)
+    }
+
+    /// The last entry that was added or skipped.
+    pub(super) fn seen_through(&self) -> Index {
+        self.end().through.max(self.skipped)
+    }
+
+    /// Whether entries were skipped since the last one that was added.
+    pub(super) fn is_cut(&self) -> bool {
+        self.skipped > self.end().through
+    }
+
+    /// Notes that the entries up to this one will not come.
+    pub(super) fn skip_through(&mut self, index: Index) {
+        self.skipped = index;
+    }
+
+    /// The size of the files with entries behind this one.
+    pub(super) fn bytes_behind(&self, index: Index) -> u64 {
+        self.segments.iter().filter(|segment| segment.end.through > index).map(|segment| segment.bytes).sum()
+    }
+
+    /// The segments from the one that reaches this entry up to the next gap.
+    fn segments_from(&self, index: Index) -> impl Iterator<Item = &Segment> {
+        let reaches = |segment: &Segment| (segment.start.through..=segment.end.through).contains(&index);
+        let first = self.segments.iter().position(reaches).unwrap_or(self.segments.len());
+        let mut through = None;
+        self.segments.range(first..).take_while(move |segment| {
+            through.replace(segment.end.through).is_none_or(|through| through == segment.start.through)
+        })
+    }
+
+    /// The end of the run that goes on from this entry. `None` if there is none.
+    pub(super) fn end_behind(&self, index: Index) -> Option<End> {
+        self.segments_from(index).last().map(|last| last.end)
     }
 
     /// Whether all entries behind this one are here.
-    pub(super) fn reaches(&self, index: Index) -> bool {
-        let first = self.segments.front().map_or(self.end.through, |segment| segment.after);
-        self.end.through > Index::new(0) && (first..=self.end.through).contains(&index)
+    pub(super) fn has_all_behind(&self, index: Index) -> bool {
+        self.end_behind(index).is_some_and(|end| end.through == self.seen_through())
+    }
+
+    /// The checksum of the last change up to this entry, see [`End::tail`].
+    pub(super) fn tail_at(&self, index: Index) -> Option<u32> {
+        let segment = self.segments_from(index).next()?;
+        if segment.end.changed <= index {
+            return segment.end.tail;
+        }
+        let mut tail = segment.start.tail;
+        let visited = visit(&segment.path, segment.bytes, &mut |_, block| {
+            tail = block.entries.iter().rfind(|(at, _)| *at <= index).map(checksum).or(tail);
+            Ok(())
+        });
+        visited.ok().and(tail)
     }
 
     /// Adds entries that were just applied.
     ///
     /// # Errors
-    /// When the disk refuses. The spool is empty then.
-    pub(super) fn add(&mut self, applied: Applied) -> io::Result<()> {
-        let Applied { after, through, revision, at_ms, mut entries } = applied;
-        if through <= self.end.through {
+    /// When the disk refuses. All that was added before stays.
+    pub(super) fn add(&mut self, mut block: Block) -> io::Result<()> {
+        let end = self.end().through;
+        if block.through <= end {
             // Applied again after a restart.
             return Ok(());
         }
-        // The times in a chain of backups never go back. So the entries from a time when the clock was ahead can't stay.
-        let was_ahead = self.end.at_ms > at_ms.saturating_add(SET_BACK_MS_MAX);
-        if after > self.end.through || was_ahead {
-            self.clear()?;
+        block.after = block.after.max(end);
+        block.entries.retain(|(index, _)| *index > end);
+        if block.after > end {
+            self.file = None;
         }
-        while self.bytes() > SPOOL_BYTES_MAX {
-            self.remove_first()?;
-        }
-        let after = after.max(self.end.through);
-        entries.retain(|(index, _)| *index > after);
-        let block = Block { after, through, revision, at_ms: at_ms.max(self.end.at_ms), entries };
+        self.make_room()?;
         self.write(&block).inspect_err(|_| {
-            // What can't be removed is found to be of no use at the next start.
-            self.clear().ok();
-        })?;
-        self.end = self.end.with(&block);
+            self.file = None;
+            if let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) {
+                // What can't be removed is found to be of no use at the next start.
+                fs::remove_file(empty.path).ok();
+            }
+        })
+    }
+
+    /// Keeps to the bound. First goes what a backup has. Then a gap is made behind three quarters: the entries before it lead
+    /// on from the last backup, and the newest ones will from the next.
+    fn make_room(&mut self) -> io::Result<()> {
+        while self.segments.len() > 1 && self.bytes_behind(Index::new(0)) > self.bytes_max {
+            let mut bytes = 0;
+            let goes = self.segments.iter().position(|segment| {
+                bytes += segment.bytes;
+                segment.end.through <= self.backed_up || bytes > self.bytes_max / 4 * 3
+            });
+            self.remove(goes.unwrap_or(0).min(self.segments.len() - 2))?;
+        }
         Ok(())
     }
 
     fn write(&mut self, block: &Block) -> io::Result<()> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            file @ None => {
-                let path = self.dir.join(format!("{:020}.{SUFFIX}", block.after.get()));
-                let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
-                self.segments.push_back(Segment { path, after: block.after, through: block.after, bytes: 0 });
-                file.insert(new)
-            }
-        };
+        if self.file.is_none() {
+            self.number = block.after.get().max(self.number + 1);
+            let path = self.dir.join(format!("{:020}.{SUFFIX}", self.number));
+            let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            self.segments.push_back(self.segment_behind(block.after, path));
+            self.file = Some((new, Unsynced::default()));
+        }
+        let ((file, unsynced), segment) =
+            self.file.as_mut().zip(self.segments.back_mut()).expect("the last segment is open");
         let encoded = block.encode();
-        file.write_all(&encoded)?;
-        let segment = self.segments.back_mut().expect("an open file is that of the last segment");
-        segment.through = block.through;
-        segment.bytes += encoded.len() as u64;
+        unsynced.write(&encoded, file)?;
+        segment.add(block, encoded.len() as u64);
         if segment.bytes >= SEGMENT_BYTES {
             self.file = None;
         }
         Ok(())
     }
 
-    /// Ends the last file, so that all files can be read by others. Returns those with entries behind this one.
-    pub(super) fn files_behind(&mut self, index: Index) -> Vec<PathBuf> {
-        self.file = None;
-        let behind = self.segments.iter().filter(|segment| segment.through > index);
-        behind.map(|segment| segment.path.clone()).collect()
+    /// Makes all entries durable.
+    pub(super) fn sync(&mut self) -> io::Result<()> {
+        if self.segments.iter().all(|segment| segment.is_synced) {
+            return Ok(());
+        }
+        for segment in self.segments.iter_mut().filter(|segment| !segment.is_synced) {
+            File::open(&segment.path)?.sync_data()?;
+            segment.is_synced = true;
+        }
+        File::open(&self.dir)?.sync_all()
     }
 
-    /// Removes the files without an entry behind this one.
-    pub(super) fn release(&mut self, index: Index) -> io::Result<()> {
-        while self.segments.front().is_some_and(|segment| segment.through <= index) {
-            self.remove_first()?;
+    /// The run that goes on from this entry. Ends the last file, so that others can read it.
+    pub(super) fn run_behind(&mut self, after: Index) -> Option<Run> {
+        self.file = None;
+        let behind = self.segments_from(after).filter(|segment| segment.end.through > after);
+        let files = behind.map(|segment| (segment.path.clone(), segment.bytes)).collect();
+        Some(Run { files, after, end: self.end_behind(after)? })
+    }
+
+    /// Removes the files without an entry behind `index`. The last one stays, since it says where the spool ends. `backed_up`
+    /// is the last entry of the newest backup.
+    pub(super) fn release(&mut self, index: Index, backed_up: Index) -> io::Result<()> {
+        self.backed_up = backed_up;
+        while self.segments.len() > 1 && self.segments[0].end.through <= index {
+            self.remove(0)?;
         }
         Ok(())
     }
 
-    fn remove_first(&mut self) -> io::Result<()> {
-        if let Some(segment) = self.segments.front() {
-            match fs::remove_file(&segment.path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Ok(()) | Err(_) => {}
-            }
-            self.segments.pop_front();
+    fn remove(&mut self, place: usize) -> io::Result<()> {
+        match fs::remove_file(&self.segments[place].path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Ok(()) | Err(_) => {}
         }
-        if self.segments.is_empty() {
-            self.file = None;
-        }
+        self.segments.remove(place);
         Ok(())
     }
 
     /// Drops everything.
     pub(super) fn clear(&mut self) -> io::Result<()> {
         self.file = None;
-        self.end = End::default();
-        while let Some(segment) = self.segments.pop_front() {
-            fs::remove_file(segment.path)?;
-        }
-        Ok(())
+        (0..self.segments.len()).try_for_each(|_| self.remove(0))
+    }
+}
+
+impl Segment {
+    fn add(&mut self, block: &Block, bytes: u64) {
+        (self.end, self.bytes, self.is_synced) = (self.end.with(block), self.bytes + bytes, false);
     }
 }
 
 impl End {
     fn with(self, block: &Block) -> End {
-        let changed = block.entries.last().map_or(self.changed, |(index, _)| *index);
-        End { through: block.through, revision: block.revision, at_ms: block.at_ms, changed }
+        let last = block.entries.last();
+        End {
+            through: block.through,
+            revision: self.revision.max(block.revision),
+            at_ms: block.at_ms,
+            changed: last.map_or(self.changed, |(index, _)| *index),
+            tail: last.map(checksum).or(self.tail),
+        }
     }
 }
 
-/// Shows the blocks of a spool's file, each as its bytes and as what they say.
-pub(super) fn visit(path: &Path, visit: &mut dyn FnMut(&[u8], &Block) -> io::Result<()>) -> io::Result<()> {
-    let file = File::open(path)?;
-    let length = file.metadata()?.len();
-    let (mut reader, mut read) = (BufReader::new(file), 0);
+fn checksum((index, data): &(Index, Bytes)) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
+}
+
+/// A function that is shown blocks, each as its bytes and as what they say.
+type Visitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
+
+impl Run {
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Shows the blocks.
+    pub(super) fn visit(&self, visitor: Visitor<'_>) -> io::Result<()> {
+        let mut within = |bytes: &[u8], block: &Block| {
+            let is_within = block.through > self.after && block.through <= self.end.through;
+            if is_within { visitor(bytes, block) } else { Ok(()) }
+        };
+        self.files.iter().try_for_each(|(path, bytes)| visit(path, *bytes, &mut within))
+    }
+
+    /// Ends the run with the first block that reaches this entry.
+    pub(super) fn until(self, index: Index) -> io::Result<Run> {
+        let mut end = End::default();
+        let mut is_reached = false;
+        self.visit(&mut |_, block| {
+            if !is_reached {
+                end = end.with(block);
+                is_reached = block.through >= index && block.revision != UNKNOWN_REVISION;
+            }
+            Ok(())
+        })?;
+        Ok(if is_reached { Run { end, ..self } } else { self })
+    }
+}
+
+/// Shows the blocks in the first bytes of a file.
+fn visit(path: &Path, length: u64, visitor: Visitor<'_>) -> io::Result<()> {
+    let (mut reader, mut read) = (BufReader::new(File::open(path)?), 0);
     while read < length {
         let bytes = Block::read_bytes(&mut reader)?.ok_or_else(block::damaged)?;
         read += bytes.len() as u64;
         let block = Block::decode(bytes.clone())?;
-        visit(&bytes, &block)?;
+        visitor(&bytes, &block)?;
     }
     Ok(())
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
+pub(super) mod tests {
+    use super::super::block::tests::block;
     use super::*;
 
-    fn opened(dir: &Path) -> Spool {
+    pub(in crate::backup) fn opened(dir: &Path) -> Spool {
         let mut spool = Spool::new(dir);
         spool.load().unwrap();
         spool
     }
 
-    fn applied(after: u64, through: u64, at_ms: u64) -> Applied {
-        let entries = (after + 1..=through).map(|index| (Index::new(index), Bytes::from("content"))).collect();
-        let revision = Revision(through.cast_signed());
-        Applied { after: Index::new(after), through: Index::new(through), revision, at_ms, entries }
+    /// The entries of the run that goes on from this entry.
+    pub(in crate::backup) fn indexes(spool: &mut Spool, after: u64) -> Vec<u64> {
+        let mut indexes = Vec::new();
+        let read = spool.run_behind(Index::new(after)).unwrap().visit(&mut |_, block| {
+            indexes.extend(block.entries.iter().map(|(index, _)| index.get()));
+            Ok(())
+        });
+        read.unwrap();
+        indexes
     }
 
-    fn indexes(spool: &mut Spool, behind: u64) -> Vec<u64> {
-        let mut indexes = Vec::new();
-        for path in spool.files_behind(Index::new(behind)) {
-            let read = visit(&path, &mut |_, block| {
-                indexes.extend(block.entries.iter().map(|(index, _)| index.get()));
-                Ok(())
-            });
-            read.unwrap();
-        }
-        indexes
+    fn has_all<const N: usize>(spool: &Spool, indexes: [u64; N]) -> [bool; N] {
+        indexes.map(|index| spool.has_all_behind(Index::new(index)))
     }
 
     #[test]
     fn entries_are_there_until_a_backup_has_them() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = opened(dir.path());
-        assert!(!spool.reaches(Index::new(0)));
-        spool.add(applied(3, 5, 100)).unwrap();
-        spool.add(applied(5, 7, 90)).unwrap();
-        assert_eq!(
-            spool.end(),
-            End { through: Index::new(7), revision: Revision(7), at_ms: 100, changed: Index::new(7) }
-        );
-        assert_eq!([2, 3, 7, 8].map(|index| spool.reaches(Index::new(index))), [false, true, true, false]);
-        assert_eq!(indexes(&mut spool, 5), [4, 5, 6, 7]);
-        spool.add(applied(7, 9, 110)).unwrap();
+        assert_eq!(has_all(&spool, [0]), [false]);
+        spool.add(block(3, 5, "a")).unwrap();
+        spool.add(block(5, 7, "a")).unwrap();
+        assert_eq!(has_all(&spool, [2, 3, 7, 8]), [false, true, true, false]);
+        assert_eq!(indexes(&mut spool, 4), [4, 5, 6, 7]);
+        let until = spool.run_behind(Index::new(3)).unwrap().until(Index::new(4)).unwrap().end;
+        assert_eq!((until.through.get(), until.revision.0, until.at_ms), (5, 5, 5_000));
+        spool.add(block(7, 9, "a")).unwrap();
         assert_eq!(indexes(&mut spool, 7), [8, 9]);
-        spool.release(Index::new(8)).unwrap();
-        assert_eq!([6, 7, 9].map(|index| spool.reaches(Index::new(index))), [false, true, true]);
-        spool.release(Index::new(9)).unwrap();
-        assert!(
-            spool.reaches(Index::new(9))
-                && !spool.reaches(Index::new(8))
-                && fs::read_dir(dir.path()).unwrap().count() == 0
-        );
-        spool.add(applied(9, 10, 120)).unwrap();
-        assert!(spool.reaches(Index::new(9)));
+        spool.release(Index::new(9), Index::new(9)).unwrap();
+        assert_eq!(has_all(&opened(dir.path()), [6, 7, 9]), [false, true, true]);
+        spool.skip_through(Index::new(10));
+        assert_eq!((has_all(&spool, [7]), indexes(&mut spool, 7)), ([false], vec![8, 9]));
     }
 
     #[test]
-    fn a_clock_that_was_ahead_is_forgotten() {
+    fn a_restart_goes_on_and_what_came_before_a_gap_stays() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = opened(dir.path());
-        let day_ms = 86_400_000;
-        for (after, at_ms) in [(3, day_ms), (4, 31 * day_ms), (5, day_ms + 2), (6, day_ms + 3)] {
-            spool.add(applied(after, after + 1, at_ms)).unwrap();
-        }
-        assert_eq!((spool.end().at_ms, indexes(&mut spool, 0)), (day_ms + 3, vec![6, 7]));
-    }
-
-    #[test]
-    fn a_restart_goes_on_and_a_gap_begins_anew() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut spool = opened(dir.path());
-        spool.add(applied(3, 5, 100)).unwrap();
-        indexes(&mut spool, 0);
-        spool.add(applied(5, 7, 110)).unwrap();
+        spool.add(block(3, 5, "a")).unwrap();
+        indexes(&mut spool, 3);
+        spool.add(block(5, 7, "a")).unwrap();
         let end = spool.end();
-        drop(spool);
         let mut spool = opened(dir.path());
         assert_eq!(spool.end(), end);
         // The store was a little behind, so some entries are applied again.
-        spool.add(applied(4, 6, 120)).unwrap();
-        spool.add(applied(6, 9, 120)).unwrap();
-        assert_eq!(indexes(&mut spool, 0), [4, 5, 6, 7, 8, 9]);
-        drop(spool);
+        spool.add(block(4, 6, "a")).unwrap();
+        spool.add(block(6, 9, "a")).unwrap();
+        assert_eq!(indexes(&mut spool, 3), [4, 5, 6, 7, 8, 9]);
         // Torn by a power cut.
         let last = dir.path().join(format!("{:020}.{SUFFIX}", 7));
         let whole = fs::read(&last).unwrap();
         fs::write(&last, &whole[..whole.len() - 1]).unwrap();
+        opened(dir.path()).add(block(9, 11, "a")).unwrap();
         let mut spool = opened(dir.path());
-        assert_eq!((spool.end().through.get(), indexes(&mut spool, 0)), (7, vec![4, 5, 6, 7]));
-        spool.add(applied(9, 11, 130)).unwrap();
-        assert_eq!(
-            (spool.reaches(Index::new(7)), spool.reaches(Index::new(9)), indexes(&mut spool, 0)),
-            (false, true, vec![10, 11])
-        );
+        assert_eq!(has_all(&spool, [3, 7, 9]), [false, false, true]);
+        assert_eq!((indexes(&mut spool, 3), indexes(&mut spool, 9)), (vec![4, 5, 6, 7], vec![10, 11]));
+    }
+
+    #[test]
+    fn too_much_leaves_a_gap_between_the_oldest_and_the_newest() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spool = Spool { bytes_max: 8 * block(1, 2, "a").encode().len() as u64, ..opened(dir.path()) };
+        spool.release(Index::new(0), Index::new(3)).unwrap();
+        for after in 1..20 {
+            spool.add(block(after, after + 1, "a")).unwrap();
+            spool.run_behind(Index::new(after));
+        }
+        assert_eq!((indexes(&mut spool, 3), indexes(&mut spool, 17)), (vec![4, 5, 6, 7, 8, 9], vec![18, 19, 20]));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 9);
+    }
+
+    #[test]
+    fn the_tail_depends_on_the_entries_and_not_on_the_blocks() {
+        let tails = |blocks: &[Block]| {
+            let dir = tempfile::tempdir().unwrap();
+            let mut spool = opened(dir.path());
+            blocks.iter().for_each(|block| spool.add(block.clone()).unwrap());
+            [3, 4, 5, 6, 7].map(|index| spool.tail_at(Index::new(index)))
+        };
+        let one = tails(&[block(3, 6, "a")]);
+        assert_eq!(one.map(|tail| tail.is_some()), [false, true, true, true, false]);
+        assert_eq!(tails(&[block(3, 4, "a"), block(4, 6, "a")]), one);
+        let forked = tails(&[block(3, 5, "a"), block(5, 6, "b")]);
+        assert!(forked[2] == one[2] && forked[3] != one[3]);
     }
 }

@@ -16,10 +16,18 @@ const REQUESTS_MAX: usize = 8;
 /// The longest time of a step of the backup thread before operators are told. A store of 8 GiB takes less.
 const STEP_MS_MAX: u64 = 7_200_000;
 
+/// A step of the backup thread that has taken so long is not waited for.
+const BUSY_MS: u64 = 1_000;
+
+/// A function to call once the backups were listed anew.
+pub(crate) type Listed = Box<dyn FnOnce() + Send>;
+
 /// An operator's request for a backup.
 pub(crate) struct Request {
     /// True for a full backup, even where an increment would do.
     pub(crate) is_full: bool,
+    /// True if backups that the target has lost are to be reported no more.
+    pub(crate) accepts_loss: bool,
     /// Called with the outcome. An error is one sentence.
     pub(crate) done: Box<dyn FnOnce(Result<Taken, String>) + Send>,
 }
@@ -40,6 +48,8 @@ pub(crate) struct Taken {
 pub(crate) struct Handle {
     requests: Sender<Request>,
     pub(super) to_serve: Receiver<Request>,
+    lists: Sender<Listed>,
+    pub(super) to_list: Receiver<Listed>,
     // A lock, since the backup thread writes and every shard may read. It is held for a copy.
     seen: Arc<Mutex<Seen>>,
     /// The start of monotonic time in this process.
@@ -53,6 +63,8 @@ pub(crate) struct Seen {
     pub(crate) backups: Vec<Existing>,
     /// The reason why there is no backup that should be there.
     pub(crate) trouble: Option<String>,
+    /// A sentence about backups that the target has lost.
+    pub(crate) loss: Option<String>,
     /// Bytes that the backup under way has written. `None` while there is none.
     pub(crate) under_way_bytes: Option<u64>,
     /// The time at which the backup thread began its current step. It may wait for a disk that never answers, so others have to
@@ -73,7 +85,17 @@ impl Seen {
 impl Handle {
     pub(crate) fn new(started: Instant) -> Handle {
         let (requests, to_serve) = crossbeam_channel::bounded(REQUESTS_MAX);
-        Handle { requests, to_serve, seen: Arc::default(), started }
+        let (lists, to_list) = crossbeam_channel::bounded(REQUESTS_MAX);
+        Handle { requests, to_serve, lists, to_list, seen: Arc::default(), started }
+    }
+
+    /// Asks for a new look at the target. Drops `listed` if the backup thread is busy.
+    pub(crate) fn list_anew(&self, listed: Listed) {
+        let began_ms = self.seen.lock().step_began_ms;
+        if began_ms.is_none_or(|began_ms| now_ms(self.started).saturating_sub(began_ms) < BUSY_MS) {
+            // Too many wait: the caller makes do with the last list.
+            self.lists.try_send(listed).ok();
+        }
     }
 
     /// Asks for a backup. Gives the request back if too many wait.
@@ -100,8 +122,9 @@ impl Handle {
 
     pub(super) fn set_backups(&self, backups: &[Existing]) {
         let metrics = metrics::get().backups();
-        let verified = backups.iter().rfind(|backup| backup.is_verified);
-        let newest = [(&metrics.last, backups.last()), (&metrics.last_verified, verified)];
+        let verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
+        let last = backups.iter().max_by_key(|backup| backup.order());
+        let newest = [(&metrics.last, last), (&metrics.last_verified, verified)];
         for (gauges, backup) in newest {
             if let Some(backup) = backup {
                 gauges.set(backup.taken_ms, backup.revision, backup.bytes);
@@ -112,6 +135,11 @@ impl Handle {
 
     pub(super) fn set_trouble(&self, trouble: Option<String>) {
         self.seen.lock().trouble = trouble;
+    }
+
+    pub(super) fn set_loss(&self, loss: Option<String>) {
+        metrics::get().backups().target_lost.set(u8::from(loss.is_some()));
+        self.seen.lock().loss = loss;
     }
 
     pub(super) fn set_under_way(&self, bytes: Option<u64>) {

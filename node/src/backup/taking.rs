@@ -2,19 +2,19 @@
 
 use std::fmt;
 use std::io::{self, Write as _};
-use std::path::PathBuf;
 
 use super::increment::{self, Head};
 use super::notes::Tip;
+use super::origin::Origin;
 use super::sealed::{self, Sealed};
-use super::spool;
+use super::spool::Run;
 use super::stream::{Sink, target_error};
 use super::target::{Meta, Object, Stored, Target, TargetError, Upload};
 use crate::age::{FileKey, Recipient};
 use crate::snapshot::{self, Outgoing};
 use crate::storage::StorageError;
 
-/// The value of `meta.format` for a full backup.
+/// The beginning of `meta.format` for a full backup.
 const SNAPSHOT_FORMAT: &str = "etcd-snapshot";
 /// The size of the hash behind a snapshot.
 const HASH_BYTES: u64 = 32;
@@ -88,7 +88,7 @@ pub(super) struct Writing<'a> {
 
 impl Writing<'_> {
     /// Writes a full backup. It is the file that a client gets from `snapshot save`.
-    pub(super) fn full(&mut self, backup: &Tip, outgoing: Outgoing) -> Result<Stored, Failure> {
+    pub(super) fn full(&mut self, backup: &Tip, origin: &Origin, outgoing: Outgoing) -> Result<Stored, Failure> {
         let meta = Meta {
             id: backup.id.clone(),
             base: None,
@@ -96,7 +96,7 @@ impl Writing<'_> {
             raft_index: backup.raft_index,
             cluster: self.cluster,
             size_hint_bytes: outgoing.file_bytes() + HASH_BYTES,
-            format: SNAPSHOT_FORMAT.to_owned(),
+            format: format!("{SNAPSHOT_FORMAT}{origin}"),
         };
         self.write_backup(meta, |out| {
             let out = outgoing.write(out)?;
@@ -105,35 +105,27 @@ impl Writing<'_> {
         })
     }
 
-    /// Writes an increment of the entries in these files that stand behind `base`.
+    /// Writes an increment of a run of entries.
     pub(super) fn increment(
         &mut self,
-        backup: &Tip,
-        revision: i64,
-        base: &Tip,
-        (head, files): (Head, &[PathBuf]),
+        (base, backup): (&Tip, &Tip),
+        (head, origin): (Head, &Origin),
+        run: &Run,
     ) -> Result<Stored, Failure> {
-        let size = |file: &PathBuf| file.metadata().map_or(0, |file| file.len());
         let meta = Meta {
             id: backup.id.clone(),
             base: Some(base.id.clone()),
-            revision,
+            revision: run.end.revision.0,
             raft_index: backup.raft_index,
             cluster: self.cluster,
-            size_hint_bytes: files.iter().map(size).sum(),
-            format: increment::FORMAT.to_owned(),
+            size_hint_bytes: run.bytes(),
+            format: format!("{}{origin}", increment::FORMAT),
         };
         self.write_backup(meta, |out| {
             increment::begin(out, head)?;
-            for file in files {
-                let mut is_written = true;
-                let visited = spool::visit(file, &mut |bytes, block| {
-                    let is_wanted = block.through.get() > base.raft_index;
-                    let written = if is_wanted { out.write_all(bytes) } else { Ok(()) };
-                    written.inspect_err(|_| is_written = false)
-                });
-                visited.map_err(|error| Failure { is_of_spool: is_written, ..Failure::from(error) })?;
-            }
+            let mut is_written = true;
+            let visited = run.visit(&mut |bytes, _| out.write_all(bytes).inspect_err(|_| is_written = false));
+            visited.map_err(|error| Failure { is_of_spool: is_written, ..Failure::from(error) })?;
             Ok(increment::end(out)?)
         })
     }

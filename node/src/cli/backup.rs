@@ -10,6 +10,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow};
+use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use self::arguments::{Action, Mistake, Output, Request};
 use super::plugin::keeper::{self, Keeper};
@@ -53,14 +54,16 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 fn carry_out(action: Action, format: Output) -> anyhow::Result<()> {
     match action {
-        Action::Now { is_full, member } => show::taken(member::take(&member, is_full)?, format),
+        Action::Now { is_full, accepts_loss, member } => {
+            show::taken(member::take(&member, BackupTakeRequest { full: is_full, accept_loss: accepts_loss })?, format);
+        }
         Action::ListOfMember(member) => show::list_of_member(member::list(&member)?, format),
         Action::List(component, flags) if keeper::is_component(&component) => {
-            show::list(&Keeper::open(&component, &flags)?.list()?, None, format);
+            show::list(&Keeper::open(&component, &flags)?.list()?, format);
         }
         Action::List(dir, of_plugin) => {
             check_is_needed(&dir, &of_plugin)?;
-            show::list(&backup::inventory(&dir, None)?, None, format);
+            show::list(&backup::inventory(&dir, None)?, format);
         }
         Action::Verify { dir: component, of_plugin, identity, work_dir } if keeper::is_component(&component) => {
             let copies = Scratch::within(&work_dir)?;

@@ -10,6 +10,8 @@ pub(crate) struct Backups {
     /// The newest backup that was restored and compared.
     pub(crate) last_verified: Last,
     pub(crate) failures: Counter,
+    pub(crate) gaps: Counter,
+    pub(crate) target_lost: Gauge,
 }
 
 /// The facts of one backup.
@@ -36,6 +38,9 @@ impl Backups {
             last: last("whole"),
             last_verified: last("verified"),
             failures: r.counter("kuorum_backup_failures_total", "Attempts of this member to back up that failed."),
+            gaps: r
+                .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
+            target_lost: r.gauge("kuorum_backup_target_lost", "1 while the target lacks backups that it should have."),
         }
     }
 }

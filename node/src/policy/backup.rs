@@ -10,7 +10,8 @@
 //! A backup is deleted only when no kept one needs it. The newest backup that was proven by a restore stays, and so does
 //! the newest of all, whoever asks.
 //!
-//! A clock may be wrong for a while. So backups get old by a time of their own, see [`Ageing`].
+//! A clock may be wrong for a while. So backups are ordered by what they hold, intervals run on the monotonic clock (see
+//! [`Age`]), and backups get old by a time of their own (see [`Ageing`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +28,9 @@ const BACKUPS_MAX: usize = 50_000;
 /// How far the clocks of members may be apart.
 pub(crate) const CLOCKS_APART_MS_MAX: u64 = 3_600_000;
 
+/// How far a backup may be dated in the future. Past that a new chain begins, so that its times are right.
+pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
+
 /// How long the machine's clock has to be ahead of the time that backups get old by until it is believed. Then plugins may delete
 /// backups again, and a long time without backups is left out. Operators have this long to notice a wrong clock.
 const DOUBT_MS: u64 = 43_200_000;
@@ -34,15 +38,64 @@ const DOUBT_MS: u64 = 43_200_000;
 /// A whole backup that is there.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Existing {
-    /// Sorts by the time at which the backup was taken.
+    /// Sorts by the time that the clock showed when the backup was taken, and always behind its base.
     pub(crate) id: String,
     /// The backup that this one goes on from. `None` for a full one.
     pub(crate) base: Option<String>,
     pub(crate) revision: i64,
+    /// The last log entry in it.
+    pub(crate) index: u64,
+    /// Tells clusters apart that have the same id.
+    pub(crate) history: u64,
     pub(crate) taken_ms: u64,
     pub(crate) bytes: u64,
     /// True once it was restored and compared.
     pub(crate) is_verified: bool,
+}
+
+impl Existing {
+    /// The place of a backup in its history, whatever the clock said.
+    pub(crate) fn order(&self) -> (i64, u64, &str) {
+        (self.revision, self.index, &self.id)
+    }
+
+    pub(crate) fn is_misdated(&self, clock_ms: u64) -> bool {
+        self.taken_ms > clock_ms.saturating_add(MISDATED_MS_MAX)
+    }
+}
+
+/// The age of a backup by the monotonic clock. The machine's clock counts only when the backup is first seen.
+#[derive(Default)]
+pub(crate) struct Age {
+    id: Option<String>,
+    /// The monotonic time at which it was first seen, and its age then.
+    seen_ms: u64,
+    age_ms: u64,
+}
+
+impl Age {
+    /// Follows a backup. `since_ms` is the monotonic time of the last list, which did not have it.
+    pub(crate) fn follow(&mut self, backup: Option<&Existing>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
+        let Some(backup) = backup else { return *self = Age::default() };
+        if self.id.as_ref() == Some(&backup.id) {
+            return;
+        }
+        let by_clock_ms = clock_ms.saturating_sub(backup.taken_ms);
+        let age_ms = since_ms.map_or(by_clock_ms, |since_ms| by_clock_ms.min(now_ms - since_ms));
+        *self = Age { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
+    }
+
+    /// The age at a monotonic time. Endless without a backup.
+    pub(crate) fn at(&self, now_ms: u64) -> u64 {
+        if self.id.is_some() { self.age_ms.saturating_add(now_ms - self.seen_ms) } else { u64::MAX }
+    }
+}
+
+/// The ages of the newest full backup, and of the last backup in its chain.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ages {
+    pub(crate) full_ms: u64,
+    pub(crate) tip_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -74,9 +127,8 @@ pub(crate) struct Plan {
 impl Plan {
     /// Holds a plugin's plan within the rails: it can't have the cluster back up all the time, and deletes nothing while the
     /// clock is in doubt.
-    pub(crate) fn within_rails(self, now_ms: u64, ageing: &Ageing, existing: &[Existing]) -> Plan {
-        let is_soon = existing.last().is_some_and(|newest| now_ms.saturating_sub(newest.taken_ms) < PAUSE_MS_MIN);
-        let action = if is_soon { Action::Nothing } else { self.action };
+    pub(crate) fn within_rails(self, ages: Ages, ageing: &Ageing) -> Plan {
+        let action = if ages.tip_ms < PAUSE_MS_MIN { Action::Nothing } else { self.action };
         let delete = if ageing.is_in_doubt() { Vec::new() } else { self.delete };
         Plan { action, delete, ..self }
     }
@@ -138,14 +190,13 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is sorted.
-    pub(crate) fn plan(&self, now_ms: u64, ageing: &Ageing, has_changes: bool, existing: &[Existing]) -> Plan {
-        let age_ms = |backup: &Existing| now_ms.saturating_sub(backup.taken_ms);
+    pub(crate) fn plan(&self, ages: Ages, ageing: &Ageing, has_changes: bool, existing: &[Existing]) -> Plan {
         let is_full = existing.len() >= BACKUPS_MAX;
         let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
-        let action = match (newest_full(existing), tip(existing)) {
-            (Some(_), Some(_)) if !has_changes => Action::Nothing,
-            (Some(full), Some(tip)) if age_ms(full) < self.full_interval_ms.max(pace_ms) => {
-                if age_ms(tip) < self.increment_interval_ms.max(pace_ms) {
+        let action = match tip(existing) {
+            Some(_) if !has_changes => Action::Nothing,
+            Some(tip) if ages.full_ms < self.full_interval_ms.max(pace_ms) => {
+                if ages.tip_ms < self.increment_interval_ms.max(pace_ms) {
                     Action::Nothing
                 } else {
                     Action::Increment(tip.id.clone())
@@ -167,12 +218,11 @@ pub(crate) fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String>
         return Vec::new();
     }
     let asked: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
-    let newest_verified =
-        existing.iter().rev().find(|backup| backup.is_verified && chain(existing, &backup.id).is_some());
-    // Where a cluster lost its data and began anew, this is all that is left of it.
-    let furthest = existing.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.revision);
+    let mut verified: Vec<&Existing> = existing.iter().filter(|backup| backup.is_verified).collect();
+    verified.sort_by_key(|backup| backup.order());
+    let newest_verified = verified.into_iter().rfind(|backup| chain(existing, &backup.id).is_some());
     let stays = existing.iter().filter(|backup| !asked.contains(backup.id.as_str()));
-    let stays = stays.chain(newest_verified).chain(furthest).chain(tip(existing)).chain(newest_full(existing));
+    let stays = stays.chain(newest_verified).chain(tip(existing)).chain(newest_full(existing));
     let mut needed: BTreeSet<&str> = BTreeSet::new();
     for backup in stays {
         // What comes before a needed one was found to be needed with it.
@@ -213,14 +263,14 @@ pub(crate) fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Ve
     chain
 }
 
-/// The number of backups that are not dated in the future. The others come last. A clock was wrong when they were taken, and
-/// whoever counted them would take no backup until then.
+/// The number of backups that are not dated in the future. The others come last.
 pub(crate) fn count_until(existing: &[Existing], now_ms: u64) -> usize {
     existing.partition_point(|backup| backup.taken_ms <= now_ms.saturating_add(CLOCKS_APART_MS_MAX))
 }
 
+/// The last full backup of one history.
 pub(crate) fn newest_full(existing: &[Existing]) -> Option<&Existing> {
-    existing.iter().rev().find(|backup| backup.base.is_none())
+    existing.iter().filter(|backup| backup.base.is_none()).max_by_key(|backup| backup.order())
 }
 
 fn find<'a>(existing: &'a [Existing], id: &str) -> Option<&'a Existing> {
@@ -248,15 +298,21 @@ mod tests {
             let (text, is_verified) = text.strip_suffix('v').map_or((text, false), |text| (text, true));
             let (id, base) = text.split_once('<').map_or((text, None), |(id, base)| (id, Some(base.to_owned())));
             let taken_ms = id.parse().unwrap();
-            Existing { id: id.to_owned(), base, revision: 1, taken_ms, bytes: 1, is_verified }
+            Existing { id: id.to_owned(), base, revision: 1, index: 0, history: 0, taken_ms, bytes: 1, is_verified }
         };
         texts.split_whitespace().map(backup).collect()
+    }
+
+    fn ages(now_ms: u64, existing: &[Existing]) -> Ages {
+        let age_ms =
+            |backup: Option<&Existing>| backup.map_or(u64::MAX, |backup| now_ms.saturating_sub(backup.taken_ms));
+        Ages { full_ms: age_ms(newest_full(existing)), tip_ms: age_ms(tip(existing)) }
     }
 
     #[track_caller]
     fn check(now_ms: u64, texts: &str, action: Action, deletable_then: &str) {
         let existing = backups(texts);
-        let plan = SCHEDULE.plan(now_ms, &Ageing::from(now_ms), true, &existing);
+        let plan = SCHEDULE.plan(ages(now_ms, &existing), &Ageing::from(now_ms), true, &existing);
         assert_eq!(plan.action, action);
         assert_eq!(deletable(&existing, &plan.delete).join(" "), deletable_then);
     }
@@ -274,7 +330,8 @@ mod tests {
         check(215, "100 110<100 200 202<110", increment("200"), "");
         // An increment without its base is of no use.
         check(215, "210<110", Action::Full, "");
-        assert_eq!(SCHEDULE.plan(900, &Ageing::default(), false, &backups("100")).action, Action::Nothing);
+        let old = backups("100");
+        assert_eq!(SCHEDULE.plan(ages(900, &old), &Ageing::default(), false, &old).action, Action::Nothing);
     }
 
     #[test]
@@ -290,7 +347,7 @@ mod tests {
         let mut existing = backups("100v 200 300v 400v");
         existing[0].revision = 9;
         let all: Vec<String> = existing.iter().map(|backup| backup.id.clone()).collect();
-        assert_eq!(deletable(&existing, &all).join(" "), "300 200");
+        assert_eq!(deletable(&existing, &all).join(" "), "400 300 200", "the clock was set back before the newest");
         let all: Vec<String> = ["100", "150"].map(str::to_owned).to_vec();
         // Whoever asks for a base alone gets nothing.
         assert_eq!(deletable(&backups("100 150<100 200v"), &all[..1]), Vec::<String>::new());
@@ -300,21 +357,26 @@ mod tests {
     #[test]
     fn no_plugin_has_backups_taken_all_the_time() {
         let plan = Plan { action: Action::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
-        let action = |now_ms| plan.clone().within_rails(now_ms, &Ageing::default(), &backups("100")).action;
+        let action = |now_ms| plan.clone().within_rails(ages(now_ms, &backups("100")), &Ageing::default()).action;
         assert_eq!([99, 60_099, 60_100].map(action), [Action::Nothing, Action::Nothing, Action::Full]);
     }
 
     #[test]
-    fn a_wrong_clock_does_not_end_backups() {
-        let day_ms = 86_400_000;
-        let mut existing = backups(&format!("100000000 {}", 400 * day_ms));
-        let now_ms = 2 * day_ms;
-        let action = |existing: &[Existing]| SCHEDULE.plan(now_ms, &Ageing::default(), true, existing).action;
-        assert_eq!(action(&existing), Action::Nothing);
-        existing.truncate(count_until(&existing, now_ms));
-        assert_eq!(action(&existing), Action::Full);
-        // Clocks are never quite alike.
-        assert_eq!((count_until(&existing, 99_000_000), count_until(&existing, 1)), (1, 0));
+    fn intervals_and_order_do_not_follow_a_wrong_clock() {
+        let (mut existing, mut age) = (backups("1000000 9000000"), Age::default());
+        age.follow(existing.first(), (50, 1_000_300), None);
+        // The clock is set ahead, and back.
+        for clock_ms in [9_000_000, 5] {
+            age.follow(existing.first(), (60, clock_ms), Some(50));
+            assert_eq!(age.at(70), 320);
+        }
+        // Another member took this one since the last list, whatever its clock said.
+        age.follow(existing.last(), (80, 99_000_000), Some(60));
+        assert_eq!(age.at(90), 30);
+        age.follow(None, (90, 0), Some(80));
+        assert_eq!(age.at(90), u64::MAX);
+        existing[0].index = 1;
+        assert_eq!(tip(&existing), existing.first());
     }
 
     #[test]
@@ -333,8 +395,8 @@ mod tests {
                 next_call_in_ms: 0,
                 reason: String::new(),
             };
-            let by_plugin = plugin.within_rails(clock_ms, &ageing, &existing).delete.len();
-            (schedule.plan(clock_ms, &ageing, true, &existing).delete.len(), by_plugin)
+            let by_plugin = plugin.within_rails(ages(clock_ms, &existing), &ageing).delete.len();
+            (schedule.plan(ages(clock_ms, &existing), &ageing, true, &existing).delete.len(), by_plugin)
         };
         // The process has just started. Nobody knows yet whether its clock is right.
         assert_eq!(look(0, now_ms), (0, 0));
@@ -360,6 +422,8 @@ mod tests {
             id: format!("{number:09}"),
             base: number.checked_sub(1).map(|base| format!("{base:09}")),
             revision: 1,
+            index: 0,
+            history: 0,
             taken_ms: number,
             bytes: 1,
             is_verified: false,
@@ -371,7 +435,8 @@ mod tests {
         assert_eq!(deletable(&existing, &[existing[0].id.clone()]), Vec::<String>::new());
         // So many are enough for each time that is kept, however short the intervals are.
         let schedule = Schedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
-        let action = |now_ms, existing| schedule.plan(now_ms, &Ageing::default(), true, existing).action;
+        let action =
+            |now_ms, existing| schedule.plan(ages(now_ms, existing), &Ageing::default(), true, existing).action;
         assert_eq!(action(50_298, &existing), Action::Nothing);
         assert_ne!(action(50_299, &existing), Action::Nothing);
         assert_ne!(action(50_298, &existing[..BACKUPS_MAX - 1]), Action::Nothing);

@@ -34,7 +34,7 @@ pub(super) fn start(config: &Config, base: &Base, stop: &Receiver<()>) -> std::i
         started: base.started,
         stop: stop.clone(),
     };
-    backup::start(parts, base.member_dir.join(DIR), base.tap.clone(), base.space.gate.clone())
+    backup::start(parts, base.member_dir.join(DIR), (base.tap.clone(), base.wal.clone()), base.space.gate.clone())
 }
 
 fn milliseconds(duration: Duration) -> u64 {

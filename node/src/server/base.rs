@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::backups;
 use super::data_dir::DataDir;
 use super::raft::Links;
 use crate::admission::{Gate, Limits, space};
@@ -16,6 +17,7 @@ use crate::cluster::{Facts, Members};
 use crate::config::{Config, LimitConfig};
 use crate::files::memory::memory_bytes;
 use crate::lease::{self, Leases};
+use crate::log::{Opening, Reader};
 use crate::mvcc::CurrentStore;
 use crate::policy::plan::StandIn;
 use crate::policy::plugins::Registry;
@@ -43,6 +45,8 @@ pub(super) struct Base {
     pub(super) stand_in: StandIn,
     /// Where backups take the entries that were applied.
     pub(super) tap: Tap,
+    /// Where backups read the entries that the tap lacks.
+    pub(super) wal: Reader,
     pub(super) backups: backup::Handle,
     /// Room for what waits for clients.
     pub(super) budget: Budget,
@@ -88,12 +92,13 @@ impl Base {
         let space = Space::new(config, data, &state.plugins);
         apply::recover(&data.store, &state.leases, &state.alarms, &state.plugins)?;
         apply::auth::recover(&data.store, &state.auth)?;
-        let tap = Tap::default();
-        // Until the backup thread knows whether there is a place for backups. What it misses costs a full one.
-        tap.open(true);
+        let member_dir = data.path.join("member");
+        let opening = Opening { applied: data.applied.index, syncs: config.member.fsync };
+        let wal = data.log.reader();
+        let tap = backup::tap(&member_dir.join(backups::DIR), &wal, opening, data.store.revision());
         Ok(Base {
             started,
-            member_dir: data.path.join("member"),
+            member_dir,
             facts: Arc::new(Facts::new(data.identity.cluster_id, data.identity.member_id)),
             links: Links::new(config, data, credentials)?,
             state,
@@ -101,6 +106,7 @@ impl Base {
             roster,
             stand_in: StandIn::default(),
             tap,
+            wal,
             backups: backup::Handle::new(started),
             budget: Budget::new(client_buffer_bytes_max(&config.limits)),
         })

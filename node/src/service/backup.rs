@@ -1,6 +1,7 @@
 //! The service `kuorum.v1.Backups`: how operators ask a member for backups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kuorum_proto::kuorum::v1::{Backup, BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 use tokio::sync::oneshot;
@@ -10,6 +11,9 @@ use super::caller::Caller;
 use crate::backup::{Name, Request, Taken};
 use crate::policy::backup::Existing;
 use crate::refusal::Refusal;
+
+/// How long a list waits for a new look at the target.
+const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Takes a backup. A caller that gives up early does not end it.
 pub(crate) async fn take(
@@ -24,7 +28,8 @@ pub(crate) async fn take(
     let (done, outcome) = oneshot::channel();
     // The caller may have gone.
     let done = Box::new(move |taken| drop(done.send(taken)));
-    node.backups.request(Request { is_full: request.full, done }).map_err(|_| Refusal::TooManyRequests)?;
+    let request = Request { is_full: request.full, accepts_loss: request.accept_loss, done };
+    node.backups.request(request).map_err(|_| Refusal::TooManyRequests)?;
     let taken = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
     let Taken { id, revision, bytes, location, .. } = taken;
     let taken_ms = Name::parse(&id).map_or(0, |name| name.taken_ms);
@@ -37,6 +42,11 @@ pub(crate) async fn list(
     _caller: Arc<Caller>,
     _request: BackupListRequest,
 ) -> Result<BackupListResponse, Refusal> {
+    let (listed, is_listed) = oneshot::channel();
+    // The caller may have gone.
+    node.backups.list_anew(Box::new(move || listed.send(()).unwrap_or(())));
+    // Without a new list the last one is shown.
+    tokio::time::timeout(LISTED_WITHIN, is_listed).await.ok();
     let seen = node.backups.seen();
     let backup = |backup: Existing| Backup {
         id: backup.id,
@@ -45,10 +55,12 @@ pub(crate) async fn list(
         taken_ms: backup.taken_ms,
         bytes: backup.bytes,
         verified: backup.is_verified,
+        raft_index: backup.index,
     };
     Ok(BackupListResponse {
         backups: seen.backups.into_iter().map(backup).collect(),
-        trouble: seen.trouble.unwrap_or_default(),
+        trouble: seen.trouble.or(seen.loss.clone()).unwrap_or_default(),
+        loss: seen.loss.unwrap_or_default(),
         under_way_bytes: seen.under_way_bytes.unwrap_or(0),
     })
 }

@@ -17,7 +17,8 @@ pub(super) const USAGE: &str = "Usage: kuorum backup COMMAND [flags]
   now                      Have a member take a backup. Where authentication is on, the variable KUORUM_USER names root:
                            NAME:PASSWORD.
       --full               Take a full one, even where the changes since the last one would do.
-  list                     List the backups that a member knows of, the oldest first.
+      --accept-loss        Have the member report no more that its target has lost backups.
+  list                     List the backups that a member knows of, the oldest first, with the trouble of all members.
       --endpoints ADDRESS  The member, host:port (default the variable KUORUM_ENDPOINTS, or 127.0.0.1:2379).
 ";
 
@@ -44,6 +45,7 @@ pub(super) enum Output {
 pub(super) enum Action {
     Now {
         is_full: bool,
+        accepts_loss: bool,
         member: Member,
     },
     ListOfMember(Member),
@@ -89,7 +91,7 @@ pub(super) enum Mistake {
 }
 
 /// Flags that take no value.
-const SWITCHES: [&str; 3] = ["full", access::SWITCHES[0], access::SWITCHES[1]];
+const SWITCHES: [&str; 4] = ["full", "accept-loss", access::SWITCHES[0], access::SWITCHES[1]];
 /// Flags for speaking to a member.
 const MEMBER_FLAGS: [&str; 6] =
     ["endpoints", access::FLAGS[0], access::FLAGS[1], access::FLAGS[2], access::SWITCHES[0], access::SWITCHES[1]];
@@ -132,11 +134,11 @@ pub(super) fn parse(mut arguments: impl Iterator<Item = OsString>) -> Result<Req
     let (flags, action) = match (word.as_str(), dir) {
         ("-h" | "--help" | "help", _) => return Err(Mistake::Help),
         ("now", None) => {
-            flags.check(&[&["full"], &MEMBER_FLAGS])?;
-            let is_full =
-                flags.text("full").map_or(Ok(false), |value| switch("full", &value)).map_err(Mistake::Said)?;
+            flags.check(&[&["full", "accept-loss"], &MEMBER_FLAGS])?;
+            let is_on = |name| flags.text(name).map_or(Ok(false), |value| switch(name, &value)).map_err(Mistake::Said);
+            let (is_full, accepts_loss) = (is_on("full")?, is_on("accept-loss")?);
             let member = member(&flags)?;
-            (flags, Action::Now { is_full, member })
+            (flags, Action::Now { is_full, accepts_loss, member })
         }
         ("list", None) => {
             flags.check(&[&MEMBER_FLAGS])?;
@@ -224,7 +226,7 @@ mod tests {
         let member = |endpoint: &str| Member { endpoint: endpoint.to_owned(), access: Access::default() };
         assert_eq!(parsed("list d -o json"), Ok((Action::List("d".into(), Vec::new()), Output::Json)));
         assert_eq!(parsed("list --endpoints h:1"), Ok((Action::ListOfMember(member("http://h:1")), Output::Text)));
-        let now = Action::Now { is_full: true, member: member("http://h:1") };
+        let now = Action::Now { is_full: true, accepts_loss: false, member: member("http://h:1") };
         assert_eq!(parsed("now --full --endpoints=h:1"), Ok((now, Output::Text)));
         let (identity, of_plugin) = (Some("i".into()), vec![("files".to_owned(), "a=b".into())]);
         let verify = Action::Verify { dir: "d".into(), of_plugin, identity, work_dir: "w".into() };

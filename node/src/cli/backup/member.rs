@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
+use kuorum_proto::etcdserverpb::MemberListRequest;
+use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 use tonic::Status;
 
 use super::arguments::Member;
-use crate::channel::{Endpoint, LoggedIn};
+use crate::channel::{Channel, Endpoint, Login};
+use crate::cli::access::Access;
 use crate::cli::plugin::output;
 use crate::cli::{block_on, login};
 
@@ -17,40 +21,86 @@ const PING_AFTER: Duration = Duration::from_secs(10);
 /// How often the progress of a backup is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-type Client = BackupsClient<LoggedIn>;
+/// How long the other members are waited for.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The answers of a cluster's members.
+pub(super) struct Lists {
+    /// The answer of the member that was named.
+    pub(super) own: BackupListResponse,
+    /// The names of the others, each with its answer or the reason why there is none.
+    pub(super) others: Vec<(String, anyhow::Result<BackupListResponse>)>,
+}
 
 /// Has the member take a backup. Shows on standard error how far it has come.
-pub(super) fn take(member: &Member, full: bool) -> anyhow::Result<BackupTakeResponse> {
+pub(super) fn take(member: &Member, request: BackupTakeRequest) -> anyhow::Result<BackupTakeResponse> {
     block_on(async {
-        let mut client = connect(member).await?;
-        let mut watcher = client.clone();
-        let taken = client.take(BackupTakeRequest { full });
+        let connection = connect(&member.access, &member.endpoint).await?;
+        let mut client = BackupsClient::with_interceptor(connection.0.clone(), connection.1.clone());
+        let taken = client.take(request);
         tokio::pin!(taken);
-        loop {
+        let taken = loop {
             tokio::select! {
-                taken = &mut taken => return Ok(taken.map_err(|status| words_of(&status))?.into_inner()),
+                taken = &mut taken => break taken.map_err(|status| words_of(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
-                    if let Ok(seen) = watcher.list(BackupListRequest {}).await {
-                        output::say(&format!("{} MB are written", seen.into_inner().under_way_bytes / 1_000_000));
+                    if let Ok(seen) = list_at(connection.clone()).await {
+                        output::say(&format!("{} MB are written", seen.under_way_bytes / 1_000_000));
                     }
                 }
             }
+        };
+        if taken.backup.as_ref().is_some_and(|backup| backup.id.ends_with("-full")) {
+            // The member may have lacked changes. Others that have them fill the gap when they see it.
+            list_others(member, connection).await;
         }
+        Ok(taken)
     })
 }
 
-pub(super) fn list(member: &Member) -> anyhow::Result<BackupListResponse> {
+/// Asks the member, and then the others of its cluster: any of them may be the one that takes the backups.
+pub(super) fn list(member: &Member) -> anyhow::Result<Lists> {
     block_on(async {
-        let listed = connect(member).await?.list(BackupListRequest {}).await;
-        Ok(listed.map_err(|status| words_of(&status))?.into_inner())
+        let connection = connect(&member.access, &member.endpoint).await?;
+        // First, so that the list of this member has what they add.
+        let others = list_others(member, connection.clone()).await;
+        Ok(Lists { own: list_at(connection).await?, others })
     })
 }
 
-async fn connect(member: &Member) -> anyhow::Result<Client> {
+async fn list_at((channel, login): (Channel, Login)) -> anyhow::Result<BackupListResponse> {
+    let mut client = BackupsClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
+    Ok(client.list(BackupListRequest {}).await.map_err(|status| words_of(&status))?.into_inner())
+}
+
+/// Asks the other members at their client URLs. Takes only URLs with the scheme of the endpoint, so that no password leaves TLS.
+async fn list_others(
+    member: &Member,
+    (channel, login): (Channel, Login),
+) -> Vec<(String, anyhow::Result<BackupListResponse>)> {
+    let mut cluster = ClusterClient::with_interceptor(channel, login);
+    // A member that refuses this refuses the list of backups too, with the reason.
+    let Ok(listed) = cluster.member_list(MemberListRequest { linearizable: false }).await else { return Vec::new() };
+    let listed = listed.into_inner();
+    let own = listed.header.map(|header| header.member_id);
+    let scheme = |url: &str| url.split_once("://").map(|(scheme, _)| scheme.to_owned());
+    let others = listed.members.into_iter().filter(|other| Some(other.id) != own && !other.is_learner);
+    let answers = others.map(|other| async move {
+        let ask = async {
+            let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.endpoint));
+            let url = url.ok_or_else(|| anyhow::anyhow!("it has no client URL with the scheme of the endpoint"))?;
+            list_at(connect(&member.access, url).await?).await
+        };
+        let answer = tokio::time::timeout(OTHERS_TIMEOUT, ask).await;
+        (other.name, answer.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not answer in time"))))
+    });
+    join_all(answers).await
+}
+
+async fn connect(access: &Access, url: &str) -> anyhow::Result<(Channel, Login)> {
     let settings = |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_AFTER);
-    let channel = member.access.connect(&member.endpoint, settings).await?;
+    let channel = access.connect(url, settings).await?;
     let login = login::of_variable(&channel).await?;
-    Ok(BackupsClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX))
+    Ok((channel, login))
 }
 
 fn words_of(status: &Status) -> anyhow::Error {

@@ -1,39 +1,69 @@
 //! Backups as a table or as JSON.
 
-use kuorum_proto::kuorum::v1::{BackupListResponse, BackupTakeResponse};
+use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
 use serde_json::{Value, json};
 
 use super::arguments::Output;
-use crate::backup::{Inventory, Item, Name};
+use super::member::Lists;
+use crate::backup::{Gap, Inventory, Item, Name};
 use crate::cli::plugin::output;
 use crate::clock::date;
 use crate::policy::backup::Existing;
 use crate::snapshot::Restored;
 
-/// Writes backups. `delay` is the reason why there is no new one.
-pub(super) fn list(inventory: &Inventory, delay: Option<String>, format: Output) {
-    let items = &inventory.items;
-    let (words, trouble) = match delay {
-        Some(delay) => ("There is no new backup", Some(delay)),
-        None => ("A restore of the newest backup is refused", inventory.trouble()),
-    };
+/// The trouble that members report.
+#[derive(Default)]
+struct Reports {
+    /// The reasons why there is no new backup.
+    delays: Vec<String>,
+    losses: Vec<String>,
+    /// Gaps in other places than the one that is listed.
+    gaps: Vec<Gap>,
+}
+
+impl Reports {
+    fn add(&mut self, listed: &BackupListResponse, prefix: &str) {
+        let said = |text: &str| (!text.is_empty()).then(|| format!("{prefix}{text}"));
+        self.delays.extend(said(&listed.trouble).filter(|_| listed.trouble != listed.loss));
+        self.losses.extend(said(&listed.loss));
+    }
+}
+
+/// Writes the backups of a target.
+pub(super) fn list(inventory: &Inventory, format: Output) {
+    list_with(inventory, Reports::default(), format);
+}
+
+fn list_with(inventory: &Inventory, reports: Reports, format: Output) {
+    let (items, gaps) = (&inventory.items, [inventory.gaps(), reports.gaps].concat());
+    let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
+    let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
+    let refusal = inventory.trouble().map(|refusal| ("A restore of the newest backup is refused", refusal));
+    let troubles: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
     if format == Output::Json {
-        output::json(&json!({ "backups": items.iter().map(value).collect::<Vec<_>>(), "trouble": trouble }));
+        output::json(&json!({
+            "backups": items.iter().map(value).collect::<Vec<_>>(),
+            "trouble": troubles.into_iter().map(|(_, text)| text).reduce(|all, text| format!("{all}; {text}")),
+            "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
+            "targetLost": !reports.losses.is_empty(),
+        }));
         return;
     }
     let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
     rows.extend(items.iter().map(|item| row(&item.backup)));
     // Most lists need neither of these.
-    if inventory.clusters().len() > 1 {
-        add_column(&mut rows, "CLUSTER", items.iter().map(cluster));
+    let names = inventory.names();
+    if names.len() > 1 {
+        let name =
+            |item: &Item| item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex);
+        add_column(&mut rows, "CLUSTER", items.iter().map(name));
     }
     if items.iter().any(|item| item.fault.is_some()) {
         add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items.iter().map(problem));
     }
     output::table(rows);
-    if let Some(trouble) = trouble {
-        output::say(&format!("{words}: {trouble}"));
-    }
+    gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
+    troubles.iter().for_each(|(words, text)| output::say(&format!("{words}: {text}")));
 }
 
 fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item = Option<String>>) {
@@ -41,18 +71,42 @@ fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item
     rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
 }
 
-/// Writes the backups that a member knows of.
-pub(super) fn list_of_member(listed: BackupListResponse, format: Output) {
-    let existing = |backup: kuorum_proto::kuorum::v1::Backup| Existing {
+/// Writes the backups that a member knows of, or else those of another, and the trouble of all.
+pub(super) fn list_of_member(Lists { own, others }: Lists, format: Output) {
+    let mut reports = Reports::default();
+    reports.add(&own, "");
+    let mut shown = own.backups;
+    for (name, answer) in others {
+        let Ok(listed) = answer.inspect_err(|error| output::say(&format!("Member {name} was not asked: {error:#}")))
+        else {
+            continue;
+        };
+        reports.add(&listed, &format!("member {name}: "));
+        let is_shown = |backup: &Backup| shown.binary_search_by(|known| known.id.cmp(&backup.id)).is_ok();
+        if shown.is_empty() {
+            shown = listed.backups;
+        } else if !listed.backups.iter().any(is_shown) {
+            let new: Vec<Gap> =
+                inventory(listed.backups).gaps().into_iter().filter(|gap| !reports.gaps.contains(gap)).collect();
+            reports.gaps.extend(new);
+        }
+    }
+    list_with(&inventory(shown), reports, format);
+}
+
+fn inventory(backups: Vec<Backup>) -> Inventory {
+    let existing = |backup: Backup| Existing {
         base: (!backup.base.is_empty()).then_some(backup.base),
         id: backup.id,
         revision: backup.revision,
+        index: backup.raft_index,
+        // A member lists one history.
+        history: 0,
         taken_ms: backup.taken_ms,
         bytes: backup.bytes,
         is_verified: backup.verified,
     };
-    let inventory = Inventory::of_member(listed.backups.into_iter().map(existing).collect());
-    list(&inventory, Some(listed.trouble).filter(|trouble| !trouble.is_empty()), format);
+    Inventory::of_member(backups.into_iter().map(existing).collect())
 }
 
 pub(super) fn taken(taken: BackupTakeResponse, format: Output) {
@@ -94,7 +148,7 @@ pub(super) fn verified(id: &str, restored: &Restored, format: Output) {
 
 fn row(backup: &Existing) -> Vec<String> {
     vec![
-        date::text(backup.taken_ms),
+        date::exact(backup.taken_ms),
         kind(backup).to_owned(),
         backup.revision.to_string(),
         backup.bytes.to_string(),
@@ -109,17 +163,23 @@ fn value(item: &Item) -> Value {
         "id": backup.id,
         "base": backup.base,
         "kind": kind(backup),
-        "taken": date::text(backup.taken_ms),
+        "taken": date::exact(backup.taken_ms),
         "revision": backup.revision,
         "bytes": backup.bytes,
         "verified": backup.is_verified,
-        "cluster": cluster(item),
+        "cluster": item.cluster.map(hex),
+        "history": item.cluster.and(item.history).map(hex),
         "problem": problem(item),
     })
 }
 
-fn cluster(item: &Item) -> Option<String> {
-    item.cluster.map(|cluster| format!("{cluster:x}"))
+fn gap(gap: &Gap) -> Value {
+    let moment = |backup: &Existing| json!({ "revision": backup.revision, "time": date::exact(backup.taken_ms) });
+    json!({ "from": moment(&gap.before), "to": moment(&gap.after) })
+}
+
+fn hex(id: u64) -> String {
+    format!("{id:x}")
 }
 
 fn problem(item: &Item) -> Option<String> {

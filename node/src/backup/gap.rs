@@ -1,0 +1,56 @@
+//! Revisions between two chains of backups that can't be restored.
+//!
+//! A gap follows from the list of a target. So every member finds the same ones, and so does a command without a member.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::clock::date;
+use crate::policy::backup::Existing;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Gap {
+    /// The last backup before it.
+    pub(crate) before: Existing,
+    /// The full backup behind it.
+    pub(crate) after: Existing,
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "no moment between {} and {} can be restored", moment(&self.before), moment(&self.after))
+    }
+}
+
+/// The end of a backup, in words that a restore accepts.
+pub(super) fn moment(backup: &Existing) -> String {
+    format!("revision {} at {}", backup.revision, date::exact(backup.taken_ms))
+}
+
+/// Finds the gaps in each history, in their order. `backups` is sorted by id.
+pub(super) fn gaps(backups: &[Existing]) -> Vec<Gap> {
+    // The first and the last backup of each chain, and the chain of each backup.
+    let (mut chains, mut chain_of) = (Vec::<(&Existing, &Existing)>::new(), BTreeMap::<&str, usize>::new());
+    for backup in backups {
+        let number = match &backup.base {
+            None => {
+                chains.push((backup, backup));
+                chains.len() - 1
+            }
+            Some(base) if chain_of.contains_key(base.as_str()) => chain_of[base.as_str()],
+            Some(_) => continue,
+        };
+        chain_of.insert(&backup.id, number);
+        chains[number].1 = std::cmp::max_by_key(chains[number].1, backup, |backup| backup.order());
+    }
+    chains.sort_by_key(|(full, _)| (full.history, full.order()));
+    let (mut gaps, mut reached) = (Vec::new(), None::<&Existing>);
+    for (full, last) in chains {
+        let before = reached.filter(|reached| reached.history == full.history);
+        if let Some(before) = before.filter(|before| before.revision < full.revision) {
+            gaps.push(Gap { before: before.clone(), after: full.clone() });
+        }
+        reached = before.into_iter().chain([last]).max_by_key(|backup| backup.order());
+    }
+    gaps
+}

@@ -1,0 +1,116 @@
+//! Which backups in the target are of this member's history.
+//!
+//! A member compares the newest backup of each history with its own log. It leaves a history whose newest backup has
+//! other entries, and begins one of its own. It joins a history whose newest backup has the same entries. So the members of
+//! a cluster agree without a word, and no chain has entries of two histories.
+
+use std::collections::BTreeSet;
+
+use super::{CONFIRMED_WITHIN, Host};
+use crate::backup::origin::Origin;
+use crate::backup::taking::Failure;
+use crate::log::Index;
+use crate::policy::backup::{Existing, newest_full, tip};
+
+/// The relation of a backup to this member's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Kinship {
+    Own,
+    Foreign,
+    /// The spool does not have its last entry.
+    Unknown,
+}
+
+impl Host {
+    /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
+    pub(super) fn choose_history(&mut self, all: &[Existing]) -> Result<u64, Failure> {
+        let noted = self.notes.history();
+        let (mut best, mut is_left) = (None::<Existing>, false);
+        let histories: BTreeSet<u64> = all.iter().map(|backup| backup.history).collect();
+        for history in histories.iter().copied() {
+            let backups: Vec<Existing> = all.iter().filter(|backup| backup.history == history).cloned().collect();
+            let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
+            let is_noted = noted == Some(history);
+            // Others need no word of the leader: they count only if the spool has their last entry.
+            let is_candidate = is_noted || (noted.is_none() && self.seems_own(full, newest));
+            let kinship = self.kinship(newest, is_candidate);
+            if kinship == Kinship::Own || (kinship == Kinship::Unknown && is_candidate) {
+                best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
+            } else if is_noted {
+                let words = "the newest backup is of another cluster with the same id; backups go on as a new history";
+                crate::warn!(words, id = newest.id.as_str());
+                is_left = true;
+            }
+        }
+        let (history, is_settled) = match (&best, noted) {
+            // The number of a history that no backup names is made up, and may change.
+            (Some(best), _) => (best.history, self.origin_of(&best.id).is_some()),
+            (None, Some(noted)) if !is_left => (noted, true),
+            // Members that take their first backups at once choose alike.
+            (None, _) => {
+                let first = self.data_dirs().into_iter().next().filter(|first| !is_left && !histories.contains(first));
+                (first.unwrap_or_else(rand::random), is_left)
+            }
+        };
+        if is_settled {
+            self.notes.set_history(history)?;
+        }
+        Ok(history)
+    }
+
+    /// The origin of a backup that this member takes.
+    pub(super) fn origin(&self, tail: Option<u32>) -> Origin {
+        Origin { history: self.history, tail, members: self.members() }
+    }
+
+    fn origin_of(&self, id: &str) -> Option<Origin> {
+        Origin::of(&self.object(id)?.meta)
+    }
+
+    /// The random numbers of the members' data directories, in the order of the members' ids.
+    fn data_dirs(&self) -> Vec<u64> {
+        let mut members = self.parts.members.list();
+        members.sort_by_key(|member| member.id);
+        members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
+    fn members(&self) -> Vec<u32> {
+        self.data_dirs().into_iter().map(|number| number as u32).collect()
+    }
+
+    /// Whether a member without a history may take this one for its own.
+    fn seems_own(&self, full: &Existing, newest: &Existing) -> bool {
+        match self.origin_of(&newest.id) {
+            Some(origin) => self.members().iter().any(|member| origin.members.contains(member)),
+            None => self.notes.shares_log_with(&full.id),
+        }
+    }
+
+    fn kinship(&self, backup: &Existing, asks_leader: bool) -> Kinship {
+        let own = self.notes.tip();
+        if own.is_some_and(|own| own.id == backup.id) {
+            return Kinship::Own;
+        }
+        let (index, consensus) = (Index::new(backup.index), &self.parts.consensus);
+        let is_ahead = || index > consensus.status().applied;
+        // A backup has committed entries alone, and this member has all of those after the leader's word.
+        if asks_leader && is_ahead() && consensus.confirm_and_wait(CONFIRMED_WITHIN).is_ok() && is_ahead() {
+            return Kinship::Foreign;
+        }
+        self.collector.collect();
+        let origin = self.origin_of(&backup.id);
+        let tail = origin.as_ref().and_then(|origin| origin.tail);
+        match tail.and_then(|tail| Some(self.collector.spool.lock().tail_at(index)? == tail)) {
+            Some(true) => return Kinship::Own,
+            Some(false) => return Kinship::Foreign,
+            None => {}
+        }
+        // Nobody but a copy of a lone member can have taken it.
+        let is_alone = self.parts.members.list().len() == 1;
+        let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.members());
+        let is_later = own.is_none_or(|own| backup.index > own.raft_index);
+        let is_doubted = self.notes.is_forced() || (is_of_copy && self.notes.history().is_some());
+        if is_later && is_doubted { Kinship::Foreign } else { Kinship::Unknown }
+    }
+}

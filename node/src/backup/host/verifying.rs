@@ -1,0 +1,191 @@
+//! Verification: the newest backup is restored, and compared with this member.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::Host;
+use crate::backup::increment::Witness;
+use crate::backup::name::{Kind, Name};
+use crate::backup::place::Place;
+use crate::backup::proving::{self, Restored, WORK, clear, is_equal};
+use crate::backup::taking::Failure;
+use crate::backup::target::{Object, Target};
+use crate::backup::{history, sealed};
+use crate::clock::unix_ms;
+use crate::mvcc::Store;
+use crate::mvcc::revision::Revision;
+use crate::policy::backup::{Existing, chain};
+
+/// To prove a backup, the member restores it. That takes at most one part in so many of the time.
+const PROOF_SHARE: u64 = 10;
+/// How often a chain that hardly grows is downloaded again in the interval between two full backups.
+const DOWNLOADS_MAX: u64 = 4;
+/// A chain of this size may be downloaded after each backup.
+const SMALL_BYTES_MAX: u64 = 128 << 10;
+
+/// The download of a chain from a plugin, for a verification.
+pub(super) struct Download {
+    full: Option<String>,
+    bytes: u64,
+    at_ms: u64,
+}
+
+impl Download {
+    fn of(chain: &[Existing], at_ms: u64) -> Download {
+        let bytes = chain.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add);
+        Download { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
+    }
+
+    /// A new chain is downloaded at once. The same one again when it has doubled, or after a part of the interval.
+    fn may_follow(&self, last: &Download, full_interval_ms: u64) -> bool {
+        self.full != last.full
+            || self.bytes <= SMALL_BYTES_MAX
+            || self.bytes / 2 >= last.bytes
+            || self.at_ms - last.at_ms >= full_interval_ms / DOWNLOADS_MAX
+    }
+}
+
+impl Host {
+    /// The current answer to HashKV, if there is time for a proof.
+    pub(super) fn hash_if_due(&self) -> Option<Witness> {
+        if self.now_ms() >= self.prove_at_ms { self.hash(0) } else { None }
+    }
+
+    /// This member's answer to HashKV. `None` if a compaction made that impossible.
+    pub(super) fn hash(&self, revision: i64) -> Option<Witness> {
+        let store: Store = self.parts.store.get();
+        let hash = store.hash_once(revision).ok()??;
+        if hash.compact_revision != store.compacted().0 {
+            // That of an earlier compaction. A restored store has none.
+            return None;
+        }
+        let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
+        Some(Witness { revision, compacted, hash: hash.hash })
+    }
+
+    /// Restores the newest backup, if that was not done yet, and compares it with this member.
+    pub(super) fn prove(&mut self, place: &mut Place) -> Result<(), Failure> {
+        if self.now_ms() < self.prove_at_ms {
+            return Ok(());
+        }
+        let newest = self.newest.as_ref().map(|newest| newest.id.as_str());
+        let Some((id, seen)) = self.witness.clone().filter(|(id, _)| Some(id.as_str()) == newest) else {
+            return Ok(());
+        };
+        let route: Vec<Existing> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
+        let download = Download::of(&route, self.now_ms());
+        let interval_ms = self.parts.schedule.full_interval_ms;
+        if place.dir.is_none() && self.downloaded.as_ref().is_some_and(|last| !download.may_follow(last, interval_ms)) {
+            return Ok(());
+        }
+        self.witness = None;
+        if !proving::has_room(route.iter().map(|backup| backup.bytes), self.collector.gate.disk_free_bytes()) {
+            crate::warn!("a backup is not verified: that needs more room on the disk", id = id.as_str());
+            return Ok(());
+        }
+        if !self.has_keys_of(&route) {
+            crate::info!(
+                "a backup is not verified: the backups before it were encrypted by another process",
+                id = id.as_str()
+            );
+            return Ok(());
+        }
+        self.downloaded = Some(download);
+        let begun_ms = self.now_ms();
+        let restored = self.restore(place, &route);
+        let took_ms = self.now_ms() - begun_ms;
+        self.prove_at_ms = self.now_ms() + took_ms * (PROOF_SHARE - 1);
+        let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, seen)?, restored)));
+        match is_equal {
+            Ok((false, _)) => Ok(()),
+            Ok((true, restored)) => {
+                self.distrusted = None;
+                self.note_proof(&mut *place.target, &restored)?;
+                let (id, revision) = (restored.id.as_str(), restored.revision);
+                crate::info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
+                Ok(())
+            }
+            Err(failure) => {
+                // A place that is away says nothing about the backups in it.
+                self.list(place)?;
+                // Nothing may go on from it, so the next backup is a full one.
+                self.notes.require_full()?;
+                let proofs = self.distrusted.as_ref().map_or(0, |(_, proofs)| *proofs) + 1;
+                self.distrusted = Some((failure.to_string(), proofs));
+                Err(failure)
+            }
+        }
+    }
+
+    /// Whether this process can read these backups.
+    fn has_keys_of(&self, route: &[Existing]) -> bool {
+        let is_sealed = |object: &&Object| object.meta.format.ends_with(sealed::SUFFIX);
+        let sealed: BTreeSet<&str> =
+            self.objects.iter().filter(is_sealed).map(|object| object.meta.id.as_str()).collect();
+        route.iter().all(|backup| self.keys.contains_key(&backup.id) || !sealed.contains(backup.id.as_str()))
+    }
+
+    fn restore(&self, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
+        let work_dir = self.dir.join(WORK);
+        clear(&work_dir)?;
+        std::fs::create_dir_all(&work_dir)?;
+        let restored = self.restore_in(&work_dir, place, route);
+        clear(&work_dir)?;
+        restored
+    }
+
+    fn restore_in(&self, work_dir: &Path, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
+        let newest = route.last().ok_or_else(|| Failure::new("the newest backup is gone"))?;
+        let keys: String =
+            route.iter().filter_map(|backup| Some(format!("{}\n", self.keys.get(&backup.id)?))).collect();
+        match &place.dir {
+            Some(dir) => proving::restore(dir, &newest.id, work_dir, &keys),
+            None => {
+                let copies = work_dir.join("copies");
+                std::fs::create_dir_all(&copies)?;
+                history::copy(&mut *place.target, &self.objects, &route.iter().collect::<Vec<_>>(), &copies)?;
+                proving::restore(&copies, &newest.id, work_dir, &keys)
+            }
+        }
+    }
+
+    /// Writes beside a backup that it was verified. An earlier note in the same chain says no more than the new one.
+    fn note_proof(&mut self, target: &mut dyn Target, restored: &Restored) -> Result<(), Failure> {
+        let id = Name { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: Kind::Proof }.to_string();
+        let Restored { revision, compacted, hash, .. } = restored;
+        let member = self.parts.facts.member_id;
+        let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
+        self.write(target, "", |writing| writing.note(id, &restored.id, restored.revision, &text.to_string()))?;
+        let chain = chain(&self.backups, &restored.id).unwrap_or_default();
+        let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
+        let older = history::proofs(&self.objects).filter(|(_, base)| is_older(base));
+        let older: Vec<String> = older.map(|(proof, _)| proof.to_owned()).collect();
+        // One that stays does no harm.
+        self.remove(target, &older);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_of_verifications_downloads_a_chain_a_few_times() {
+        const DAY_MS: u64 = 86_400_000;
+        let downloads = |increment_bytes: u64| {
+            let mut made: Vec<Download> = Vec::new();
+            for number in 0..144 {
+                let bytes = (100 << 20) + number * increment_bytes;
+                let next = Download { full: None, bytes, at_ms: number * DAY_MS / 144 };
+                if made.last().is_none_or(|last| next.may_follow(last, DAY_MS)) {
+                    made.push(next);
+                }
+            }
+            made.len()
+        };
+        assert_eq!([1_000, 100 << 20].map(downloads), [4, 9]);
+        let of = |full: &str| Download { full: Some(full.to_owned()), bytes: 100 << 20, at_ms: 0 };
+        assert!(of("b").may_follow(&of("a"), DAY_MS) && !of("a").may_follow(&of("a"), DAY_MS));
+    }
+}

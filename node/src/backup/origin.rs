@@ -1,0 +1,141 @@
+//! The history that a backup belongs to.
+//!
+//! A cluster's id does not tell it. Two restores of one revision with the same flags have the same id, and so have a
+//! copied data directory and a member that was forced to go on alone. So each backup names its origin. Targets keep no
+//! other text beside a backup than its format, so the origin stands there:
+//!
+//! ```text
+//! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
+//! ```
+//!
+//! A backup without an origin belongs to the history of its chain. A chain without one belongs to that of its neighbours, if
+//! the entries and revisions rise from one to the next.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::sealed;
+use super::target::Meta;
+use crate::policy::backup::Existing;
+
+/// Members that an origin names. A format has 256 letters at most.
+const MEMBERS_MAX: usize = 9;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Origin {
+    /// A random number that all members of the cluster come to share.
+    pub(super) history: u64,
+    /// The checksum of the last change in the backup, see [`super::spool::End::tail`].
+    pub(super) tail: Option<u32>,
+    /// The lower halves of the random numbers of the members' data directories.
+    pub(super) members: Vec<u32>,
+}
+
+impl Origin {
+    /// Reads the origin of a backup, if it has one.
+    pub(super) fn of(meta: &Meta) -> Option<Origin> {
+        let format = meta.format.strip_suffix(sealed::SUFFIX).unwrap_or(&meta.format);
+        let values = |letter: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(letter));
+        let numbers = |letter: char| values(letter).filter_map(|value| u32::from_str_radix(value, 16).ok());
+        let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
+        Some(Origin { history, tail: numbers('t').next(), members: numbers('m').collect() })
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "+h{:x}", self.history)?;
+        self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
+        self.members.iter().take(MEMBERS_MAX).try_for_each(|member| write!(f, "+m{member:x}"))
+    }
+}
+
+/// Backups that go on from each other, by their places in the list.
+struct Chain {
+    cluster: u64,
+    first: usize,
+    last: usize,
+    named: Option<u64>,
+}
+
+/// Gives each backup its history. `metas` has the facts of each, and both lists are sorted by id.
+pub(super) fn assign(backups: &mut [Existing], metas: &[&Meta]) {
+    let (mut chains, mut chain_of) = (Vec::<Chain>::new(), Vec::<usize>::with_capacity(metas.len()));
+    for (place, meta) in metas.iter().enumerate() {
+        let base = meta.base.as_ref().and_then(|base| metas[..place].binary_search_by(|meta| meta.id.cmp(base)).ok());
+        let number = base.map_or(chains.len(), |base| chain_of[base]);
+        if number == chains.len() {
+            chains.push(Chain { cluster: meta.cluster, first: place, last: place, named: None });
+        }
+        let chain = &mut chains[number];
+        (chain.last, chain.named) = (place, chain.named.or_else(|| Some(Origin::of(meta)?.history)));
+        chain_of.push(number);
+    }
+    let histories = histories(&chains, backups);
+    backups.iter_mut().zip(chain_of).for_each(|(backup, chain)| backup.history = histories[chain]);
+}
+
+/// The history of each chain.
+fn histories(chains: &[Chain], backups: &[Existing]) -> Vec<u64> {
+    // Each history, and whether a backup names it. Each chain points to one of them.
+    let (mut found, mut of_chain) = (Vec::<(u64, bool)>::new(), Vec::<usize>::new());
+    let mut last_of_cluster = BTreeMap::new();
+    for (number, chain) in chains.iter().enumerate() {
+        let first = &backups[chain.first];
+        let before = last_of_cluster.insert(chain.cluster, number).filter(|before: &usize| {
+            let (start, end) = (&backups[chains[*before].first], &backups[chains[*before].last]);
+            // A chain that has lost its beginning may be the end of an older one.
+            let rises = start.revision <= first.revision && start.index <= first.index;
+            first.base.is_some() || (rises && (start.index < first.index || end.revision <= first.revision))
+        });
+        let place = match (before.map(|before| of_chain[before]), chain.named) {
+            (Some(place), None) => place,
+            (Some(place), Some(named)) if !found[place].1 => {
+                found[place] = (named, true);
+                place
+            }
+            (Some(_) | None, named) => {
+                let made_up = chain.cluster ^ u64::from(crc32c::crc32c(first.id.as_bytes()));
+                found.push((named.unwrap_or(made_up), named.is_some()));
+                found.len() - 1
+            }
+        };
+        of_chain.push(place);
+    }
+    of_chain.into_iter().map(|place| found[place].0).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::history::existing;
+    use super::super::history::tests::{name, object};
+    use super::super::name::Kind;
+    use super::*;
+
+    #[test]
+    fn an_origin_comes_back_from_a_format() {
+        let origin = Origin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe] };
+        let of = |format: String| Origin::of(&Meta { format, ..object("a", None).meta });
+        assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
+        assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
+        assert_eq!(of("etcd-snapshot.age".to_owned()), None);
+    }
+
+    #[test]
+    fn backups_without_an_origin_go_with_their_neighbours_while_they_rise() {
+        // Each is a revision, and the history that it names.
+        let groups = |fulls: &[(u32, &str)]| {
+            let full = |(minute, (revision, origin)): (u64, &(u32, &str))| {
+                let mut object = object(&name(minute, (*revision).into(), Kind::Full), None);
+                (object.meta.raft_index, object.meta.format) = ((*revision).into(), format!("a{origin}"));
+                object
+            };
+            let backups = existing(&(1..).zip(fulls).map(full).collect::<Vec<_>>(), None);
+            let first_alike = |one: &Existing| backups.iter().position(|other| other.history == one.history).unwrap();
+            backups.iter().map(first_alike).collect::<Vec<_>>()
+        };
+        assert_eq!(groups(&[(5, ""), (6, ""), (7, "+h1"), (8, ""), (9, "+h1")]), [0; 5]);
+        assert_eq!(groups(&[(5, ""), (3, ""), (4, "+h1"), (8, "+h2"), (9, "")]), [0, 1, 1, 3, 3]);
+        assert_eq!(groups(&[(9, "+h1"), (5, "+h1")]), [0, 0], "the clock was set back");
+    }
+}

@@ -24,6 +24,9 @@ KUORUM_DAMAGE_ROUNDS ?= 5
 # Revisions that are restored from a chain of backups, and a fifth as many times; some three a second.
 KUORUM_BACKUP_MOMENTS ?= 5
 
+# Kills between backups, of one member and of three; some four seconds each.
+KUORUM_BACKUP_KILLS ?= 2
+
 # Times that a plugin is replaced under load; some twenty a second.
 KUORUM_PLUGIN_RELOADS ?= 60
 
@@ -98,11 +101,12 @@ blackbox:
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_KILL_ROUNDS=$(KUORUM_KILL_ROUNDS) \
 		KUORUM_FAULT_ROUNDS=$(KUORUM_FAULT_ROUNDS) KUORUM_PLUGIN_RELOADS=$(KUORUM_PLUGIN_RELOADS) \
 		KUORUM_DAMAGE_ROUNDS=$(KUORUM_DAMAGE_ROUNDS) KUORUM_BACKUP_MOMENTS=$(KUORUM_BACKUP_MOMENTS) \
+		KUORUM_BACKUP_KILLS=$(KUORUM_BACKUP_KILLS) \
 		$(CARGO_TEST) $(SUITES:%=--test %) -- --test-threads=2
 
 blackbox-full: oracle
 	$(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
-		KUORUM_BACKUP_MOMENTS=100 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000
+		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000
 
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes. Never part of `make
 # test`. Shorter: make soak SOAK='--minutes 5'

@@ -190,10 +190,9 @@ impl Applying {
     fn apply_batch(&mut self, waiting: &mut IntoIter<Committed>) {
         let begun = Instant::now();
         let mut stopwatch = Stopwatch::start();
-        let mut entries = 0;
+        let (mut entries, mut bytes) = (0, 0);
         let mut answers = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
         let mut reconfigured = Vec::new();
-        let mut bytes = 0;
         let mut tapped = self.parts.tap.begin(self.parts.applied.index);
         for Committed { entry, waiter } in waiting {
             entries += 1;

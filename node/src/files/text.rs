@@ -64,6 +64,13 @@ fn utf16_of(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
 }
 
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    // Appended PEM or DER would decode to other characters without an error. Dashes and the OID of a common name give it away.
+    if bytes.windows(5).any(|five| five == b"-----" || five == b"\x06\x03\x55\x04\x03") {
+        return Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "it mixes UTF-16 with another encoding: save all parts as UTF-8",
+        ));
+    }
     let (pairs, odd) = bytes.as_chunks();
     let mut text = String::with_capacity(pairs.len());
     for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
@@ -108,6 +115,7 @@ mod tests {
         assert!(message(b"a\r\nZ\xfcrich\n").starts_with("line 2 "));
         assert!(message(b"\xff\xfea\0\n\0b").starts_with("line 2 "));
         assert!(message(b"\xff\xfe\0\0a\0\0\0").starts_with("line 1 "));
+        assert!(message(b"\xff\xfea\0\n\0-----BEGIN X-----\n").starts_with("it mixes UTF-16 with"));
         assert_eq!(normalize(b"Z\xfcrich\r\n").unwrap(), b"Z\xfcrich\n");
     }
 }

@@ -57,6 +57,11 @@ impl Pem {
         }
         pem.is_cut = open.is_some();
         pem.abandon(open);
+        // DER and UTF-16 have such bytes. Zeros alone are padding.
+        if let Some(index) = text.lines().position(|line| line.trim_end_matches('\0').contains(|byte| byte < '\t')) {
+            pem.damaged
+                .push(format!("line {} is not text; DER or UTF-16 can't be joined with PEM in UTF-8", index + 1));
+        }
         Ok(pem)
     }
 
@@ -74,6 +79,8 @@ impl Pem {
                 true => open.is_encrypted |= line.contains("ENCRYPTED"),
                 false => open.base64.extend(line.chars().filter(|letter| !matches!(letter, ' ' | '\t'))),
             }
+        } else if line.contains("BEGIN ") && line.starts_with(['-', '\u{2013}', '\u{2014}']) {
+            self.damaged.push(format!("the block at line {number} does not start with five plain dashes"));
         }
     }
 
@@ -127,6 +134,20 @@ mod tests {
             assert_eq!(check(&text), (1, Vec::new()), "{text}");
         }
         assert_eq!(check(&format!("{}{GOOD}", GOOD.trim_end())), (2, Vec::new()));
+    }
+
+    #[test]
+    fn a_block_in_another_form_is_reported() {
+        let utf16: String = GOOD.chars().flat_map(|letter| [letter, '\0']).collect();
+        for (other, words) in [
+            (utf16.as_str(), "line 5 is not text"),
+            ("0\x03\x02\x01\x07", "line 5 is not text"),
+            (&GOOD.replace("-----", "\u{2014}\u{2013}"), "line 5 does not start with five plain dashes"),
+        ] {
+            let (blocks, damaged) = check(&format!("{GOOD}{other}"));
+            assert!(blocks == 1 && damaged[0].contains(words), "{damaged:?}");
+        }
+        assert_eq!(check(&format!("{GOOD}\0")), (1, Vec::new()));
     }
 
     #[test]

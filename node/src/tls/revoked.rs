@@ -55,7 +55,9 @@ fn from_der(file: &[u8]) -> Option<Vec<List>> {
     while Tag::peek(&reader).is_ok_and(|tag| tag == Tag::Sequence) {
         lists.push(List::parse(reader.decode().ok()?)?);
     }
-    Some(lists)
+    // etcd passes over what follows, but it must not be another list.
+    let rest = reader.read_slice(reader.remaining_len()).ok()?;
+    (!rest.contains(&b'-')).then_some(lists)
 }
 
 impl List {

@@ -173,6 +173,21 @@ fn only_those_with_a_good_certificate_are_let_in() {
 }
 
 #[test]
+fn a_crl_that_is_joined_in_another_form_is_never_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let list = Authority::new(dir.path(), "good").list_of_revoked(99);
+    let (der, pem) = (list.der().to_vec(), list.pem().unwrap().into_bytes());
+    let utf16: Vec<u8> = pem.iter().flat_map(|byte| [*byte, 0]).collect();
+    let forms = [der, pem, utf16];
+    for (one, first) in forms.iter().enumerate() {
+        for (other, second) in forms.iter().enumerate() {
+            let parsed = revoked::Revoked::parse(&[&first[..], second].concat());
+            assert_eq!(parsed.is_ok(), one == other, "forms {one} and {other}");
+        }
+    }
+}
+
+#[test]
 fn a_certificate_has_to_carry_a_name_that_is_allowed() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::new(dir.path(), "ca");

@@ -349,7 +349,13 @@ pub fn parse(
     if file.is_empty() {
         environment::fill(&mut settings, &environment)?;
     } else {
+        let flags = settings.set().map(|(flag, _)| flag.name).filter(|name| *name != "config-file");
+        let ignored: Vec<String> =
+            flags.map(|name| format!("--{name}")).chain(environment::of_flags(&environment)).collect();
         settings = file::read(&file)?;
+        if !ignored.is_empty() {
+            settings.warn("flags and variables are ignored beside a config file", vec![("ignored", ignored.join(" "))]);
+        }
     }
     let config = validate::validate(&mut settings)?;
     Ok(Command::Serve(Box::new(config), settings.warnings))

@@ -47,6 +47,12 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
     Ok(())
 }
 
+/// The names of the variables that would set a flag.
+pub(super) fn of_flags(environment: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
+    let names = flags::all().map(|flag| variable_name(flag.name)).filter(|name| !SPECIAL.contains(&name.as_str()));
+    names.filter(|name| environment.get(name).is_some_and(|text| !text.is_empty()))
+}
+
 /// `some-flag` -> `ETCD_SOME_FLAG`.
 fn variable_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))

@@ -259,7 +259,7 @@ impl Reader<'_> {
 
     /// Refuses TLS settings outside of their sections. A section with an anchor is there to be merged elsewhere.
     fn unknown_key(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
-        let name = key.rsplit('.').next().unwrap_or(key).replace('_', "-");
+        let name = meant(key.rsplit('.').next().unwrap_or(key));
         let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))
             && (name.contains("transport") || name.contains("security"));
         if (!value.has_anchor || is_misspelt)
@@ -272,6 +272,9 @@ impl Reader<'_> {
         let flag = tls_flag(&name).filter(|flag| !flag.contains("skip-"));
         if flag.is_some_and(|flag| is_on(value) && !self.settings.is_on(flag)) {
             return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
+        }
+        if flag.is_none() && guards(&name) && is_on(value) && !self.settings.is_set(&name) {
+            return Err(self.refuse(value.line, &format!("{key:?} has no effect; write {name} at the start of a line")));
         }
         self.warn("unknown key in the config file is ignored", key, value.line);
         Ok(())
@@ -308,16 +311,30 @@ impl Reader<'_> {
     }
 }
 
+/// A key without what people bring along from flags, variables and web pages.
+fn meant(key: &str) -> String {
+    let name = key.to_lowercase().replace('_', "-");
+    name.trim_start_matches(|letter: char| !letter.is_alphanumeric()).trim_start_matches("etcd-").to_owned()
+}
+
+/// Whether a member without this flag is more open, or less watched.
+fn guards(name: &str) -> bool {
+    let groups = flags::GROUPS.iter().filter(|group| matches!(group.title, "Security" | "Auth" | "Audit"));
+    let is_in_group = groups.flat_map(|group| group.flags).any(|flag| flag.name == name && !name.contains("skip-"));
+    is_in_group || matches!(name, "plugin-trusted-keys" | "backup-recipients")
+}
+
 /// The flag that a key of the TLS sections sets, by the name of either.
 fn tls_flag(name: &str) -> Option<&'static str> {
     let mut keys = SECTIONS[..2].iter().flat_map(|(_, keys)| *keys);
     keys.find(|(key, flag)| *key == name || *flag == name).map(|(_, flag)| *flag)
 }
 
-/// The TLS settings that a section switches on.
+/// The TLS settings that a section switches on, or a section right below it that has no anchor.
 fn tls_keys(section: &Node) -> impl Iterator<Item = String> {
-    let on = section.mapping().into_iter().flatten().filter(|(_, value)| is_on(value));
-    on.map(|(key, _)| key.to_lowercase().replace('_', "-")).filter(|key| tls_flag(key).is_some())
+    let own = section.mapping().into_iter().flatten();
+    let below = own.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
+    own.chain(below).filter(|(_, value)| is_on(value)).map(|(key, _)| meant(key)).filter(|key| tls_flag(key).is_some())
 }
 
 fn is_on(value: &Node) -> bool {

@@ -393,7 +393,7 @@ fn a_file_replaces_flags_and_variables() {
         assert_eq!(config.member.data_dir, PathBuf::from("from-file"));
         assert_eq!(config.raft.snapshot_entries, 10_000);
         assert_eq!(config.upkeep.watch_progress_interval, Duration::from_secs(5));
-        assert!(warnings.is_empty(), "{warnings:?}");
+        assert_eq!(warnings, ["flags and variables are ignored beside a config file"]);
     }
 }
 
@@ -527,6 +527,10 @@ fn what_waits_for_clients_goes_by_the_memory_unless_it_is_said() {
 fn keys_of_plugins_are_named_by_file() {
     let config = config(&["--plugin-trusted-keys=a.pem,b.pem"]);
     assert_eq!(config.plugins.trusted_keys, ["a.pem", "b.pem"].map(std::path::PathBuf::from));
+    // A script has written "$A,$B" without either.
+    for flag in ["--plugin-trusted-keys=,", "--backup-recipients= ,"] {
+        assert!(refused(&[flag], &[]).1.contains("has commas but no key"), "{flag}");
+    }
     let (config, _) = served(&[], &[("ETCD_PLUGIN_TRUSTED_KEYS", "c.pem")]);
     assert_eq!(config.plugins.trusted_keys, [std::path::PathBuf::from("c.pem")]);
 }

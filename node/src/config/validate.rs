@@ -76,6 +76,7 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
 
 fn plugins(settings: &Settings) -> Result<PluginConfig, ConfigError> {
     let list = |flag| settings.list(flag).into_iter().filter(|entry| !entry.is_empty());
+    check_has_key("plugin-trusted-keys", &settings.list("plugin-trusted-keys").join(","))?;
     let credentials = settings.text("plugin-credentials");
     let mut directories = BTreeMap::new();
     for entry in list("plugin-dirs") {
@@ -91,6 +92,14 @@ fn plugins(settings: &Settings) -> Result<PluginConfig, ConfigError> {
         credentials: (!credentials.is_empty()).then(|| PathBuf::from(credentials)),
         directories,
     })
+}
+
+/// Refuses a list of keys that came out empty, since no key means no protection.
+fn check_has_key(flag: &str, list: &str) -> Result<(), ConfigError> {
+    if list.contains(',') && list.split(',').all(|key| key.trim().is_empty()) {
+        return Err(refused(format!("--{flag} has commas but no key; name one, or leave the flag out")));
+    }
+    Ok(())
 }
 
 pub(super) fn refused(words: impl Into<String>) -> ConfigError {
@@ -394,6 +403,7 @@ fn backup(settings: &Settings) -> Result<BackupConfig, ConfigError> {
     let interval =
         |name: &str| positive(settings, name).ok_or_else(|| refused(format!("--{name} must be more than 0")));
     let dir = settings.text("backup-dir");
+    check_has_key("backup-recipients", settings.text("backup-recipients"))?;
     let recipients = settings.text("backup-recipients").split(',').map(str::trim).filter(|text| !text.is_empty());
     let recipients = recipients.map(Recipient::parse).collect::<Result<_, _>>();
     Ok(BackupConfig {

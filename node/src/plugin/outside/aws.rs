@@ -77,8 +77,16 @@ impl Aws {
             let from = self.from.as_ref().map_or("without `from`".to_owned(), |from| format!("with from = {from:?}"));
             return Err(format!("aws.{name} has no effect {from}; remove it"));
         }
-        match (source, &self.access_key_id, &self.secret_access_key, &self.region) {
-            (File, None, ..) | (File, _, None, _) => {
+        for (name, value) in [
+            ("aws.access_key_id", &self.access_key_id),
+            ("aws.secret_access_key", &self.secret_access_key),
+            ("aws.session_token", &self.session_token),
+            ("aws.region", &self.region),
+        ] {
+            super::credentials::check_value(name, value)?;
+        }
+        match (source, self.access_key_id.as_deref(), self.secret_access_key.as_deref(), &self.region) {
+            (File, None | Some(""), ..) | (File, _, None | Some(""), _) => {
                 Err(format!("aws needs access_key_id and secret_access_key, or {SOURCES}; {NO_IMDS}"))
             }
             (File, _, _, None) => Err("aws needs a region".to_owned()),

@@ -177,9 +177,20 @@ fn mistake(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
+/// Refuses a value that no server can take, as a template or `echo` leaves it. The error is a sentence without the value.
+pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), String> {
+    match value {
+        Some(value) if value.contains(char::is_control) => {
+            Err(format!("{name} has a line break or a control character; remove it"))
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Credential {
     fn check_form(&self) -> Result<(), String> {
         Place::parse(&self.server)?;
+        check_value("bearer", &self.bearer)?;
         self.aws.iter().try_for_each(Aws::check_form)?;
         if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
             proxy::parse("proxy", url)?;
@@ -290,6 +301,12 @@ mod tests {
                 "[a]\nserver = \"https://a\"\naws = { from = \"container\", secret_access_key = \"s3cret\" }\n",
                 0o600,
                 "aws.secret_access_key has no effect with from = \"container\"",
+            ),
+            ("[a]\nserver = \"https://a\"\nbearer = \"s3cret\\n\"\n", 0o600, "bearer has a line break"),
+            (
+                "[a]\nserver = \"https://a\"\naws = { region = \"r\", access_key_id = \"\", secret_access_key = \"s3cret\" }\n",
+                0o600,
+                "aws needs access_key_id and",
             ),
             ("[a]\nbearer = \"s3cret\"\n", 0o600, "missing field `server`"),
             (

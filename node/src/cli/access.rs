@@ -77,6 +77,14 @@ impl Access {
     }
 }
 
+/// The end of a message about a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
+pub(super) fn certificate_hint(url: &str) -> &'static str {
+    match url.starts_with("https://") {
+        true => ". Or the member has refused the client certificate (--cert, --key): its log says why",
+        false => "",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -131,9 +131,9 @@ impl Connection {
     /// The error of a call, in the member's own words if it has some.
     pub(super) fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_of_transport(status) {
-            let endpoint = &self.endpoint;
+            let (endpoint, hint) = (&self.endpoint, crate::cli::access::certificate_hint(&self.endpoint));
             anyhow!(
-                "the connection to {endpoint} broke before all of the answer came; what was asked may have been done"
+                "the connection to {endpoint} broke before all of the answer came; what was asked may have been done{hint}"
             )
         } else {
             words_of(status)

@@ -51,7 +51,10 @@ async fn receive(endpoint: &str, access: &Access, mut out: File) -> anyhow::Resu
     let channel = access.connect(endpoint, settings).await?;
     let login = login::of_variable(&channel).await?;
     let mut client = MaintenanceClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
-    let refused = |status: tonic::Status| anyhow::anyhow!("{endpoint}: {}", status.message());
+    let refused = |status: tonic::Status| {
+        let hint = std::error::Error::source(&status).map_or("", |_| crate::cli::access::certificate_hint(endpoint));
+        anyhow::anyhow!("{endpoint}: {}{hint}", status.message())
+    };
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
     while let Some(message) = messages.message().await.map_err(refused)? {

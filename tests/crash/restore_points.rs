@@ -421,6 +421,32 @@ fn two_restores_of_one_revision_are_two_histories() {
         assert_eq!(["cluster", "history"].map(|field| distinct(field).collect::<BTreeSet<_>>().len()), [2, 3]);
         check_two_histories(&target, first + 2, ["second", "third"]).await;
         assert_eq!(target.value(&[]).await, "third");
+        let said = |flags| target.restore(&Member::new(&Subject::kuorum(), &[]), flags).stderr;
+        assert!(said(&[]).contains("there are backups of several clusters; name another one by --cluster"));
+        assert!(said(&["--cluster", "abc"]).contains("no backup is of cluster abc"));
+    });
+}
+
+#[test]
+fn a_damaged_full_backup_is_named_with_the_revision_before_it() {
+    block_on(async {
+        let target = Target::new();
+        let mut member = target.member().await;
+        let before = live(&member, "before", 1).await;
+        put(&member, "behind").await;
+        now(&member, &["--full"]);
+        member.kill();
+        let listed = target.list();
+        let ids = listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap());
+        let full = ids.filter(|id| id.ends_with("-full")).max().unwrap();
+        let file = target.dir.join(full).join("backup");
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes[9_000] ^= 1;
+        std::fs::write(&file, bytes).unwrap();
+        let revision = (before + 1).to_string();
+        let said = target.restore(&member, &["--revision", &revision]).stderr;
+        assert!(said.contains(full) && said.contains(&format!("add --revision {before}")), "{said}");
+        assert_eq!(target.value(&["--revision", &before.to_string()]).await, "before");
     });
 }
 

@@ -135,7 +135,7 @@ pub(crate) fn listed(objects: &[Object], cluster: Option<u64>) -> Inventory {
 pub(crate) fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = listed(&objects, wanted.cluster);
-    let route = inventory.route(wanted.moment)?;
+    let route = route_to(&inventory, wanted)?;
     copy(target, &objects, &route, dir).map_err(|failure| failure.to_string())?;
     Ok(route.iter().map(|backup| backup.id.clone()).collect())
 }
@@ -159,10 +159,31 @@ pub(crate) fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, T
 /// What is wrong with a backup, or which moments there are.
 pub(crate) fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
     let inventory = inventory(dir, wanted.cluster).map_err(unreadable)?;
-    let route = inventory.route(wanted.moment).map_err(Unfit::Backups)?;
+    let route = route_to(&inventory, wanted).map_err(Unfit::Backups)?;
     let last = route[route.len() - 1];
     let is_partial = wanted.moment == Moment::Revision(Revision(last.revision)) && inventory.goes_on_behind(last);
-    open_route(Directory::new(dir), &route, (wanted.moment, is_partial), keys)
+    open_route(Directory::new(dir), &route, (wanted.moment, is_partial), keys).map_err(|error| {
+        match error.is_damage() {
+            true => Unfit::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.before(route[0]))),
+            false => error,
+        }
+    })
+}
+
+/// The backups that lead to a moment. Warns if the cluster was chosen among several. The error is a sentence.
+fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, String> {
+    if let Some(cluster) = wanted.cluster.filter(|_| inventory.items.is_empty()) {
+        return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
+    }
+    let (route, mut names) = (inventory.route(wanted.moment)?, inventory.names());
+    if let Some(chosen) = names.remove(&route[0].history).filter(|_| !names.is_empty()) {
+        crate::warn!(
+            "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
+            restored = format!("{chosen:x}"),
+            others = names.values().map(|name| format!("{name:x}")).collect::<Vec<_>>().join(" ")
+        );
+    }
+    Ok(route)
 }
 
 /// Opens the store as of the end of one backup in a directory.
@@ -213,7 +234,9 @@ fn open_route(
                     replay.is_partial = true;
                     break;
                 }
-                Err(Stop::Unreadable(error)) => return Err(wrong(error.to_string())),
+                Err(Stop::Unreadable(error)) => {
+                    return Err(wrong(format!("{error}; the nearest revision before it is {}", base.revision)));
+                }
                 Err(Stop::Wrong(text)) => return Err(wrong(text)),
                 Err(Stop::Storage(error)) => return Err(error.into()),
             }

@@ -290,6 +290,16 @@ impl Inventory {
         format!("for the newest state before it, add --revision {}{cluster}", last.revision)
     }
 
+    /// Says how to get the newest state that does not need this full backup.
+    pub(super) fn before(&self, full: &Existing) -> String {
+        let earlier =
+            self.restorable.iter().filter(|other| other.history == full.history && other.revision < full.revision);
+        match earlier.map(|other| other.revision).max() {
+            Some(revision) => format!("for the newest state before it, add --revision {revision}"),
+            None => "no backup has an earlier state".to_owned(),
+        }
+    }
+
     /// The words that name two histories.
     fn choice(&self, one: u64, other: u64) -> String {
         let names = self.names();

@@ -75,6 +75,7 @@ fn carry_out(action: Action, format: Output) -> anyhow::Result<()> {
             check_is_needed(&dir, &of_plugin)?;
             let keys = Keys::read(identity.as_deref()).map_err(anyhow::Error::msg)?;
             let (inventory, faults) = backup::check(&dir, &keys).with_context(|| dir.display().to_string())?;
+            inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
             let route = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
             let tried = route.and_then(|route| try_one(&dir, (&route[route.len() - 1].id, keys), &work_dir, format));
             if faults.is_empty() {

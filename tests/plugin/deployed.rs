@@ -23,11 +23,20 @@ const CONFIG: &str = r#"{"bucket": "backups", "checksums": false}"#;
 /// Keys in the environment that no entry asks for.
 const UNASKED: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "UNASKED"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
 
+/// Decodes the `%XX` of a URL whose characters are ASCII.
+fn unescaped(url: &str) -> String {
+    let mut parts = url.split('%');
+    let first = parts.next().unwrap().to_owned();
+    parts.fold(first, |text, part| {
+        format!("{text}{}{}", char::from(u8::from_str_radix(&part[..2], 16).unwrap()), &part[2..])
+    })
+}
+
 /// A bucket in memory, for objects of one part. It checks no signatures.
 fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
     let objects = Mutex::new(BTreeMap::<String, Vec<u8>>::new());
     move |asked| {
-        let target = asked.target.replace("%40", "@");
+        let target = unescaped(&asked.target);
         let (_, rest) = target.split_once("/backups").unwrap();
         let (mut objects, name) = (objects.lock().unwrap(), rest[1..].to_owned());
         let reply = match asked.method.as_str() {
@@ -38,6 +47,7 @@ fn bucket() -> impl Fn(&Asked) -> Reply + Send + Sync {
                     .map(|(name, bytes)| format!("<Contents><Key>{name}</Key><Size>{}</Size></Contents>", bytes.len()));
                 Reply::new(200, format!("<ListBucketResult>{}</ListBucketResult>", listed.collect::<String>()))
             }
+            "GET" if !objects.contains_key(&name) => Reply::new(404, "<Error><Code>NoSuchKey</Code></Error>"),
             "GET" => {
                 let (first, last) = asked.header("range")["bytes=".len()..].split_once('-').unwrap();
                 let (first, bytes) = (first.parse::<usize>().unwrap(), &objects[&name]);

@@ -189,8 +189,12 @@ fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
     out[start..].iter_mut().filter(|byte| **byte == b'_').for_each(|byte| *byte = b'-');
 }
 
-/// The last two segments of a path, as in zap's short caller.
+/// The last two segments of a path, as in zap's short caller. A deeper file of ours begins with its top module, so that
+/// `backup/` finds all lines about backups.
 fn short_path(path: &str) -> &str {
+    if let Some(below) = path.strip_prefix("node/src/").filter(|below| below.contains('/')) {
+        return below;
+    }
     match path.rmatch_indices('/').nth(1) {
         Some((at, _)) => &path[at + 1..],
         None => path,
@@ -262,6 +266,12 @@ fn civil_date(days_since_1970: u64) -> (u64, u64, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_caller_names_its_top_module() {
+        let paths = ["node/src/backup/host/losses.rs", "node/src/apply.rs", "raft-0.7.0/src/raft.rs"];
+        assert_eq!(paths.map(short_path), ["backup/host/losses.rs", "src/apply.rs", "src/raft.rs"]);
+    }
 
     fn check(format: LogFormat, message: &str, fields: &[Field<'_>]) -> String {
         let at = UNIX_EPOCH + Duration::new(1_796_086_923, 456_789_999);

@@ -107,15 +107,16 @@ async fn agree(cluster: &Cluster, epoch: u64) {
     let deadline = Deadline::after(AGREED_WITHIN);
     loop {
         let revision = put(cluster, 0, "/elsewhere-too", "v").await.unwrap();
-        let mut hashes = Vec::new();
-        for asked in 0..cluster.members.len() {
-            let request = pb::HashKvRequest { revision };
-            // A member that has not applied the revision yet says so.
-            if let Ok(hash) = cluster.client(asked).maintenance.hash_kv(request).await {
-                let hash = hash.into_inner();
-                hashes.push((hash.compact_revision, hash.hash));
-            }
-        }
+        let hash_of = async |asked: usize| {
+            let mut client = cluster.client(asked);
+            // A read waits until the member has applied the revision.
+            client.kv.range(pb::RangeRequest { key: "/elsewhere-too".into(), ..Default::default() }).await.ok()?;
+            let hash = client.maintenance.hash_kv(pb::HashKvRequest { revision }).await.ok()?.into_inner();
+            Some((hash.compact_revision, hash.hash))
+        };
+        // All at once: a hash takes seconds on a busy machine, and a compaction between two makes them incomparable.
+        let hashes = futures::future::join_all((0..cluster.members.len()).map(hash_of)).await;
+        let hashes: Vec<_> = hashes.into_iter().flatten().collect();
         let comparable = hashes.len() == cluster.members.len() && hashes.iter().all(|hash| hash.0 == hashes[0].0);
         if comparable {
             assert!(hashes.iter().all(|hash| *hash == hashes[0]), "members diverged at {revision}: {hashes:?}");

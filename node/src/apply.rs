@@ -4,7 +4,7 @@
 //! nothing else. A refusal is such a decision: it is answered, and the entry counts as applied. A failure of the store
 //! is not: the process stops, since it no longer knows what it holds.
 //!
-//! The apply thread ([`thread`]) takes everything that is committed, applies it as one batch, commits that batch with
+//! The apply thread takes everything that is committed, applies it as one batch, commits that batch with
 //! its applied index to the store, hands the events to the watchers, and then answers.
 
 pub(crate) mod auth;
@@ -13,7 +13,6 @@ mod compare;
 pub(crate) mod plugin;
 mod quota;
 pub(crate) mod tap;
-pub(crate) mod thread;
 mod txn;
 mod unread;
 
@@ -32,7 +31,6 @@ use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
 use crate::cluster::{self, Change, Member, MemberId, Members, Reconfiguration, VERSIONS_ROW, VersionChange};
 use crate::command::Command;
-use crate::consensus::answers::Answer;
 use crate::lease::{LeaseId, LeaseRow, Leases, TTL_SECONDS_MAX};
 use crate::log::{EntryKind, LogEntry};
 use crate::metrics;
@@ -47,9 +45,11 @@ use auth::author_of;
 use unread::Shown;
 
 pub(crate) use compactions::Compactions;
-pub(crate) use thread::Task;
 pub(crate) use txn::read_only as read_only_txn;
 pub(crate) use unread::{Asked, Unread};
+
+/// The result of a proposal.
+pub(crate) type Answer = Result<Reply, Refusal>;
 
 /// The answer to an applied entry. Headers carry the revision alone; the front door fills in the rest.
 #[derive(Clone, PartialEq, Debug)]

@@ -17,7 +17,6 @@
 
 mod author;
 pub(crate) mod change;
-pub(crate) mod jwt;
 pub(crate) mod password;
 mod permission;
 mod refused;
@@ -35,15 +34,13 @@ use bytes::Bytes;
 use kuorum_proto::authpb;
 use prost::Message as _;
 
-pub(crate) use author::{Author, Rights};
+pub(crate) use author::{ANY_REVISION, Author, Rights};
 pub(crate) use permission::Access;
 pub(crate) use refused::Refused;
 pub(crate) use view::{Auth, Seen, Writer};
 
-use self::jwt::Jwt;
 use self::permission::Permissions;
 use self::role::Role;
-use self::token::Tokens;
 use self::user::User;
 
 /// The user and the role that may do everything.
@@ -61,25 +58,6 @@ const USER_ROWS: &[u8] = b"auth-user/";
 const ROLE_ROWS: &[u8] = b"auth-role/";
 /// The prefix of all rows above.
 pub(crate) const ROWS: &[u8] = b"auth-";
-
-/// The tokens of users who have logged in.
-#[derive(Clone)]
-pub(crate) enum Logins {
-    /// Nobody can log in.
-    None,
-    Simple(Tokens),
-    Signed(Arc<Jwt>),
-}
-
-impl Logins {
-    /// The tokens that apply keeps.
-    pub(crate) fn tokens(&self) -> Option<&Tokens> {
-        match self {
-            Logins::Simple(tokens) => Some(tokens),
-            Logins::None | Logins::Signed(_) => None,
-        }
-    }
-}
 
 /// A row of the `sys` space to be written, or to be removed where there is no value.
 pub(crate) type RowChange = (Vec<u8>, Option<Vec<u8>>);

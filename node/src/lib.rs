@@ -26,6 +26,7 @@ pub(crate) mod service;
 
 pub(crate) mod admission;
 pub(crate) mod age;
+pub(crate) mod bounds;
 pub(crate) mod budget;
 pub(crate) mod clock;
 pub(crate) mod command;
@@ -33,9 +34,11 @@ pub(crate) mod dns;
 pub(crate) mod files;
 pub(crate) mod inbox;
 pub(crate) mod method;
+pub(crate) mod position;
 pub(crate) mod refusal;
 pub(crate) mod tls;
 
+pub(crate) mod apply_thread;
 pub(crate) mod catch_up;
 pub(crate) mod channel;
 pub(crate) mod consensus;

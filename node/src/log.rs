@@ -21,7 +21,6 @@ mod error;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod mem_disk;
-mod place;
 mod reader;
 mod record;
 mod recovery;
@@ -38,10 +37,10 @@ use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
 use prost::Message as _;
 
+pub use crate::position::{Index, Term};
 pub use disk::{Disk, DiskFile, FileDisk};
 pub use error::LogError;
 pub use mem_disk::MemDisk;
-pub use place::{Index, Term};
 pub use reader::{Position, Reader};
 use record::Encoder;
 pub(crate) use recovery::Passed;

@@ -60,7 +60,6 @@ pub(crate) use meter::Meter;
 pub(crate) use moment::Moment;
 pub(crate) use past::{InitialState, Past};
 pub(crate) use pin::Pin;
-pub(crate) use row::KEY_BYTES_MAX;
 #[cfg(any(test, feature = "sim", feature = "bench"))]
 pub(crate) use startup::open;
 pub(crate) use startup::{DumpedIndex, open_with};
@@ -70,7 +69,7 @@ pub(crate) use usage::Usage;
 pub(crate) use write_txn::WriteTxn;
 pub(crate) use writer::{Committed, Writer};
 
-use crate::log::{Index, Term};
+use crate::position::{Index, Term};
 use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 
 /// How the store is run.

@@ -24,6 +24,7 @@ pub(crate) mod errands;
 mod full_disk;
 pub(crate) mod health;
 mod judged;
+pub(crate) mod jwt;
 pub(crate) mod kv;
 pub(crate) mod lanes;
 mod large_writes;

@@ -9,7 +9,7 @@ use kuorum_proto::etcdserverpb::{
     request_op,
 };
 
-use crate::mvcc::KEY_BYTES_MAX;
+use crate::bounds::KEY_BYTES_MAX;
 use crate::mvcc::key_range::KeyRange;
 use crate::mvcc::key_ranges::KeyRanges;
 use crate::mvcc::query::{RangeQuery, SortOrder, SortTarget};

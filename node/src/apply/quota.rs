@@ -29,7 +29,7 @@ impl Applier {
                     return Err(Refusal::StalePolicy.into());
                 }
                 let prefixes = decision.limits.iter().map(|limit| &limit.prefix[..]);
-                quota::check_limits(prefixes).map_err(Refusal::Invalid)?;
+                crate::bounds::check_prefix_limits(prefixes).map_err(Refusal::Invalid)?;
                 self.decide(Some(decision))?;
             }
             None => return Err(Refusal::Invalid("a change of the quota that this version does not know".into()).into()),

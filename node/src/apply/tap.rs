@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::apply::Answer;
 use crate::clock::unix_ms;
-use crate::consensus::answers::Answer;
 use crate::log::{EntryKind, Index, LogEntry, Refused};
 use crate::mvcc::revision::Revision;
 

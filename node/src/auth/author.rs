@@ -12,7 +12,7 @@ pub(crate) struct Author {
 }
 
 /// The revision of an author who may do something at any auth revision.
-pub(super) const ANY_REVISION: u64 = u64::MAX;
+pub(crate) const ANY_REVISION: u64 = u64::MAX;
 
 impl Author {
     /// The cluster itself, which may do everything at any auth revision: a lease has to end even while users change.

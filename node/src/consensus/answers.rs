@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use crate::apply::Reply;
+use crate::apply::Answer;
 use crate::refusal::Refusal;
 
 /// Requests that may wait on one shard. A bound against a client that never stops opening streams; the backlog rule of
@@ -29,9 +29,6 @@ use crate::refusal::Refusal;
 const WAITING_MAX: usize = 65_536;
 /// How often a shard looks for requests that have waited too long.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-
-/// The answer to a waiting request.
-pub(crate) type Answer = Result<Reply, Refusal>;
 
 /// A place in a shard's table of waiting requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

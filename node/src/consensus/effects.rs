@@ -3,8 +3,9 @@
 // The simulation names it too, and the crate `raft` is named here alone.
 pub(crate) use raft::eraftpb::Message;
 
+use crate::apply::Answer;
 use crate::cluster::MemberId;
-use crate::consensus::answers::{Answer, Waiter};
+use crate::consensus::answers::Waiter;
 use crate::consensus::older::Lacked;
 use crate::consensus::proposals::{Declined, Payload, Place, Placement};
 use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};

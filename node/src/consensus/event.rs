@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use raft::eraftpb::Message;
 
+use crate::apply::Answer;
 use crate::cluster::{MemberId, Reconfiguration};
-use crate::consensus::answers::{Answer, Waiter};
+use crate::consensus::answers::Waiter;
 use crate::consensus::proposals::{Payload, Placement, Proposal};
 use crate::log::{Index, LogEntry, SnapshotMark, Term};
 

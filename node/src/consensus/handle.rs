@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::admission::Admitted;
+use crate::apply::Answer;
 use crate::clock::Stopwatch;
 use crate::cluster::MemberId;
-use crate::consensus::answers::{self, Answer, Pending, Waiter};
+use crate::consensus::answers::{self, Pending, Waiter};
 use crate::consensus::driver::Standing;
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Payload, Proposal};

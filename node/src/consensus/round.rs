@@ -20,7 +20,8 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use raft::eraftpb::Message;
 
-use crate::apply::{Reply, thread};
+use crate::apply::Reply;
+use crate::apply_thread;
 use crate::cluster::MemberId;
 use crate::consensus::answers::{Delivery, Waiter};
 use crate::consensus::driver::{Driver, Standing};
@@ -87,7 +88,7 @@ pub(crate) struct Frame {
 pub(crate) struct Parts<O> {
     pub(crate) driver: Driver,
     pub(crate) inbox: Arc<Inbox<Event>>,
-    pub(crate) apply: thread::Queue,
+    pub(crate) apply: apply_thread::Queue,
     pub(crate) delivery: Delivery,
     pub(crate) shared: Arc<Shared>,
     /// Told when the store should be made durable so that the log can be released.
@@ -218,7 +219,7 @@ impl<O: Outside> Round<O> {
             self.parts.outside.reread(lacked);
         }
         if let Some(index) = effects.install {
-            self.parts.apply.push(thread::Task::Install(index));
+            self.parts.apply.push(apply_thread::Task::Install(index));
         }
         if let Some(release) = effects.release {
             self.parts.outside.give(Job::Release(release));
@@ -281,14 +282,14 @@ impl<O: Outside> Round<O> {
         }
         let committed = if here { apply.try_apply(committed).err().unwrap_or_default() } else { committed };
         if !committed.is_empty() {
-            apply.push(thread::Task::Apply(committed));
+            apply.push(apply_thread::Task::Apply(committed));
         }
         let applied = shared.applied();
         for (_, waiter) in reads.extract_if(.., |(index, _)| *index <= applied) {
             delivery.add(waiter, Ok(Reply::Empty));
         }
         if !reads.is_empty() {
-            apply.push(thread::Task::Read(reads));
+            apply.push(apply_thread::Task::Read(reads));
         }
     }
 

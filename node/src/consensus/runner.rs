@@ -18,6 +18,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::admission::space::Room;
 use crate::apply;
+use crate::apply_thread;
 use crate::catch_up;
 use crate::cluster::{Facts, MemberId};
 use crate::command::TXN_STACK_BYTES;
@@ -42,7 +43,7 @@ pub(crate) struct Parts {
     pub(crate) driver: Driver,
     pub(crate) inbox: Arc<Inbox<Event>>,
     pub(crate) log: Log,
-    pub(crate) apply: apply::thread::Queue,
+    pub(crate) apply: apply_thread::Queue,
     pub(crate) delivery: Delivery,
     pub(crate) shared: Arc<Shared>,
     pub(crate) facts: Arc<Facts>,

@@ -94,10 +94,10 @@ pub(crate) fn import(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{Index, Term};
     use crate::mvcc::HistoryLimit;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::revision::Revision;
+    use crate::position::{Index, Term};
 
     fn opened(dir: &Path) -> (Store, Writer, AppliedMark) {
         let floor = Floor::new();

@@ -15,10 +15,6 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use crate::mvcc::revision::{ChangeId, Revision};
 
-/// The longest key that the store takes, in bytes. The engine's limit for a row's key is 64 KiB. That key holds the
-/// escaped key and a revision, and escaping doubles a zero byte.
-pub(crate) const KEY_BYTES_MAX: usize = 30 << 10;
-
 const TERMINATOR: [u8; 2] = [0x00, 0x01];
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xff];
 /// The size of an encoded change id. It has the main revision and the sub-revision.

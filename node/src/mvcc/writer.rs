@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use crate::log::{Index, Term};
 use crate::mvcc::AppliedMark;
 use crate::mvcc::limits::{Counted, Limits, Tally};
 use crate::mvcc::moment::Moment;
@@ -19,6 +18,7 @@ use crate::mvcc::query::{BadRevision, Change, ChangeKind};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
+use crate::position::{Index, Term};
 use crate::sabotage::{Sabotage, is_on};
 use crate::storage::{Batch, Space, StorageError};
 

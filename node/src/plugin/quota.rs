@@ -2,7 +2,7 @@
 
 use super::instance::{self, CallKind, Failure, Spent, Started};
 use super::{Kind, Prepared};
-use crate::policy::quota;
+use crate::bounds;
 
 pub(crate) use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
@@ -35,7 +35,8 @@ impl Prepared {
             let guest = indices.load(&mut *store, instance)?;
             guest.call_evaluate(store, input)
         })?;
-        quota::check_limits(decision.limits.iter().map(|limit| &limit.prefix[..])).map_err(Failure::Permanent)?;
+        bounds::check_prefix_limits(decision.limits.iter().map(|limit| &limit.prefix[..]))
+            .map_err(Failure::Permanent)?;
         decision.reason = super::compile::one_line(&decision.reason);
         Ok(Decided { decision, spent })
     }

@@ -52,8 +52,6 @@ pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 pub(crate) const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// Prefixes that one revision may be granted to read.
 pub(crate) const GRANTS_MAX: usize = 64;
-/// Servers that one revision may be granted to reach, and directories.
-pub(crate) const OUTSIDE_GRANTS_MAX: usize = 16;
 /// Bytes of one granted prefix, and of each text of another grant.
 pub(crate) const GRANT_BYTES_MAX: usize = 1_024;
 /// Bytes of the text that says why a member could not prepare a revision.

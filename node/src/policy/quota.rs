@@ -14,10 +14,6 @@ use crate::mvcc::{self, Limits};
 
 /// Name of the row in the store's `sys` space. The row is missing until something is set or decided.
 pub(crate) const ROW: &[u8] = b"quota";
-/// Prefixes that may have a limit.
-pub(crate) const LIMITS_MAX: usize = 256;
-/// Bytes of a prefix that has a limit.
-pub(crate) const PREFIX_BYTES_MAX: usize = 1_024;
 /// The smallest quota that can be set. A smaller one is a slip of the pen, and would stop all writes.
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. Clients are told of it as a signed number.
@@ -112,16 +108,5 @@ pub(crate) fn check_size(size: QuotaSize) -> Result<(), String> {
             Err(format!("a quota has {SIZE_BYTES_MIN} to {SIZE_BYTES_MAX} bytes, not {bytes}"))
         }
         Some(_) | None => Ok(()),
-    }
-}
-
-/// Checks that limits are within their bounds. The error is a sentence.
-pub(crate) fn check_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {
-    if prefixes.len() > LIMITS_MAX {
-        return Err(format!("{} prefixes have limits, and {LIMITS_MAX} may", prefixes.len()));
-    }
-    match prefixes.map(<[u8]>::len).find(|bytes| *bytes > PREFIX_BYTES_MAX) {
-        Some(bytes) => Err(format!("a prefix with a limit has {bytes} bytes, and may have {PREFIX_BYTES_MAX}")),
-        None => Ok(()),
     }
 }

@@ -10,7 +10,7 @@ use super::raft::Links;
 use crate::admission::{Gate, Limits, space};
 use crate::alarm::Alarms;
 use crate::apply::{self, tap::Tap};
-use crate::auth::{Auth, Logins};
+use crate::auth::Auth;
 use crate::backup;
 use crate::budget::Budget;
 use crate::cluster::{Facts, Members};
@@ -22,6 +22,7 @@ use crate::mvcc::CurrentStore;
 use crate::policy::plan::StandIn;
 use crate::policy::plugins::Registry;
 use crate::roster::Roster;
+use crate::service::users::Logins;
 use crate::tls::Credentials;
 
 /// How often the time left of long leases is noted where the gate LeaseCheckpoint is on (etcd's interval).

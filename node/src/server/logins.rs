@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 
-use crate::auth::Logins;
-use crate::auth::jwt::Jwt;
 use crate::auth::token::Tokens;
 use crate::config::TokenConfig;
 use crate::files;
+use crate::service::jwt::Jwt;
+use crate::service::users::Logins;
 
 pub(super) fn of(config: &TokenConfig) -> anyhow::Result<Logins> {
     match config {

@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use super::base::Base;
 use super::data_dir::DataDir;
 use super::recovery;
+use crate::apply_thread;
 use crate::clock::unix_ms;
 use crate::config::Config;
 use crate::consensus::answers::{Delivery, PostOffice};
@@ -79,7 +80,7 @@ pub(super) struct Parts {
     pub(super) log: Log,
     pub(super) recovered: Recovered,
     pub(super) applied: AppliedMark,
-    pub(super) apply: apply::thread::Queue,
+    pub(super) apply: apply_thread::Queue,
     /// Told when the store should be made durable.
     pub(super) durability: Sender<()>,
 }

@@ -9,6 +9,7 @@ use crossbeam_channel::Receiver;
 use super::base::Base;
 use super::{current, damage, join};
 use crate::apply::{self, Applier, Compactions};
+use crate::apply_thread;
 use crate::catch_up;
 use crate::config::Config;
 use crate::consensus::answers::Delivery;
@@ -53,7 +54,7 @@ pub(super) struct Running {
     pub(super) hub: Hub,
     /// Where work for the disk thread is ordered.
     pub(super) upkeep: Upkeep,
-    pub(super) apply_queue: apply::thread::Queue,
+    pub(super) apply_queue: apply_thread::Queue,
     apply: JoinHandle<()>,
     watch: watch::Running,
     disk: JoinHandle<()>,
@@ -73,7 +74,7 @@ pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Resul
         state.plugins.clone(),
     );
     let applier = applier.guarded_by(&state.auth, state.logins.tokens().cloned());
-    let (apply_queue, apply) = apply::thread::start(apply::thread::Parts {
+    let (apply_queue, apply) = apply_thread::start(apply_thread::Parts {
         applier,
         delivery: Delivery::new(links.office.clone()),
         shared: links.shared.clone(),
@@ -109,7 +110,7 @@ impl Running {
     /// Stops apply, then who looks at what was applied.
     #[expect(clippy::disallowed_methods, reason = "the clock seam: how long the stop has taken")]
     pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.apply_queue.push(apply::Task::Stop);
+        self.apply_queue.push(apply_thread::Task::Stop);
         join(self.apply);
         self.watch.stop();
         let begun = Instant::now();
@@ -148,7 +149,7 @@ fn install(
     mut name: String,
     current: CurrentStore,
     snapshots: catch_up::Receiver,
-) -> Box<dyn FnMut(Index) -> apply::thread::Installed + Send> {
+) -> Box<dyn FnMut(Index) -> apply_thread::Installed + Send> {
     Box::new(move |index| {
         let Some(arrival) = snapshots.take(index) else {
             crate::fatal!("the rows that were to take the store's place are not there; a restart asks for them again");
@@ -163,7 +164,7 @@ fn install(
         let old_name = std::mem::replace(&mut name, new_name);
         let (current, member_dir, shown) = (current.clone(), member_dir.clone(), store.clone());
         let show = Box::new(move || remove_later(member_dir, old_name, current.replace(shown)));
-        apply::thread::Installed { store, writer, applied, show }
+        apply_thread::Installed { store, writer, applied, show }
     })
 }
 

@@ -19,11 +19,12 @@ use kuorum_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
+use super::users::Logins;
 use super::users::permit;
 use super::{Node, unexpected};
 use crate::apply::Reply;
 use crate::auth::change::Change;
-use crate::auth::{Author, Logins, NAME_BYTES_MAX, Refused, Seen, State, password, token};
+use crate::auth::{Author, NAME_BYTES_MAX, Refused, Seen, State, password, token};
 use crate::clock::unix_ms;
 use crate::refusal::Refusal;
 

@@ -14,7 +14,7 @@ use kuorum_proto::v3electionpb::{
 use super::Node;
 use super::caller::Caller;
 use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put};
-use crate::mvcc::KEY_BYTES_MAX;
+use crate::bounds::KEY_BYTES_MAX;
 use crate::refusal::{NoTurn, Refusal};
 
 /// Answers once the caller leads.

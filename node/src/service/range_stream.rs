@@ -19,11 +19,12 @@ use super::caller::Caller;
 use super::encoded::counted;
 use super::reads::{self, Read};
 use super::users::{self, Permit};
+use crate::bounds::KEY_BYTES_MAX;
 use crate::budget::{Budget, Held};
 use crate::metrics;
 use crate::mvcc::found::{Found, RangeEnd, Sink};
 use crate::mvcc::query::{RangeQuery, SortOrder, SortTarget};
-use crate::mvcc::{KEY_BYTES_MAX, Meter, ReadError, Store, range};
+use crate::mvcc::{Meter, ReadError, Store, range};
 use crate::refusal::Refusal;
 
 /// From etcd (initialStreamChunkLimit).

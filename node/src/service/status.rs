@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use tonic::Code;
 
 use crate::auth;
-use crate::mvcc::KEY_BYTES_MAX;
+use crate::bounds::KEY_BYTES_MAX;
 use crate::policy::plugins::Refused;
 use crate::refusal::{DenialCode, NoTurn, Refusal, Unjudged};
 

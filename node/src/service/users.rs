@@ -13,15 +13,36 @@ use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 
 use super::Node;
 use super::caller::Caller;
+use super::jwt::Jwt;
 use crate::admission::permission::Check;
 use crate::admission::{Write, shape};
+use crate::auth::token::Tokens;
 use crate::auth::token::{Known, Lookup};
-use crate::auth::{Access, Auth, Author, Logins, Refused, Rights, Seen, State};
+use crate::auth::{Access, Auth, Author, Refused, Rights, Seen, State};
 use crate::clock::{now_ms, unix_ms};
 use crate::lease::LeaseId;
 use crate::method::{Asker, Method};
 use crate::mvcc::key_ranges::KeySet as _;
 use crate::refusal::Refusal;
+
+/// The tokens of users who have logged in.
+#[derive(Clone)]
+pub(crate) enum Logins {
+    /// Nobody can log in.
+    None,
+    Simple(Tokens),
+    Signed(Arc<Jwt>),
+}
+
+impl Logins {
+    /// The tokens that apply keeps.
+    pub(crate) fn tokens(&self) -> Option<&Tokens> {
+        match self {
+            Logins::Simple(tokens) => Some(tokens),
+            Logins::None | Logins::Signed(_) => None,
+        }
+    }
+}
 
 /// Users and roles, and how they log in.
 pub(crate) struct Users {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::mvccpb::KeyValue;
 
+use crate::apply::Answer;
 use crate::apply::Reply;
-use crate::consensus::answers::Answer;
 use crate::log::{Index, LogEntry, Term};
 use crate::refusal::Refusal;
 use crate::sim::history::{History, Outcome};

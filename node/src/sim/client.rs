@@ -8,8 +8,8 @@ use kuorum_proto::etcdserverpb::{
 };
 
 use crate::admission::{Admitted, Gate, Write};
+use crate::apply::Answer;
 use crate::apply::Reply;
-use crate::consensus::answers::Answer;
 use crate::lease::{LeaseId, Renewal, seconds_lost};
 use crate::log::Term;
 use crate::mvcc::ReadError;

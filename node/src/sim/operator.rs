@@ -8,8 +8,8 @@ use kuorum_proto::kuorum::v1::{
 };
 
 use crate::admission::Gate;
+use crate::apply::Answer;
 use crate::cluster::{Change, Member, MemberId};
-use crate::consensus::answers::Answer;
 use crate::sim::checker::{Checker, Violation};
 use crate::sim::client::Peer;
 use crate::sim::member::peer_urls;

@@ -13,12 +13,14 @@ use crossbeam_channel::{Receiver, bounded};
 
 use crate::admission::{Admitted, Gate, Limits, space};
 use crate::alarm::Alarms;
+use crate::apply::Answer;
 use crate::apply::{self, Applier, Compactions};
+use crate::apply_thread;
 use crate::budget::Budget;
 use crate::catch_up;
 use crate::cluster::{self, Facts, MemberId, Members};
 use crate::consensus::Handle;
-use crate::consensus::answers::{Answer, Delivery, PostOffice, Waiter};
+use crate::consensus::answers::{Delivery, PostOffice, Waiter};
 use crate::consensus::driver::{Driver, Standing};
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
@@ -71,7 +73,7 @@ pub(super) struct Process {
     inlet: Inlet,
     handle: Handle,
     shared: Arc<Shared>,
-    queue: apply::thread::Queue,
+    queue: apply_thread::Queue,
     store: CurrentStore,
     arrivals: Arrivals,
     pub(super) leases: Leases,
@@ -137,7 +139,7 @@ impl Process {
         let (hub, feed, watch) = watch::in_turns(store.clone(), facts, watch_options(plan));
         let compactions = Compactions::new(store.compacted());
         let departed = Arc::new(AtomicBool::new(false));
-        let queue = apply::thread::Queue::new(apply::thread::Parts {
+        let queue = apply_thread::Queue::new(apply_thread::Parts {
             applier: Applier::new(writer, leases.clone(), alarms, members.clone(), registry.clone()),
             delivery: Delivery::new(PostOffice::new(0)),
             shared: Arc::clone(&shared),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::apply::thread::Installed;
+use crate::apply_thread::Installed;
 use crate::cluster::{self, Members};
 use crate::log::{Index, SnapshotMark};
 use crate::mvcc::filter::Floor;

@@ -6,8 +6,8 @@ use std::io;
 use bytes::Bytes;
 
 use super::bolt::ReadError;
+use crate::bounds::KEY_BYTES_MAX;
 use crate::log::Index;
-use crate::mvcc::KEY_BYTES_MAX;
 use crate::mvcc::revision::Revision;
 use crate::storage::StorageError;
 

@@ -3,9 +3,10 @@
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
 use super::{Driver, LEAVE_AFTER_TICKS};
+use crate::apply::Answer;
 use crate::apply::Reply;
 use crate::cluster::{MemberId, Reconfiguration};
-use crate::consensus::answers::{Answer, Waiter};
+use crate::consensus::answers::Waiter;
 use crate::log::Index;
 use crate::refusal::Refusal;
 use crate::sabotage::{Sabotage, is_on};

@@ -6,9 +6,10 @@ use crossbeam_channel::{Receiver, bounded};
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
 
+use crate::apply::Answer;
 use crate::cluster::{Change, MemberId, Reconfiguration};
 use crate::command::Command;
-use crate::consensus::answers::{Answer, Waiter};
+use crate::consensus::answers::Waiter;
 use crate::consensus::effects::{Forward, Release, SendSnapshot};
 use crate::consensus::older::Lacked;
 use crate::consensus::proposals::Placement;

@@ -8,12 +8,14 @@ use kuorum_proto::etcdserverpb::PutRequest;
 use super::*;
 use crate::admission::space::Sizes;
 use crate::alarm::Alarms;
+use crate::apply::Answer;
 use crate::apply::Applier;
 use crate::apply::Compactions;
+use crate::apply_thread;
 use crate::budget::Budget;
 use crate::cluster::{ClusterId, Identity, Members};
 use crate::command::{Command, Judgement};
-use crate::consensus::answers::{Answer, PostOffice, Waiter};
+use crate::consensus::answers::{PostOffice, Waiter};
 use crate::consensus::driver::Options;
 use crate::consensus::handle::Handle;
 use crate::consensus::inlet::{Inlet, Questions};
@@ -76,7 +78,7 @@ impl Node {
         let (hub, feed, turns) = watch::in_turns(store.clone(), Arc::clone(&facts), options);
         let members = Members::new(Vec::new());
         let compactions = Compactions::new(store.compacted());
-        let apply = apply::thread::Queue::new(apply::thread::Parts {
+        let apply = apply_thread::Queue::new(apply_thread::Parts {
             applier: Applier::new(writer, Leases::new(1), Alarms::default(), members.clone(), Registry::default()),
             delivery: Delivery::new(PostOffice::new(0)),
             shared: Arc::clone(&shared),

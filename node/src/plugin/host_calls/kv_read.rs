@@ -1,7 +1,7 @@
 //! `kv-read`: keys below the prefixes that a plugin was granted, as of the revision that its call is about.
 
 use super::super::admission::ReadKey;
-use crate::mvcc::KEY_BYTES_MAX;
+use crate::bounds::KEY_BYTES_MAX;
 use crate::plugin::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
 use crate::plugin::instance::{CallKind, State};
 use crate::plugin::kv::{KvError, KvRow};

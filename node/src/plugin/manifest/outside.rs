@@ -4,8 +4,8 @@ use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Deserialize;
 
 use super::{Manifest, check_name};
+use crate::bounds::OUTSIDE_GRANTS_MAX;
 use crate::plugin::outside::Place;
-use crate::policy::plugins::OUTSIDE_GRANTS_MAX;
 
 /// The methods that a plugin may ask for. None of them makes a tunnel or reflects headers.
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];

@@ -10,10 +10,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     CHANGES_MAX, CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, COMPONENTS_ROW, CONFIG_BYTES_MAX,
-    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, Lacking, NAME_BYTES_MAX, OUTSIDE_GRANTS_MAX, PLUGINS_MAX, Refused,
-    SHA256_BYTES, SIGNATURE_BYTES, SOURCE_BYTES_MAX, State, UNUSED_COMPONENTS_MAX, chunk_count, chunk_row, is_whole,
-    plugin_row, revisions_of,
+    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, Lacking, NAME_BYTES_MAX, PLUGINS_MAX, Refused, SHA256_BYTES,
+    SIGNATURE_BYTES, SOURCE_BYTES_MAX, State, UNUSED_COMPONENTS_MAX, chunk_count, chunk_row, is_whole, plugin_row,
+    revisions_of,
 };
+use crate::bounds::OUTSIDE_GRANTS_MAX;
 use crate::cluster::Member;
 
 /// The name of a row in the `sys` space, and its new value. `None` deletes the row.

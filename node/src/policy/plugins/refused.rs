@@ -4,8 +4,9 @@ use std::fmt;
 
 use super::{
     CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, CONFIG_BYTES_MAX, FAILURE_BYTES_MAX, GRANT_BYTES_MAX,
-    GRANTS_MAX, NAME_BYTES_MAX, OUTSIDE_GRANTS_MAX, PLUGINS_MAX, SIGNATURE_BYTES, SOURCE_BYTES_MAX,
+    GRANTS_MAX, NAME_BYTES_MAX, PLUGINS_MAX, SIGNATURE_BYTES, SOURCE_BYTES_MAX,
 };
+use crate::bounds::OUTSIDE_GRANTS_MAX;
 
 /// Letters that are shown of a member's failure. The texts of several members have to fit into the headers of one
 /// answer.

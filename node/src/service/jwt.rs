@@ -16,8 +16,7 @@ use rsa::{pkcs1v15, pss};
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
 
-use super::author::ANY_REVISION;
-use super::{Author, Refused};
+use crate::auth::{ANY_REVISION, Author, Refused};
 use crate::tls::{self, PrivateKey};
 
 /// Tokens that are remembered. Each was signed, so its size is no stranger's choice.

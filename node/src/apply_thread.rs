@@ -9,12 +9,13 @@ use std::vec::IntoIter;
 use parking_lot::Mutex;
 
 use crate::admission::space::Sizes;
+use crate::apply::Answer;
 use crate::apply::Compactions;
 use crate::apply::tap::Tap;
 use crate::apply::{Applier, Asked, Reply};
 use crate::clock::Stopwatch;
 use crate::command::TXN_STACK_BYTES;
-use crate::consensus::answers::{Answer, Delivery, Waiter};
+use crate::consensus::answers::{Delivery, Waiter};
 use crate::consensus::effects::Committed;
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;

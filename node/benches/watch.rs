@@ -30,7 +30,7 @@ fn publish(criterion: &mut Criterion) {
     ] {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
         let mut member = Member::new(dir.path(), None);
-        let mut watchers = Watchers::new(&member);
+        let mut watchers = Watchers::new(member.store.clone());
         for (key, range_end) in ranges {
             watchers.watch(key, range_end);
         }

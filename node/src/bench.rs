@@ -7,47 +7,43 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use kuorum_api::service::range_answer::{EncodedKvs, RangeAnswer};
 use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, ResponseHeader, TxnRequest};
-
-use crate::admission::shape;
-use crate::alarm::Alarms;
-use crate::apply::{Applier, Asked};
-use crate::cluster::Members;
-use crate::command::Command;
-use crate::lease::Leases;
-use crate::log::{EntryKind, LogEntry, Term};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::key_index::{self, KeyIndexBuilder, KeyState};
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::{self, AppliedMark, Committed, Meter, MvccOptions, Store};
-use crate::policy::plugins::Registry;
-use crate::service::range_answer::{EncodedKvs, RangeAnswer};
-use crate::storage::Storage;
-pub use crate::watch::bench::{Responses, Watchers, encode_event, encode_response};
+use kuorum_state::admission::shape;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::{Applier, Asked};
+use kuorum_state::cluster::Members;
+use kuorum_state::command::Command;
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::plugins::Registry;
+pub use kuorum_state::watch::bench::{Responses, Watchers, encode_event, encode_response};
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::key_index::{self, KeyIndexBuilder, KeyState};
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::{self, AppliedMark, Committed, Meter, MvccOptions, Store};
+use kuorum_store::storage::Storage;
+use kuorum_wal::{EntryKind, LogEntry, Term};
 
 /// Nothing is compacted here, so any bound does.
 const COMPACTION_ROWS_MAX: usize = 1_000;
 
 /// The payload of the log entry that carries this request.
 pub fn put_payload(request: PutRequest) -> Bytes {
-    Command::Put(request).encode(0, crate::command::Judgement::default())
+    Command::Put(request).encode(0, kuorum_state::command::Judgement::default())
 }
 
 /// The payload of the log entry that carries this request.
 pub fn txn_payload(request: TxnRequest) -> Bytes {
-    Command::Txn(request).encode(0, crate::command::Judgement::default())
+    Command::Txn(request).encode(0, kuorum_state::command::Judgement::default())
 }
 
 /// The part of a member that handles committed entries: apply, mvcc and storage, without their threads.
 pub struct Member {
-    pub(crate) store: Store,
+    pub store: Store,
     applier: Applier,
     applied: AppliedMark,
 }
-
-/// The changes of one batch, as watchers get them.
-pub struct Changes(pub(crate) Committed);
 
 impl Member {
     /// Makes a store below the directory. `value_cache_bytes` replaces the node's own bound.
@@ -63,14 +59,14 @@ impl Member {
     }
 
     /// Applies committed entries as one batch.
-    pub fn apply(&mut self, payloads: impl IntoIterator<Item = Bytes>) -> Changes {
+    pub fn apply(&mut self, payloads: impl IntoIterator<Item = Bytes>) -> Committed {
         for data in payloads {
             self.applied = AppliedMark { index: self.applied.index.next(), term: Term::new(1) };
             let entry = LogEntry { term: Term::new(1), index: self.applied.index, kind: EntryKind::Normal, data };
             let answer = self.applier.apply(entry, Asked::Here).expect("the disk works");
             answer.expect("the benches send nothing that is refused");
         }
-        Changes(self.applier.commit(self.applied).expect("the disk works"))
+        self.applier.commit(self.applied).expect("the disk works")
     }
 
     /// Moves all rows from memory to tables.

@@ -19,7 +19,7 @@ use tokio::runtime::Builder;
 
 /// Writes a line to standard error, with control characters escaped. A reader that has gone away ends no command.
 pub fn say(line: &str) {
-    writeln!(io::stderr(), "{}", crate::trace::escaped_lines(line)).ok();
+    writeln!(io::stderr(), "{}", kuorum_base::trace::escaped_lines(line)).ok();
 }
 
 /// Does the work of a command that speaks to others.

@@ -6,8 +6,12 @@
 
 use std::path::Path;
 
-use crate::transport::frame::Kind;
-use crate::{backup, catch_up, command, consensus, http, log, rpc, snapshot, transport};
+use kuorum_api::{http, rpc};
+use kuorum_maintenance::{backup, snapshot};
+use kuorum_raft::transport::frame::Kind;
+use kuorum_raft::{catch_up, consensus, transport};
+use kuorum_state::command;
+use kuorum_wal as wal;
 
 struct Target {
     name: &'static str,
@@ -17,7 +21,7 @@ struct Target {
 }
 
 const TARGETS: [Target; 7] = [
-    Target { name: "wal", seeds: log::fuzz::seeds, check: log::fuzz::check },
+    Target { name: "wal", seeds: wal::fuzz::seeds, check: wal::fuzz::check },
     Target { name: "bbolt", seeds: snapshot::fuzz::seeds, check: snapshot::fuzz::check },
     Target { name: "peer_frames", seeds: peer_seeds, check: check_peer_frames },
     Target { name: "command", seeds: command::fuzz::seeds, check: command::fuzz::check },

@@ -1,73 +1,11 @@
 //! Kuorum: a replicated key-value store that speaks the etcd v3.7 API.
 //!
-//! A put in eleven lines, each naming the module that does it:
-//! 1. `rpc` decodes the request on the shard that owns the client's connection, and `service` says what it does;
-//! 2. `admission` refuses what is malformed, too large, over quota or over the backlog, and `roster` what plugins deny;
-//! 3. `command` encodes what is left as one log entry;
-//! 4. `consensus` proposes it;
-//! 5. `log` makes it durable;
-//! 6. `consensus` learns that it is committed;
-//! 7. `apply` turns it into changes, the same on every member;
-//! 8. `mvcc` gives the changes a revision;
-//! 9. `storage` commits them with the applied index in one batch;
-//! 10. `watch` hands the events to whoever waits for them;
-//! 11. `rpc` answers the client.
-//!
-//! The modules below stand in that order: front door, before the log, consensus, the pure core, out again, upkeep.
+//! This crate assembles the layers in `node/crates` into a [`server`], and has the command line ([`cli`]). The modules
+//! [`config`], [`log`], [`plugin`] and [`trace`] export the stable parts of those layers. The layer crates themselves are
+//! internal and may change in any release. `ARCHITECTURE.md` has the map.
 
 pub mod cli;
-pub mod config;
 pub mod server;
-
-pub(crate) mod audit;
-pub(crate) mod http;
-mod rpc;
-pub(crate) mod service;
-
-pub(crate) mod admission;
-pub(crate) mod age;
-pub(crate) mod bounds;
-pub(crate) mod budget;
-pub(crate) mod clock;
-pub(crate) mod command;
-pub(crate) mod dns;
-pub(crate) mod files;
-pub(crate) mod inbox;
-pub(crate) mod method;
-pub(crate) mod position;
-pub(crate) mod refusal;
-pub(crate) mod tls;
-
-pub(crate) mod apply_thread;
-pub(crate) mod catch_up;
-pub(crate) mod channel;
-pub(crate) mod consensus;
-pub mod log;
-pub(crate) mod transport;
-
-pub(crate) mod alarm;
-pub(crate) mod apply;
-pub(crate) mod auth;
-pub(crate) mod cluster;
-pub(crate) mod lease;
-pub(crate) mod mvcc;
-pub(crate) mod sorted;
-pub(crate) mod storage;
-
-pub(crate) mod watch;
-
-pub(crate) mod policy;
-
-pub mod plugin;
-pub(crate) mod roster;
-
-pub(crate) mod snapshot;
-
-pub(crate) mod backup;
-pub(crate) mod maintenance;
-pub(crate) mod metrics;
-pub(crate) mod sabotage;
-pub mod trace;
 
 #[cfg(feature = "bench")]
 pub mod bench;
@@ -75,3 +13,37 @@ pub mod bench;
 pub mod fuzz;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
+
+pub use kuorum_base::{debug, error, fatal, info, log_at, warn};
+
+/// The server's configuration, from flags, environment variables or a YAML file.
+pub mod config {
+    pub use kuorum_config::{
+        AuditConfig, AuditRule, AuthConfig, AutoCompaction, BackupConfig, CertificateFiles, ClusterConfig, Command,
+        CompactionConfig, Config, ConfigError, Discovery, DnsConfig, ETCD_VERSION, FeatureGates, GrpcConfig,
+        HttpConfig, LimitConfig, ListenConfig, MemberConfig, MetricsDetail, PluginConfig, Predecessor, RaftConfig,
+        RegistryConfig, RestoreConfig, RestoreMoment, Scheme, SecurityConfig, SelfSigned, TlsConfig, TokenConfig,
+        UpkeepConfig, Url, Warning, parse, socket_addresses, version_text,
+    };
+}
+
+/// The write-ahead log, in etcd's WAL format.
+pub mod log {
+    pub use kuorum_wal::{
+        AppendStats, Disk, DiskFile, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions,
+        MemDisk, Metadata, Position, Reader, Recovered, SnapshotMark, Term, TornTail,
+    };
+}
+
+/// The entry point of the child process that compiles plugins.
+pub mod plugin {
+    pub use kuorum_plugin_host::{COMPILE_ARGUMENT, compile_child};
+}
+
+/// Logging, in the format of etcd's log lines.
+pub mod trace {
+    pub use kuorum_base::trace::{
+        Caller, Field, FieldValue, Level, LogConfig, LogFormat, LogOutput, Rotation, Shown, flush, init, is_enabled,
+        write,
+    };
+}

@@ -38,13 +38,14 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use crossbeam_channel::Sender;
+use kuorum_api::audit::Audit;
+use kuorum_api::rpc;
+use kuorum_api::service::Node;
+use kuorum_base::{error, files, info, metrics};
+use kuorum_config::{self as config, Config, MetricsDetail};
+use kuorum_net::tls::Security;
 use tokio::sync::Notify;
 
-use crate::audit::Audit;
-use crate::config::{self, Config, MetricsDetail};
-use crate::service::Node;
-use crate::tls::Security;
-use crate::{files, metrics, rpc};
 use base::Base;
 use data_dir::DataDir;
 pub(crate) use rebuild::rebuild;
@@ -81,15 +82,15 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let front = front::start(config, &base, &member.node, front::Parts { listeners, audit, data_dir })?;
     damage::watch_for(config, &member.node, of_peers)?;
     if let Some(signal) = signals.wait(&member.departed) {
-        crate::info!("received signal; shutting down", signal = signal);
+        info!("received signal; shutting down", signal = signal);
         raft::hand_over(&member.node);
     } else {
         raft::leave(&member.node, 2 * config.raft.election_timeout);
     }
     front.stop();
     member.stop()?;
-    crate::info!("stopped");
-    crate::trace::flush();
+    info!("stopped");
+    kuorum_base::trace::flush();
     // Everything is on disk; taking the engine down part by part would only keep whoever waits for this process
     // waiting.
     std::process::exit(0)
@@ -100,7 +101,7 @@ fn say_what_starts(config: &Config) {
     let joined = |urls: &[config::Url]| urls.iter().map(config::Url::text).collect::<Vec<_>>().join(",");
     let cluster = &config.cluster;
     let members = cluster.initial.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
-    crate::info!(
+    info!(
         "starting an etcd server",
         "etcd-version" = config::ETCD_VERSION,
         "kuorum-version" = env!("CARGO_PKG_VERSION"),
@@ -132,8 +133,8 @@ fn end_on_panic() {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let what = panic.payload_as_str().unwrap_or("no message");
         damage::end_if_opening(what);
-        crate::error!("a fault in the server; the process ends", what = what, place = place);
-        crate::trace::flush();
+        error!("a fault in the server; the process ends", what = what, place = place);
+        kuorum_base::trace::flush();
         std::process::abort();
     }));
 }
@@ -143,7 +144,7 @@ struct Running {
     node: Arc<Node>,
     store: store::Running,
     raft: raft::Running,
-    backups: crate::backup::Running,
+    backups: kuorum_maintenance::backup::Running,
     upkeep: upkeep::Running,
     /// Told when this member was removed from the cluster.
     departed: Arc<Notify>,
@@ -211,4 +212,17 @@ fn start_metrics(config: &Config, data: &DataDir) {
 
 fn join(thread: JoinHandle<()>) {
     thread.join().expect("a thread of the node ends the process rather than panic");
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_config::{Command, Config};
+
+    /// The configuration that these arguments make.
+    pub(super) fn config(arguments: &[&str]) -> Config {
+        match kuorum_config::parse(arguments.iter().map(Into::into), std::iter::empty()) {
+            Ok(Command::Serve(config, _)) => *config,
+            other => panic!("{arguments:?} gave {other:?}"),
+        }
+    }
 }

@@ -38,7 +38,7 @@ mod tests;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::metrics;
+use kuorum_base::metrics;
 use world::World;
 
 /// How a run ended.

@@ -1,7 +1,7 @@
 //! How commands reach a member. The flags for TLS are those of etcdctl, and mean the same.
 
-use crate::channel::{self, Channel, Endpoint};
-use crate::config::{CertificateFiles, SecurityConfig};
+use kuorum_config::{CertificateFiles, SecurityConfig};
+use kuorum_net::channel::{self, Channel, Endpoint};
 
 /// The flags with a value, and those without one.
 pub(super) const FLAGS: [&str; 3] = ["cacert", "cert", "key"];

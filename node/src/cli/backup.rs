@@ -10,6 +10,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow};
+use kuorum_config::age::Keys;
+use kuorum_maintenance::backup::{self, Moment, Wanted};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use self::arguments::{Action, Mistake, Output, Request};
@@ -17,8 +19,6 @@ use super::plugin::keeper::{self, Keeper};
 use super::plugin::output;
 use super::plugin::trial::Scratch;
 use super::{access, snapshot};
-use crate::age::Keys;
-use crate::backup::{self, Moment, Wanted};
 use crate::server::Source;
 
 /// How many faults of backups are named.

@@ -3,8 +3,7 @@
 //! A variable says who it is: the arguments of a process can be read by everybody on the machine.
 
 use anyhow::anyhow;
-
-use crate::channel::{Channel, Login};
+use kuorum_net::channel::{Channel, Login};
 
 /// `NAME:PASSWORD`, as etcdctl has it in ETCDCTL_USER.
 const USER_VARIABLE: &str = "KUORUM_USER";

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use crate::config::{self, Command};
+use kuorum_config::{self as config, Command};
+
 use crate::server;
 
 const USAGE: &str = "\
@@ -52,6 +53,6 @@ pub fn run(
 
 fn print(text: &str) -> ExitCode {
     // A reader that has closed the pipe has seen enough.
-    io::stdout().write_all(crate::trace::escaped_lines(text).as_bytes()).ok();
+    io::stdout().write_all(kuorum_base::trace::escaped_lines(text).as_bytes()).ok();
     ExitCode::SUCCESS
 }

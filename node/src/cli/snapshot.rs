@@ -13,16 +13,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
+use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
+use kuorum_maintenance::backup::Wanted;
+use kuorum_maintenance::snapshot::{Contents, Restored};
 
 use self::arguments::{Action, Mistake};
 use super::access;
 use super::backup::check_is_needed;
 use super::plugin::keeper::{self, Keeper};
 use super::plugin::trial::Scratch;
-use crate::backup::Wanted;
-use crate::config::{Command, Config, RestoreConfig, RestoreMoment};
 use crate::server::{self, Source};
-use crate::snapshot::{Contents, Restored};
 
 /// Carries out `kuorum snapshot` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
@@ -77,7 +77,7 @@ fn carry_out(action: Action) -> anyhow::Result<()> {
             output::restored(&restore_and_remove(|| server::open_snapshot(&from), &work_dir)?, format)
         }
     };
-    match io::stdout().write_all(crate::trace::escaped_lines(&text).as_bytes()) {
+    match io::stdout().write_all(kuorum_base::trace::escaped_lines(&text).as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(error).context("standard output can't be written")
         }
@@ -105,7 +105,7 @@ fn restore_kept(
 
 /// The configuration that the server makes of these flags.
 fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
-    match crate::config::parse(flags.into_iter(), std::iter::empty()) {
+    match kuorum_config::parse(flags.into_iter(), std::iter::empty()) {
         Ok(Command::Serve(config, _)) => Ok(*config),
         Ok(Command::PrintVersion | Command::PrintHelp(_)) => bail!("no snapshot is named"),
         Err(error) => bail!("{error}"),

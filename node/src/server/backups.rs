@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use kuorum_config::{BackupConfig, Config};
+use kuorum_maintenance::backup::{self, Parts, Places, Running};
+use kuorum_state::policy::backup::Schedule;
 
 use super::base::Base;
-use crate::backup::{self, Parts, Places, Running};
-use crate::config::{BackupConfig, Config};
-use crate::policy::backup::Schedule;
 
 /// This member's directory for backups under way, below `member`.
 pub(super) const DIR: &str = "backup";

@@ -4,26 +4,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use kuorum_api::service::users::Logins;
+use kuorum_base::budget::Budget;
+use kuorum_base::files::memory::memory_bytes;
+use kuorum_config::{Config, LimitConfig};
+use kuorum_maintenance::backup;
+use kuorum_maintenance::roster::Roster;
+use kuorum_net::tls::Credentials;
+use kuorum_state::admission::{Gate, Limits, space};
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::{self, tap::Tap};
+use kuorum_state::auth::Auth;
+use kuorum_state::cluster::{Facts, Members};
+use kuorum_state::lease::{self, Leases};
+use kuorum_state::policy::plan::StandIn;
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_wal::{Opening, Reader};
+
 use super::backups;
 use super::data_dir::DataDir;
 use super::raft::Links;
-use crate::admission::{Gate, Limits, space};
-use crate::alarm::Alarms;
-use crate::apply::{self, tap::Tap};
-use crate::auth::Auth;
-use crate::backup;
-use crate::budget::Budget;
-use crate::cluster::{Facts, Members};
-use crate::config::{Config, LimitConfig};
-use crate::files::memory::memory_bytes;
-use crate::lease::{self, Leases};
-use crate::log::{Opening, Reader};
-use crate::mvcc::CurrentStore;
-use crate::policy::plan::StandIn;
-use crate::policy::plugins::Registry;
-use crate::roster::Roster;
-use crate::service::users::Logins;
-use crate::tls::Credentials;
 
 /// How often the time left of long leases is noted where the gate LeaseCheckpoint is on (etcd's interval).
 const LEASE_CHECKPOINT_INTERVAL_MS: u64 = 300_000;

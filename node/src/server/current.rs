@@ -9,10 +9,10 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
+use kuorum_wal::{Index, SnapshotMark, Term};
 use serde::{Deserialize, Serialize};
 
 use super::damage::Damage;
-use crate::log::{Index, SnapshotMark, Term};
 
 const FILE: &str = "current";
 const TEMPORARY: &str = "current.tmp";

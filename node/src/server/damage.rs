@@ -12,6 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kuorum_api::service::{Node, others_are_quorum};
+use kuorum_base::{error, fatal, info, warn};
+use kuorum_config::Config;
+use kuorum_maintenance::maintenance::{corruption, scrub};
+use kuorum_net::tls::Credentials;
+use kuorum_store::mvcc::Store;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::LogError;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
@@ -20,13 +28,6 @@ use super::hashes::{self, OtherMembers};
 use super::predecessor::{self, Place};
 use super::raft::hand_over;
 use super::rebuild::{self, NOTE};
-use crate::config::Config;
-use crate::log::LogError;
-use crate::maintenance::{corruption, scrub};
-use crate::mvcc::Store;
-use crate::service::{Node, others_are_quorum};
-use crate::storage::StorageError;
-use crate::tls::Credentials;
 
 /// How often a member with damaged data looks whether the others can do without it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,9 +74,9 @@ pub(super) fn open(config: &Config) -> anyhow::Result<(Place, DataDir)> {
              started with, and start it again"
         ));
     }
-    crate::warn!("the data is damaged, and is taken from the other members", error = format!("{error:#}"));
+    warn!("the data is damaged, and is taken from the other members", error = format!("{error:#}"));
     let member = rebuild::rebuild(config)?;
-    crate::info!("this member has a new id", "local-member-id" = member.to_string());
+    info!("this member has a new id", "local-member-id" = member.to_string());
     open_once(config)
 }
 
@@ -88,7 +89,7 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     let note = note_path(&config.member.data_dir);
     match fs::read_to_string(&note) {
         // Then nobody else has the data.
-        Ok(text) if config.cluster.force_new => crate::warn!("the data is damaged", damage = text.trim()),
+        Ok(text) if config.cluster.force_new => warn!("the data is damaged", damage = text.trim()),
         Ok(text) => return Err(Damage(format!("{}: {}", note.display(), text.trim())).into()),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) if error.kind() == ErrorKind::NotADirectory => {}
@@ -158,13 +159,13 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>, credentials: Credenti
         // Without this member the others could neither serve nor take it in anew.
         while !others_are_quorum(&node) && !is_replaced() {
             if node.members.list().len() < 2 {
-                return crate::error!(
+                return error!(
                     "the data is damaged, and nobody else has it: restore a backup",
                     error = error.to_string()
                 );
             }
             if !std::mem::replace(&mut is_told, true) {
-                crate::error!(
+                error!(
                     "the data is damaged; the member ends, and is to be given that of the others, once they are a quorum \
                      without it: start those that are down, or add one",
                     error = error.to_string()
@@ -178,10 +179,7 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>, credentials: Credenti
         }
         note(&data_dir, &error.to_string());
         hand_over(&node);
-        crate::fatal!(
-            "the data is damaged; the member ends, and is to be given that of the others",
-            error = error.to_string()
-        )
+        fatal!("the data is damaged; the member ends, and is to be given that of the others", error = error.to_string())
     };
     scrub::start(scrub::Parts { store, found: Box::new(found) })
 }
@@ -203,8 +201,8 @@ pub(super) fn end_if_opening(panic: &str) {
         }
         false => "--initial-cluster names no other member that may have the data: name them, or restore a backup",
     };
-    crate::trace::flush();
+    kuorum_base::trace::flush();
     let line = format!("kuorum: {}: {found}; {advice}", opening.data_dir.display());
-    writeln!(io::stderr(), "{}", crate::trace::escaped(&line)).ok();
+    writeln!(io::stderr(), "{}", kuorum_base::trace::escaped(&line)).ok();
     std::process::exit(1);
 }

@@ -23,19 +23,20 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::warn;
+use kuorum_config::{Config, Url};
+use kuorum_raft::catch_up;
+use kuorum_state::cluster::{self, ClusterId, FOUNDING_TERM, Identity, Member, MemberId, Members, founding_entries};
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
+use kuorum_store::storage::{self, Storage};
+use kuorum_wal::{
+    Disk, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark,
+};
 
 use super::current::{self, Current};
 use super::{backups, damage, discovery, join, move_in, predecessor, rebuild, recovery, restore};
-use crate::catch_up;
-use crate::clock::Stopwatch;
-use crate::cluster::{self, ClusterId, FOUNDING_TERM, Identity, Member, MemberId, Members, founding_entries};
-use crate::config::{Config, Url};
-use crate::log::{
-    Disk, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark,
-};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
-use crate::storage::{self, Storage};
 
 /// Where a member keeps certificates that it has made itself.
 const SELF_SIGNED_DIR: &str = "fixtures";
@@ -79,7 +80,7 @@ pub(super) fn has_log(wal_dir: &Path) -> anyhow::Result<bool> {
 pub(super) fn remove_log(wal_dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(wal_dir)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "wal") || path.ends_with(crate::log::TMP_NAME) {
+        if path.extension().is_some_and(|extension| extension == "wal") || path.ends_with(kuorum_wal::TMP_NAME) {
             fs::remove_file(path)?;
         }
     }
@@ -258,10 +259,7 @@ fn go_on_alone(own: MemberId, members: &Members, writer: &mut Writer, applied: A
             writer.sys_put(name, row);
         }
         writer.commit(applied)?;
-        crate::warn!(
-            "forgot all other members; this one is a cluster of its own now",
-            "local-member-id" = own.to_string()
-        );
+        warn!("forgot all other members; this one is a cluster of its own now", "local-member-id" = own.to_string());
     }
     Ok(())
 }
@@ -339,7 +337,7 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
             other.id
         );
     }
-    crate::warn!(
+    warn!(
         "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. Where members have \
          changed places, give one of them an unused URL first",
         "initial-advertise-peer-urls" = advertised.join(","),
@@ -395,7 +393,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
         (recovered.entries, recovered.hard_state) = recovery::found_log(&mut log, &founders).with_context(place)?;
     }
     if let Some(torn) = &recovered.torn_tail {
-        crate::warn!(
+        warn!(
             "cut an unfinished write off the end of the log",
             segment = torn.file,
             offset = torn.offset,
@@ -404,7 +402,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
         );
     }
     for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ASIDE)) {
-        crate::warn!("found a file that is no segment of the log; it is left alone", path = wal_dir.join(name));
+        warn!("found a file that is no segment of the log; it is left alone", path = wal_dir.join(name));
     }
     Ok((log, recovered))
 }
@@ -494,7 +492,7 @@ fn warn_of_foreign_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow:
     for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let name = entry.with_context(|| dir.display().to_string())?.file_name();
         if !name.to_str().is_some_and(is_known) {
-            crate::warn!(
+            warn!(
                 "found a file that is not part of the data directory; it is left alone",
                 path = dir.join(&name).display().to_string()
             );
@@ -505,8 +503,9 @@ fn warn_of_foreign_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow:
 
 #[cfg(test)]
 mod tests {
+    use crate::server::tests::config;
+
     use super::*;
-    use crate::config::tests::config;
 
     #[test]
     fn a_member_whose_address_another_had_starts_and_the_directory_of_another_does_not() {

@@ -14,9 +14,10 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use anyhow::Context as _;
+use kuorum_base::{info, warn};
+use kuorum_config::{self as config, Config, Discovery};
 
 use super::data_dir::{has_log, identity_from_flags};
-use crate::config::{self, Config, Discovery};
 
 const FILE: &str = "discovered";
 const TEMPORARY: &str = "discovered.tmp";
@@ -42,10 +43,7 @@ pub(super) fn with_members(config: &Config, member_dir: &Path) -> anyhow::Result
                 None => config.member.wal_dir(),
             };
             if has_log(&wal_dir).with_context(|| wal_dir.display().to_string())? {
-                crate::warn!(
-                    "discovery is ignored since the member has a log",
-                    "wal-dir" = wal_dir.display().to_string()
-                );
+                warn!("discovery is ignored since the member has a log", "wal-dir" = wal_dir.display().to_string());
                 return Ok(config);
             }
             let members = find(&config, discovery)?;
@@ -68,7 +66,7 @@ fn find(config: &Config, discovery: &Discovery) -> anyhow::Result<String> {
             runtime.block_on(registry::join(registry, identity_from_flags(config).member_id, &own.join(",")))?
         }
     };
-    crate::info!("discovery found the members of the cluster", "initial-cluster" = members);
+    info!("discovery found the members of the cluster", "initial-cluster" = members);
     Ok(members)
 }
 

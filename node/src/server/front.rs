@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_api::audit::Audit;
+use kuorum_api::rpc::{self, Bound, Opener, Serving};
+use kuorum_api::service::users::Users;
+use kuorum_api::service::{self, Node};
+use kuorum_base::{fatal, info};
+use kuorum_config::Config;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use kuorum_state::admission::Gate;
+use kuorum_state::auth::change::Ended;
+use kuorum_state::policy::plugins::TrustedKeys;
+use kuorum_state::refusal::Refusal;
 use tokio::sync::watch;
 
 use super::base::Base;
 use super::{signals, store};
-use crate::admission::Gate;
-use crate::audit::Audit;
-use crate::auth::change::Ended;
-use crate::config::Config;
-use crate::policy::plugins::TrustedKeys;
-use crate::refusal::Refusal;
-use crate::rpc::{self, Bound, Opener, Serving};
-use crate::service::users::Users;
-use crate::service::{self, Node};
 
 /// How long a start may wait for this member to lead and to apply what its log holds, before it says so and goes on
 /// waiting. Not a bound on the start itself: a long log takes the time it takes.
@@ -109,7 +110,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
                 if refusal == Refusal::Stopped || node.members.was_removed(node.facts.member_id) {
                     return;
                 }
-                crate::info!("still bringing the store up to date with the log", state = refusal.to_string());
+                info!("still bringing the store up to date with the log", state = refusal.to_string());
                 if node.consensus.status().leader.is_some() {
                     signals::tell_systemd(signals::MORE_TIME);
                 }
@@ -128,7 +129,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
     }
     let thread = std::thread::Builder::new().name("introduce".into()).spawn(introduction);
     if let Err(error) = thread {
-        crate::fatal!("the system gives no thread", error = error.to_string());
+        fatal!("the system gives no thread", error = error.to_string());
     }
 }
 

@@ -5,16 +5,17 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
+use kuorum_api::http::{CLUSTER_ID, HASH_KV};
+use kuorum_base::{info, warn};
+use kuorum_config::{Config, Url};
+use kuorum_maintenance::maintenance::corruption::{Finding, Others, Told, judge, told_of};
+use kuorum_net::tls::Credentials;
+use kuorum_state::cluster::{ClusterId, Member, MemberId, Members};
+use kuorum_store::mvcc::revision::Revision;
 use serde::Deserialize;
 
 use super::data_dir::DataDir;
 use super::{damage, join};
-use crate::cluster::{ClusterId, Member, MemberId, Members};
-use crate::config::{Config, Url};
-use crate::http::{CLUSTER_ID, HASH_KV};
-use crate::maintenance::corruption::{Finding, Others, Told, judge, told_of};
-use crate::mvcc::revision::Revision;
-use crate::tls::Credentials;
 
 /// How long members that run may take: they read their whole store.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -48,7 +49,7 @@ impl Others for OtherMembers {
         let ask = async |member: Member| {
             let answer = tokio::time::timeout(self.patience, self.ask_one(&member, revision)).await;
             let told = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
-                crate::warn!(
+                warn!(
                     "failed hash kv request",
                     "remote-peer-id" = member.id.to_string(),
                     "requested-revision" = revision.0,
@@ -116,7 +117,7 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
         return Ok(());
     }
-    crate::info!("starting initial corruption check", "local-member-id" = own.to_string(), timeout = patience);
+    info!("starting initial corruption check", "local-member-id" = own.to_string(), timeout = patience);
     let told = match data.store.hash(0) {
         Ok(hash) => Told::Hash { hash: hash.hash, compacted: hash.compact_revision },
         Err(error) => told_of(&error),
@@ -141,6 +142,6 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
         ),
         Finding::Agree { .. } | Finding::Wrong(_) => {}
     }
-    crate::info!("initial corruption checking passed; no corruption", "local-member-id" = own.to_string());
+    info!("initial corruption checking passed; no corruption", "local-member-id" = own.to_string());
     Ok(())
 }

@@ -12,6 +12,12 @@ use axum::http::{Request, Response, StatusCode};
 use futures::future::select_ok;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use kuorum_api::http::{CLUSTER_ID, REPLACE, Replacement};
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::warn;
+use kuorum_config::{Config, Scheme, Url};
+use kuorum_net::tls::{self, Credentials};
+use kuorum_state::cluster::{ClusterId, Identity, MemberId};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
@@ -19,11 +25,6 @@ use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
 use super::rebuild::Begun;
-use crate::clock::Stopwatch;
-use crate::cluster::{ClusterId, Identity, MemberId};
-use crate::config::{Config, Scheme, Url};
-use crate::http::{CLUSTER_ID, REPLACE, Replacement};
-use crate::tls::{self, Credentials};
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 const PATIENCE_TO_JOIN: Duration = Duration::from_secs(10);
@@ -200,7 +201,7 @@ pub(super) fn lead_to_same_places(one: &[Url], other: &[Url]) -> bool {
         let is_unknown = |url: &&Url| url.port() != 0 && addresses(url).is_empty();
         let Some(unknown) = one.iter().chain(other).find(is_unknown) else { return false };
         // The words are etcd's.
-        crate::warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
+        warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
         std::thread::sleep(NAMED_PAUSE);
     }
     false
@@ -373,10 +374,11 @@ async fn replace(
 
 #[cfg(test)]
 mod tests {
+    use crate::server::tests::config;
+    use kuorum_config::SecurityConfig;
+
     use super::super::data_dir;
     use super::*;
-    use crate::config::SecurityConfig;
-    use crate::config::tests::config;
 
     #[test]
     fn a_member_is_found_by_where_it_is() {

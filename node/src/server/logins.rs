@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-
-use crate::auth::token::Tokens;
-use crate::config::TokenConfig;
-use crate::files;
-use crate::service::jwt::Jwt;
-use crate::service::users::Logins;
+use kuorum_api::service::jwt::Jwt;
+use kuorum_api::service::users::Logins;
+use kuorum_base::files;
+use kuorum_config::TokenConfig;
+use kuorum_state::auth::token::Tokens;
 
 pub(super) fn of(config: &TokenConfig) -> anyhow::Result<Logins> {
     match config {

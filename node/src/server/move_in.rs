@@ -19,10 +19,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use kuorum_base::info;
+use kuorum_config::Config;
 use rustix::fs::{Access, access};
 
 use super::{current, data_dir, predecessor, rebuild, restore};
-use crate::config::Config;
 
 /// The name of the directories that keep etcd's files.
 pub(super) const ASIDE: &str = "before-takeover";
@@ -106,7 +107,7 @@ impl Move {
         self.remove_source();
         let kept = [&self.to, &self.to_wal].map(|dir| dir.join(ASIDE));
         let kept: Vec<String> = kept.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect();
-        crate::info!(
+        info!(
             "moved the data into `member`; etcd's old files are needed only to go back to it",
             from = self.from.display().to_string(),
             "old-files" = kept.join(",")

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_config::PluginConfig;
+use kuorum_maintenance::maintenance::preparation;
+use kuorum_maintenance::roster::reader::Reader;
+use kuorum_plugin_host::Outside;
+use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
 
 use super::base::Base;
 use super::trusted_keys;
-use crate::config::PluginConfig;
-use crate::maintenance::preparation;
-use crate::plugin::Outside;
-use crate::policy::plugins::TrustedKeys;
-use crate::roster::reader::Reader;
 
 /// The files that the configuration names for plugins, as they are at the start.
 pub(super) struct Rules {

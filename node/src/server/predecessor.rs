@@ -18,16 +18,17 @@ use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use kuorum_base::{info, warn};
+use kuorum_config::{Config, Predecessor};
+use kuorum_maintenance::snapshot::{self, DATABASE, Incoming, Restored, Stopped, Unfit};
+use kuorum_state::cluster::{ClusterId, Identity, MemberId};
+use kuorum_store::mvcc::AppliedMark;
+use kuorum_wal::{HardState, Recovered};
 
 use super::damage::Damage;
 use super::move_in::{self, Move};
 use super::restore::{self, Beginning, Source};
 use super::{current, data_dir, rebuild};
-use crate::cluster::{ClusterId, Identity, MemberId};
-use crate::config::{Config, Predecessor};
-use crate::log::{HardState, Recovered};
-use crate::mvcc::AppliedMark;
-use crate::snapshot::{self, DATABASE, Incoming, Restored, Stopped, Unfit};
 
 /// The name of a data directory of Kuorum beside `member`.
 pub(super) const DIR: &str = "kuorum";
@@ -96,7 +97,7 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
         return Ok(place);
     }
     if !moving.is_possible() {
-        crate::warn!(
+        warn!(
             "the data can't be moved into `member`, which is on another file system or not writable; tools that copy, delete or \
              replace `member` do not reach it",
             path = member_dir.display().to_string()
@@ -258,7 +259,7 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::
             database.display()
         );
     }
-    crate::info!(
+    info!(
         "taking over the data of etcd",
         path = database.display().to_string(),
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
@@ -272,7 +273,7 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::
     let (identity, applied) = (beginning.identity, beginning.applied);
     let source = Source { incoming, name: &database, bump_revision: 0 };
     let Restored { revision, compacted, keys, hash, .. } = restore::make(config, source, beginning, member_dir)?;
-    crate::info!(
+    info!(
         "took over the data of etcd",
         path = place(),
         "local-member-id" = identity.member_id.to_string(),
@@ -372,10 +373,7 @@ fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
             "{path}: this member has data here, and --restore-from names other data: leave that flag out, or remove this directory"
         );
     }
-    crate::warn!(
-        "`member` has no data, but this member has some in another directory, and goes on with that",
-        path = path
-    );
+    warn!("`member` has no data, but this member has some in another directory, and goes on with that", path = path);
     Ok(())
 }
 

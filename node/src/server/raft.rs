@@ -4,28 +4,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use kuorum_api::rpc;
+use kuorum_api::service::Node;
+use kuorum_api::service::leader::Questions;
+use kuorum_base::clock::unix_ms;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::{fatal, info, warn};
+use kuorum_config::Config;
+use kuorum_net::tls::Credentials;
+use kuorum_raft::apply_thread;
+use kuorum_raft::catch_up;
+use kuorum_raft::consensus::answers::{Delivery, PostOffice};
+use kuorum_raft::consensus::driver::{self, Driver};
+use kuorum_raft::consensus::event::Event;
+use kuorum_raft::consensus::handle::Shared;
+use kuorum_raft::consensus::inlet::Inlet;
+use kuorum_raft::consensus::{Handle, runner};
+use kuorum_raft::transport::{Own, Peers};
+use kuorum_state::apply;
+use kuorum_store::mvcc::AppliedMark;
+use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;
 
 use super::base::Base;
 use super::data_dir::DataDir;
 use super::recovery;
-use crate::apply_thread;
-use crate::clock::unix_ms;
-use crate::config::Config;
-use crate::consensus::answers::{Delivery, PostOffice};
-use crate::consensus::driver::{self, Driver};
-use crate::consensus::event::Event;
-use crate::consensus::handle::Shared;
-use crate::consensus::inlet::Inlet;
-use crate::consensus::{Handle, runner};
-use crate::inbox::Inbox;
-use crate::log::{Index, Log, Recovered};
-use crate::mvcc::AppliedMark;
-use crate::service::Node;
-use crate::service::leader::Questions;
-use crate::tls::Credentials;
-use crate::transport::{Own, Peers};
-use crate::{apply, catch_up, rpc};
 
 /// How long a leader that stops waits for another to lead.
 const HAND_OVER_PATIENCE: Duration = Duration::from_millis(500);
@@ -126,7 +129,7 @@ fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) ->
     let mark = (recovered.snapshot.term, recovered.snapshot.index);
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
     // Where most members are lost, operators compare by this who has the most.
-    crate::info!(
+    info!(
         "the data of this member goes as far as this",
         "last-term" = term.get(),
         "last-index" = index.get(),
@@ -157,13 +160,10 @@ pub(super) fn members_changed(base: &Base) -> (Box<dyn Fn() + Send>, Arc<Notify>
     let departs = Arc::clone(&departed);
     let changed = move || {
         if let Err(error) = peers.follow_members() {
-            crate::fatal!("the system gives no thread", error = error.to_string());
+            fatal!("the system gives no thread", error = error.to_string());
         }
         if members.was_removed(own) {
-            crate::warn!(
-                "the member has been permanently removed from the cluster",
-                "local-member-id" = own.to_string()
-            );
+            warn!("the member has been permanently removed from the cluster", "local-member-id" = own.to_string());
             departs.notify_one();
         }
     };
@@ -177,8 +177,8 @@ pub(super) fn hand_over(node: &Node) {
         return;
     }
     match node.consensus.transfer_and_wait(None, HAND_OVER_PATIENCE) {
-        Ok(_) => crate::info!("leadership transfer succeeded"),
-        Err(refusal) => crate::warn!("leadership transfer failed", error = refusal.to_string()),
+        Ok(_) => info!("leadership transfer succeeded"),
+        Err(refusal) => warn!("leadership transfer failed", error = refusal.to_string()),
     }
 }
 
@@ -191,5 +191,5 @@ pub(super) fn leave(node: &Node, patience: Duration) {
         }
         std::thread::sleep(LEAVE_POLL);
     }
-    crate::warn!("no other member leads yet; this one stops all the same, since it was removed");
+    warn!("no other member leads yet; this one stops all the same, since it was removed");
 }

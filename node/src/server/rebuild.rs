@@ -21,12 +21,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use kuorum_base::warn;
+use kuorum_config::Config;
+use kuorum_state::cluster::{Identity, MemberId};
+use kuorum_wal::{FileDisk, Log, LogOptions, Metadata};
 use rustix::process::geteuid;
 
 use super::{damage, data_dir, discovery, join, predecessor, restore};
-use crate::cluster::{Identity, MemberId};
-use crate::config::Config;
-use crate::log::{FileDisk, Log, LogOptions, Metadata};
 
 pub(super) const PLAN: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
@@ -186,16 +187,17 @@ fn give_to_owner(config: &Config, member_dir: &Path) {
     for path in dirs.into_iter().chain(segments) {
         let is_roots = fs::symlink_metadata(&path).is_ok_and(|found| !found.is_symlink() && found.uid() == 0);
         if is_roots && let Err(error) = lchown(&path, Some(owner.uid()), Some(owner.gid())) {
-            crate::warn!("a file of root stays", path = path.display().to_string(), error = error.to_string());
+            warn!("a file of root stays", path = path.display().to_string(), error = error.to_string());
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::server::tests;
+    use kuorum_state::cluster::ClusterId;
+
     use super::*;
-    use crate::cluster::ClusterId;
-    use crate::config::tests;
 
     fn config(dir: &Path) -> Config {
         tests::config(&["--data-dir", dir.to_str().unwrap()])

@@ -6,13 +6,12 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-
-use crate::cluster::{self, FOUNDING_TERM, Identity, Member, Members, founding_entries};
-use crate::consensus::driver::{Driver, Options};
-use crate::consensus::tail::Tail;
-use crate::log::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
-use crate::mvcc::{AppliedMark, Store, Writer};
-use crate::storage::StorageError;
+use kuorum_raft::consensus::driver::{Driver, Options};
+use kuorum_raft::consensus::tail::Tail;
+use kuorum_state::cluster::{self, FOUNDING_TERM, Identity, Member, Members, founding_entries};
+use kuorum_store::mvcc::{AppliedMark, Store, Writer};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
 
 /// Opens the log that leads on from a store. `mark` is the entry that the store stands for, if it came from another member.
 pub(crate) fn open_log(

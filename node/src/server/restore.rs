@@ -18,20 +18,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use kuorum_base::clock::date;
+use kuorum_base::{info, warn};
+use kuorum_config::age::Keys;
+use kuorum_config::{Config, RestoreConfig};
+use kuorum_maintenance::backup::{self, Moment, Wanted};
+use kuorum_maintenance::snapshot::{Incoming, Owner, Restored};
+use kuorum_state::cluster::{ClusterId, Identity, Members, RESTORED_TERM};
+use kuorum_state::lease;
+use kuorum_store::mvcc::{AppliedMark, MvccOptions};
+use kuorum_store::{sorted, storage};
+use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
 
 use super::damage::Damage;
 use super::data_dir::{self, STORE_HALF_MADE};
 use super::{backups, current, join, predecessor};
-use crate::age::Keys;
-use crate::backup::{self, Moment, Wanted};
-use crate::clock::date;
-use crate::cluster::{ClusterId, Identity, Members, RESTORED_TERM};
-use crate::config::{Config, RestoreConfig};
-use crate::lease;
-use crate::log::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
-use crate::mvcc::{AppliedMark, MvccOptions};
-use crate::snapshot::{Incoming, Owner, Restored};
-use crate::{sorted, storage};
 
 pub(super) const MARK: &str = "restoring";
 /// How many entries are written to a new log at once.
@@ -183,7 +184,7 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
         return Err(Damage(format!("{data} has no data, and {log} has a member's log: {advice}")).into());
     }
     match &config.restore {
-        Some(from) if has_data => crate::info!(
+        Some(from) if has_data => info!(
             "the data directory is in use already; the snapshot is not looked at",
             "restore-from" = from.file.display().to_string()
         ),
@@ -202,7 +203,7 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
     // Best effort: the next start finds the mark.
     let restored = restored.inspect_err(|_| drop(clear(member_dir, &config.member.wal_dir())))?;
     let Restored { revision, compacted, keys, hash, .. } = restored;
-    crate::info!(
+    info!(
         "restored snapshot",
         path = from.file.display().to_string(),
         revision = revision.0,
@@ -214,7 +215,7 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
         report = restored.report().join(" ")
     );
     if restored.is_partial {
-        crate::warn!("the backups may lack changes of users, leases and alarms at the restored revision");
+        warn!("the backups may lack changes of users, leases and alarms at the restored revision");
     }
     Ok(())
 }
@@ -366,7 +367,7 @@ mod tests {
         let is_taken = |entries: &[&str]| {
             let dir = tempfile::tempdir().unwrap();
             entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());
-            check_is_new(&crate::config::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
+            check_is_new(&crate::server::tests::config(&["--data-dir", dir.path().to_str().unwrap()])).is_ok()
         };
         assert!(
             is_taken(&["member"])

@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use kuorum_api::audit::Audit;
+use kuorum_base::{info, warn};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
-
-use crate::audit::Audit;
 
 /// Begins to listen. Until [`Signals::wait`] is called, a signal to stop ends the process at once.
 ///
@@ -41,10 +41,8 @@ pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
         let is_starting = || !has_started.load(Ordering::Acquire);
         let ask_to_stop = |name| {
             if is_starting() {
-                crate::info!(
-                    "received a signal while starting; the process ends, and the next start goes on from here"
-                );
-                crate::trace::flush();
+                info!("received a signal while starting; the process ends, and the next start goes on from here");
+                kuorum_base::trace::flush();
                 std::process::exit(0);
             }
             // The member may be stopping already.
@@ -98,6 +96,6 @@ pub(super) fn tell_systemd(state: &str) {
     };
     let said = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = said {
-        crate::warn!("systemd can't be told how the start goes", error = error.to_string());
+        warn!("systemd can't be told how the start goes", error = error.to_string());
     }
 }

@@ -5,20 +5,21 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
+use kuorum_api::rpc;
+use kuorum_base::{fatal, info};
+use kuorum_config::Config;
+use kuorum_maintenance::maintenance::{Upkeep, disk};
+use kuorum_raft::apply_thread;
+use kuorum_raft::catch_up;
+use kuorum_raft::consensus::answers::Delivery;
+use kuorum_state::apply::{self, Applier, Compactions};
+use kuorum_state::watch::{self, Hub};
+use kuorum_store::mvcc::{AppliedMark, CurrentStore, Store, Writer};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::Index;
 
 use super::base::Base;
 use super::{current, damage, join};
-use crate::apply::{self, Applier, Compactions};
-use crate::apply_thread;
-use crate::catch_up;
-use crate::config::Config;
-use crate::consensus::answers::Delivery;
-use crate::log::Index;
-use crate::maintenance::{Upkeep, disk};
-use crate::mvcc::{AppliedMark, CurrentStore, Store, Writer};
-use crate::rpc;
-use crate::storage::StorageError;
-use crate::watch::{self, Hub};
 
 /// How long a stop waits for work on the disk that is under way, such as a compaction. Cut short it is taken up again
 /// at the next start.
@@ -152,14 +153,11 @@ fn install(
 ) -> Box<dyn FnMut(Index) -> apply_thread::Installed + Send> {
     Box::new(move |index| {
         let Some(arrival) = snapshots.take(index) else {
-            crate::fatal!("the rows that were to take the store's place are not there; a restart asks for them again");
+            fatal!("the rows that were to take the store's place are not there; a restart asks for them again");
         };
         let catch_up::Arrival { mark, name: new_name, store, writer, applied } = arrival;
         if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
-            crate::fatal!(
-                "the store in use can't be named; a restart asks for the rows again",
-                error = error.to_string()
-            );
+            fatal!("the store in use can't be named; a restart asks for the rows again", error = error.to_string());
         }
         let old_name = std::mem::replace(&mut name, new_name);
         let (current, member_dir, shown) = (current.clone(), member_dir.clone(), store.clone());
@@ -181,7 +179,7 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
         // What can't be removed now is removed at the next start.
         let dump = member_dir.join(catch_up::index_dump(&name));
         if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(dump)).is_err() {
-            crate::info!("what is left of the store before is removed at the next start", store = name);
+            info!("what is left of the store before is removed at the next start", store = name);
         }
     };
     // Without a thread it stays until the next start.

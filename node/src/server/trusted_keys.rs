@@ -4,9 +4,8 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
-
-use crate::files;
-use crate::policy::plugins::{TrustedKeys, keys_of_pem};
+use kuorum_base::files;
+use kuorum_state::policy::plugins::{TrustedKeys, keys_of_pem};
 
 pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<TrustedKeys> {
     let mut keys = Vec::new();

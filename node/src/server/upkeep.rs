@@ -3,14 +3,14 @@
 use std::thread::JoinHandle;
 
 use crossbeam_channel::Receiver;
+use kuorum_api::service::Node;
+use kuorum_base::clock::now_ms;
+use kuorum_config::{AutoCompaction, Config};
+use kuorum_maintenance::maintenance::{clock, planning, quota};
+use kuorum_state::policy::compaction::{Mode, Schedule};
 
 use super::base::Base;
 use super::join;
-use crate::clock::now_ms;
-use crate::config::{AutoCompaction, Config};
-use crate::maintenance::{clock, planning, quota};
-use crate::policy::compaction::{Mode, Schedule};
-use crate::service::Node;
 
 pub(super) struct Running {
     clock: JoinHandle<()>,

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::Reply;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{Index, LogEntry, Term};
 
-use crate::apply::Answer;
-use crate::apply::Reply;
-use crate::log::{Index, LogEntry, Term};
-use crate::refusal::Refusal;
 use crate::sim::history::{History, Outcome};
 use crate::sim::shown;
 
@@ -79,7 +79,7 @@ impl Checker {
 
     pub(super) fn committed(&mut self, member: u64, entry: &LogEntry, now_us: u64) -> Result<(), Violation> {
         self.history.commit(member, entry, now_us)?;
-        let number = crate::command::number(&entry.data).unwrap_or(0);
+        let number = kuorum_state::command::number(&entry.data).unwrap_or(0);
         if self.never_proposed.contains(&number) {
             return Err(format!("command {number} is committed, and its client was told that it was not proposed"));
         }
@@ -247,10 +247,10 @@ mod tests {
     use kuorum_proto::etcdserverpb::{
         DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, PutResponse, ResponseHeader,
     };
+    use kuorum_state::command::Command;
+    use kuorum_wal::EntryKind;
 
     use super::*;
-    use crate::command::Command;
-    use crate::log::EntryKind;
 
     const SECOND_US: u64 = 1_000_000;
 
@@ -259,7 +259,7 @@ mod tests {
             term: Term::new(1),
             index: Index::new(index),
             kind: EntryKind::Normal,
-            data: command.encode(number, crate::command::Judgement::default()),
+            data: command.encode(number, kuorum_state::command::Judgement::default()),
         }
     }
 

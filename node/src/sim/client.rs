@@ -6,15 +6,15 @@ use kuorum_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     ReadSetEntry, RequestOp, TxnRequest, compare, request_op,
 };
+use kuorum_state::admission::{Admitted, Gate, Write};
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::Reply;
+use kuorum_state::lease::{LeaseId, Renewal, seconds_lost};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::ReadError;
+use kuorum_store::mvcc::query::{self, RangeQuery};
+use kuorum_wal::Term;
 
-use crate::admission::{Admitted, Gate, Write};
-use crate::apply::Answer;
-use crate::apply::Reply;
-use crate::lease::{LeaseId, Renewal, seconds_lost};
-use crate::log::Term;
-use crate::mvcc::ReadError;
-use crate::mvcc::query::{self, RangeQuery};
-use crate::refusal::Refusal;
 use crate::sim::checker::{Checker, Read, Violation};
 use crate::sim::plan::Plan;
 use crate::sim::process::Process;
@@ -279,7 +279,7 @@ impl Client {
         let answer = match answer {
             // Much may have happened since it was carried out.
             Ok(Reply::Unread(unread)) => Ok(unread
-                .read(&mut crate::mvcc::Meter::UNBOUNDED.clone())
+                .read(&mut kuorum_store::mvcc::Meter::UNBOUNDED.clone())
                 .map_err(|error| format!("what a write showed is gone: {error}"))?),
             answer => answer,
         };

@@ -1,6 +1,7 @@
 //! What goes wrong, and when it is over.
 
-use crate::log::Term;
+use kuorum_wal::Term;
+
 use crate::sim::checker::Violation;
 use crate::sim::member::End;
 use crate::sim::world::{DEPART_POLL_US, Happening, World};

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{Compare, PutRequest, ReadSetEntry, RequestOp, TxnRequest, compare, request_op};
 use kuorum_proto::kuorum::v1::quota_command;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::command::{self, Command};
+use kuorum_wal::{Index, LogEntry};
 
-use crate::command::{self, Command};
-use crate::log::{Index, LogEntry};
 use crate::sim::policies::{Pairs, Policies};
 
 /// A change of one key.

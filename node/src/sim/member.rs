@@ -5,21 +5,22 @@
 
 use std::sync::Arc;
 
-use crate::alarm::Alarms;
-use crate::apply;
-use crate::cluster::{ClusterId, FOUNDING_TERM, Identity, Member as Listed, MemberId, Members};
-use crate::consensus::driver::Options;
-use crate::consensus::promise::Promise;
-use crate::lease::{self, Leases};
-use crate::log::{Disk, HardState, Index, Log, LogOptions, MemDisk, Metadata, Recovered, Term};
-use crate::mvcc::{AppliedMark, Store};
-use crate::policy::plugins::Registry;
+use kuorum_raft::consensus::driver::Options;
+use kuorum_raft::consensus::promise::Promise;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply;
+use kuorum_state::cluster::{ClusterId, FOUNDING_TERM, Identity, Member as Listed, MemberId, Members};
+use kuorum_state::lease::{self, Leases};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::{AppliedMark, Store};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::{Disk, HardState, Index, Log, LogOptions, MemDisk, Metadata, Recovered, Term};
+
 use crate::server::recovery;
 use crate::sim::plan::{ELECTION_TICKS, Plan, TICK_MS};
 use crate::sim::process::{Core, Process};
 use crate::sim::random::Random;
 use crate::sim::rows::{self, Directory};
-use crate::storage::StorageError;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0x5151);
 

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_raft::transport::Kind;
+
 use crate::sim::plan::Plan;
 use crate::sim::random::Random;
-use crate::transport::Kind;
 
 /// Delay of a frame on a good day, in microseconds.
 const DELAY_US: (u64, u64) = (100, 3_000);

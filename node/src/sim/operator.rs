@@ -6,10 +6,10 @@ use kuorum_proto::kuorum::v1::{
     PluginAck, PluginAcknowledge, PluginChunk, PluginLoad, PluginMode, PluginRevision, PluginRollback, PluginSetMode,
     PrefixLimit, QuotaDecision, plugin_command, quota_command,
 };
+use kuorum_state::admission::Gate;
+use kuorum_state::apply::Answer;
+use kuorum_state::cluster::{Change, Member, MemberId};
 
-use crate::admission::Gate;
-use crate::apply::Answer;
-use crate::cluster::{Change, Member, MemberId};
 use crate::sim::checker::{Checker, Violation};
 use crate::sim::client::Peer;
 use crate::sim::member::peer_urls;

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{PluginMode, PrefixLimit, QuotaDecision, plugin_command};
-
-use crate::cluster::Change;
+use kuorum_state::cluster::Change;
 
 /// Components that no revision refers to.
 const UNUSED_MAX: usize = 4;

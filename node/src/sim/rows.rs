@@ -4,15 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_raft::apply_thread::Installed;
+use kuorum_state::cluster::{self, Members};
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::{self, AppliedMark, CurrentStore, MvccOptions, Store, Writer};
+use kuorum_store::storage::memory::Memory;
+use kuorum_store::storage::{Row, Space, Storage, StorageError};
+use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
-
-use crate::apply_thread::Installed;
-use crate::cluster::{self, Members};
-use crate::log::{Index, SnapshotMark};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::{self, AppliedMark, CurrentStore, MvccOptions, Store, Writer};
-use crate::storage::memory::Memory;
-use crate::storage::{Row, Space, Storage, StorageError};
 
 /// Rows removed by a compaction in one batch: few, so that a crash meets a compaction half done.
 const COMPACTION_ROWS_MAX: usize = 5;

@@ -7,10 +7,10 @@ use kuorum_proto::etcdserverpb::{
     response_op,
 };
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::apply::Reply;
+use kuorum_state::command::Command;
+use kuorum_wal::Index;
 
-use crate::apply::Reply;
-use crate::command::Command;
-use crate::log::Index;
 use crate::sim::checker::{Violation, show};
 use crate::sim::history::History;
 

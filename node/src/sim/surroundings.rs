@@ -3,16 +3,17 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use crate::cluster::{MemberId, Members};
-use crate::consensus::effects::{Append, Committed, Message, SendSnapshot};
-use crate::consensus::event::Event;
-use crate::consensus::log_writer::{self, Job, LogWriter};
-use crate::consensus::older::Lacked;
-use crate::consensus::promise::Promise;
-use crate::consensus::round::{Frame, Outside};
-use crate::inbox::Inbox;
-use crate::log::{LogEntry, MemDisk, Reader};
-use crate::mvcc::CurrentStore;
+use kuorum_base::inbox::Inbox;
+use kuorum_raft::consensus::effects::{Append, Committed, Message, SendSnapshot};
+use kuorum_raft::consensus::event::Event;
+use kuorum_raft::consensus::log_writer::{self, Job, LogWriter};
+use kuorum_raft::consensus::older::Lacked;
+use kuorum_raft::consensus::promise::Promise;
+use kuorum_raft::consensus::round::{Frame, Outside};
+use kuorum_state::cluster::{MemberId, Members};
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_wal::{LogEntry, MemDisk, Reader};
+
 use crate::sim::random::Random;
 use crate::sim::rows::Shipment;
 

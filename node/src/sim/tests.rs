@@ -1,7 +1,8 @@
 //! The simulation at work, and the proof that it sees what is wrong.
 
+use kuorum_base::sabotage::{self, Sabotage};
+
 use super::*;
-use crate::sabotage::{self, Sabotage};
 
 /// Seeds that every change of the node has to pass.
 const SEEDS: u64 = 500;

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kuorum_proto::mvccpb::{Event, KeyValue, event::EventType};
+use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use crate::sim::checker::Violation;
 use crate::sim::client::{Peer, range};
 use crate::sim::history::{Change, History, is_in};
 use crate::sim::plan::Plan;
 use crate::sim::random::Random;
-use crate::watch::{WatchRequests, WatchResponses};
 
 const WATCHES_MAX: u64 = 3;
 
@@ -231,10 +231,10 @@ fn is_event_of(event: &Event, change: &Change) -> bool {
 #[cfg(test)]
 mod tests {
     use kuorum_proto::etcdserverpb::{PutRequest, ResponseHeader};
+    use kuorum_state::command::Command;
+    use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
     use super::*;
-    use crate::command::Command;
-    use crate::log::{EntryKind, Index, LogEntry, Term};
 
     /// Keys "a" and "b" in turn, at revisions 2 to 5.
     fn history() -> History {
@@ -246,7 +246,7 @@ mod tests {
                 term: Term::new(1),
                 index: Index::new(index),
                 kind: EntryKind::Normal,
-                data: put.encode(index, crate::command::Judgement::default()),
+                data: put.encode(index, kuorum_state::command::Judgement::default()),
             };
             history.commit(1, &entry, 0).unwrap();
         }

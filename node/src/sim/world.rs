@@ -7,13 +7,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::cluster::{self, Change, MemberId, founding_entries};
-use crate::command::Command;
-use crate::consensus::effects::SendSnapshot;
-use crate::consensus::log_writer::DISK_FULL_RETRY;
-use crate::consensus::round::Frame;
-use crate::log::{EntryKind, Index, LogEntry, Term};
-use crate::mvcc::Usage;
+use kuorum_raft::consensus::effects::SendSnapshot;
+use kuorum_raft::consensus::log_writer::DISK_FULL_RETRY;
+use kuorum_raft::consensus::round::Frame;
+use kuorum_raft::transport::Kind;
+use kuorum_state::cluster::{self, Change, MemberId, founding_entries};
+use kuorum_state::command::Command;
+use kuorum_store::mvcc::Usage;
+use kuorum_wal::{EntryKind, Index, LogEntry, Term};
+
 use crate::sim::checker::{Applied, Checker, Violation};
 use crate::sim::client::{self, Client, Peer};
 use crate::sim::faults::Fault;
@@ -26,7 +28,6 @@ use crate::sim::random::Random;
 use crate::sim::rows::Shipment;
 use crate::sim::surroundings::Done;
 use crate::sim::watching::Watcher;
-use crate::transport::Kind;
 
 /// How soon a thread that has work is awake, in microseconds.
 const WAKE_US: (u64, u64) = (10, 400);

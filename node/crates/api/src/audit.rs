@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use kuorum_base::clock::unix_ms;
+use kuorum_base::method::Method;
+use kuorum_base::{metrics, trace};
+use kuorum_config::{AuditConfig, AuditRule};
 use serde::Serialize;
 
-use crate::clock::unix_ms;
-use crate::config::{AuditConfig, AuditRule};
-use crate::method::Method;
-use crate::{metrics, trace};
 use request::Request;
 use writer::{Note, Output, Writer};
 
@@ -30,7 +30,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The way to the log. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Audit(Arc<Inner>);
+pub struct Audit(Arc<Inner>);
 
 struct Inner {
     rules: Vec<Rule>,
@@ -53,21 +53,21 @@ struct Rule {
 }
 
 /// A call that has ended, or a watch that has begun.
-pub(crate) struct Entry<'a> {
-    pub(crate) method: Method,
-    pub(crate) remote: SocketAddr,
-    pub(crate) user: Option<&'a str>,
+pub struct Entry<'a> {
+    pub method: Method,
+    pub remote: SocketAddr,
+    pub user: Option<&'a str>,
     /// The common name in the certificate of the client.
-    pub(crate) certificate: Option<&'a str>,
+    pub certificate: Option<&'a str>,
     /// The bytes of the request, or of the first message of a stream, or their beginning.
-    pub(crate) request: &'a [u8],
+    pub request: &'a [u8],
     /// Whether these are only the beginning.
-    pub(crate) is_cut: bool,
+    pub is_cut: bool,
     /// The name of a gRPC code.
-    pub(crate) code: &'a str,
+    pub code: &'a str,
     pub(crate) is_refused: bool,
     /// `None` for a watch that has begun.
-    pub(crate) took: Option<Duration>,
+    pub took: Option<Duration>,
 }
 
 #[derive(Serialize)]
@@ -91,7 +91,7 @@ impl Audit {
     ///
     /// # Errors
     /// A sentence that names the file, when it can't be written.
-    pub(crate) fn start(config: &AuditConfig) -> Result<Audit, String> {
+    pub fn start(config: &AuditConfig) -> Result<Audit, String> {
         let (notes, taken) = crossbeam_channel::unbounded();
         let counts = Arc::<Counts>::default();
         let output = Output::open(config.file.clone()).map_err(|error| {
@@ -105,7 +105,7 @@ impl Audit {
         Ok(Audit(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), notes, counts })))
     }
 
-    pub(crate) fn note(&self, entry: &Entry<'_>) {
+    pub fn note(&self, entry: &Entry<'_>) {
         let Inner { rules, notes, counts } = &*self.0;
         let mut fitting = rules.iter().filter(|rule| rule.fits(entry)).peekable();
         if !rules.is_empty() && fitting.peek().is_none() {
@@ -137,13 +137,13 @@ impl Audit {
     }
 
     /// Has the file opened anew, after it was given another name.
-    pub(crate) fn reopen(&self) {
+    pub fn reopen(&self) {
         // The thread ends with the process alone.
         self.0.notes.send(Note::Reopen).ok();
     }
 
     /// Waits until everything is written, but not for long.
-    pub(crate) fn finish(&self) {
+    pub fn finish(&self) {
         let (done, is_done) = crossbeam_channel::bounded(1);
         self.0.notes.send(Note::Finish(done)).ok();
         // A disk that hangs must not keep the member from stopping.
@@ -176,11 +176,11 @@ impl Rule {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_config::{self as config, Command};
     use kuorum_proto::etcdserverpb::PutRequest;
     use prost::Message as _;
 
     use super::*;
-    use crate::config::{self, Command};
 
     /// The methods and users of the calls that are noted under these rules.
     fn noted(rules: &str) -> Vec<String> {

@@ -4,8 +4,8 @@
 //! look in JSON.
 
 mod for_members;
-pub(crate) mod gateway;
-pub(crate) mod health;
+pub mod gateway;
+pub mod health;
 mod origin;
 mod profile;
 mod scrape;
@@ -24,19 +24,19 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use axum::middleware::{self, Next};
 use axum::routing::any;
+use kuorum_config::{ETCD_VERSION, HttpConfig};
+use kuorum_state::cluster::Members;
 use serde::Serialize;
 
 use self::origin::Origins;
-use crate::cluster::Members;
-use crate::config::{ETCD_VERSION, HttpConfig};
 use crate::service::Node;
 
-pub(crate) use self::for_members::{HASH_KV, REPLACE, Replacement};
-pub(crate) use self::origin::ForeignOrigin;
+pub use self::for_members::{HASH_KV, REPLACE, Replacement};
+pub use self::origin::ForeignOrigin;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
-pub(crate) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 
 /// Stands for every origin or host in the flags.
@@ -44,7 +44,7 @@ const ALL: &str = "*";
 
 /// Who may send requests, as the flags say.
 #[derive(Clone, Debug)]
-pub(crate) struct Access {
+pub struct Access {
     origins: Origins,
     hosts: BTreeSet<String>,
     profiles: bool,
@@ -185,7 +185,7 @@ fn clean(path: &str) -> String {
 
 /// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
-pub(crate) struct OverTls;
+pub struct OverTls;
 
 /// Keeps to --host-whitelist, against DNS rebinding (CVE-2018-5702), and adds the headers of CORS.
 async fn check_access(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response<Body> {
@@ -224,7 +224,7 @@ pub(crate) fn forbidden(foreign: &ForeignOrigin) -> Response<Body> {
 }
 
 /// Refuses a page because too many requests are under way.
-pub(crate) fn busy() -> Response<Body> {
+pub fn busy() -> Response<Body> {
     error(StatusCode::SERVICE_UNAVAILABLE, "Too Many Requests Under Way")
 }
 

@@ -31,22 +31,23 @@ mod shards;
 mod unfinished;
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) use inflow::fuzz;
+pub use inflow::fuzz;
 use std::time::Duration;
 
+use kuorum_config::Config;
+
 use crate::audit::Audit;
-use crate::config::Config;
 use crate::http;
 
-pub(crate) use self::listen::{Bound, bind};
-pub(crate) use self::shards::{Opener, Serving, serve, shards};
+pub use self::listen::{Bound, bind};
+pub use self::shards::{Opener, Serving, serve, shards};
 
 /// etcd's overhead over --max-request-bytes: what a gRPC message may be larger than the request in it.
-pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The settings for client connections.
 #[derive(Clone)]
-pub(crate) struct Options {
+pub struct Options {
     concurrent_streams_max: u32,
     keepalive_interval: Option<Duration>,
     keepalive_timeout: Duration,
@@ -63,7 +64,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) fn new(config: &Config, audit: Option<Audit>) -> Options {
+    pub fn new(config: &Config, audit: Option<Audit>) -> Options {
         Options {
             concurrent_streams_max: config.grpc.concurrent_streams_max,
             keepalive_interval: config.grpc.keepalive_interval,

@@ -14,107 +14,106 @@
 //!
 //! Nothing here keeps state of its own between two requests but open streams.
 
-pub(crate) mod auth;
-pub(crate) mod backup;
+pub mod auth;
+pub mod backup;
 pub(crate) mod caller;
-pub(crate) mod cluster;
-pub(crate) mod election;
+pub mod cluster;
+pub mod election;
 pub(crate) mod encoded;
-pub(crate) mod errands;
+pub mod errands;
 mod full_disk;
-pub(crate) mod health;
+pub mod health;
 mod judged;
-pub(crate) mod jwt;
-pub(crate) mod kv;
-pub(crate) mod lanes;
+pub mod jwt;
+pub mod kv;
+pub mod lanes;
 mod large_writes;
-pub(crate) mod leader;
-pub(crate) mod lease;
-pub(crate) mod lock;
+pub mod leader;
+pub mod lease;
+pub mod lock;
 mod long_answer;
-pub(crate) mod maintenance;
+pub mod maintenance;
 mod places;
-pub(crate) mod plugin;
-pub(crate) mod quota;
-pub(crate) mod range_answer;
+pub mod plugin;
+pub mod quota;
+pub mod range_answer;
 pub(crate) mod range_stream;
 mod reads;
-pub(crate) mod snapshot;
-pub(crate) mod status;
+pub mod snapshot;
+pub mod status;
 pub(crate) mod stream_rights;
 mod turns;
-pub(crate) mod users;
-pub(crate) mod watch;
+pub mod users;
+pub mod watch;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kuorum_base::budget::{Budget, Use};
+use kuorum_maintenance::maintenance::Upkeep;
+use kuorum_maintenance::roster::Roster;
 use kuorum_proto::etcdserverpb::ResponseHeader;
+use kuorum_raft::consensus;
+use kuorum_raft::transport::Peers;
+use kuorum_state::admission::{Gate, Limits};
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::{Facts, Members};
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::plugins::{Registry, TrustedKeys};
+use kuorum_state::refusal::Refusal;
+use kuorum_state::watch::Hub;
+use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, Sizes};
 
-use crate::admission::{Gate, Limits};
-use crate::alarm::Alarms;
-use crate::apply::Reply;
-use crate::budget::{Budget, Use};
-use crate::cluster::{Facts, Members};
-use crate::consensus;
-use crate::lease::Leases;
-use crate::maintenance::Upkeep;
-use crate::mvcc::{CurrentStore, KvHash, ReadError, Sizes};
-use crate::policy::plugins::{Registry, TrustedKeys};
-use crate::refusal::Refusal;
-use crate::roster::Roster;
-use crate::transport::Peers;
-use crate::watch::Hub;
-
-pub(crate) use self::cluster::{ChangeRules, Unreplaced, others_are_quorum, replace_member};
+pub use self::cluster::{ChangeRules, Unreplaced, others_are_quorum, replace_member};
 use self::judged::SlowLane;
-pub(crate) use self::lanes::Lanes;
-pub(crate) use self::large_writes::LargeWrites;
-pub(crate) use self::long_answer::Measures;
+pub use self::lanes::Lanes;
+pub use self::large_writes::LargeWrites;
+pub use self::long_answer::Measures;
 use self::places::Places;
-pub(crate) use self::snapshot::Snapshots;
-pub(crate) use self::turns::all_have_left;
+pub use self::snapshot::Snapshots;
+pub use self::turns::all_have_left;
 
 /// The things that handlers use. The process has one.
-pub(crate) struct Node {
-    pub(crate) limits: Limits,
-    pub(crate) rules: ChangeRules,
-    pub(crate) facts: Arc<Facts>,
-    pub(crate) consensus: consensus::Handle,
-    pub(crate) store: CurrentStore,
-    pub(crate) leases: Leases,
-    pub(crate) alarms: Alarms,
-    pub(crate) members: Members,
-    pub(crate) users: users::Users,
-    pub(crate) watch: Hub,
-    pub(crate) upkeep: Upkeep,
-    pub(crate) gate: Gate,
-    pub(crate) peers: Peers,
-    pub(crate) questions: leader::Questions,
-    pub(crate) errands: errands::Errands,
-    pub(crate) plugins: Registry,
-    pub(crate) backups: crate::backup::Handle,
+pub struct Node {
+    pub limits: Limits,
+    pub rules: ChangeRules,
+    pub facts: Arc<Facts>,
+    pub consensus: consensus::Handle,
+    pub store: CurrentStore,
+    pub leases: Leases,
+    pub alarms: Alarms,
+    pub members: Members,
+    pub users: users::Users,
+    pub watch: Hub,
+    pub upkeep: Upkeep,
+    pub gate: Gate,
+    pub peers: Peers,
+    pub questions: leader::Questions,
+    pub errands: errands::Errands,
+    pub plugins: Registry,
+    pub backups: kuorum_maintenance::backup::Handle,
     /// The plugins that this member asks.
-    pub(crate) roster: Roster,
+    pub roster: Roster,
     /// Room for what waits for clients to read it.
-    pub(crate) budget: Budget,
+    pub budget: Budget,
     /// Uploads that may be under way, each of which holds a piece of its component.
-    pub(crate) uploads: Places,
-    pub(crate) measures: Measures,
+    pub uploads: Places,
+    pub measures: Measures,
     /// Where reads are served that may take long.
-    pub(crate) lanes: Lanes,
-    pub(crate) snapshots: Snapshots,
+    pub lanes: Lanes,
+    pub snapshots: Snapshots,
     /// Where requests are judged that may take long.
-    pub(crate) slow_lane: SlowLane,
-    pub(crate) large_writes: LargeWrites,
+    pub slow_lane: SlowLane,
+    pub large_writes: LargeWrites,
     /// Whose signatures this member takes.
-    pub(crate) trusted_keys: TrustedKeys,
+    pub trusted_keys: TrustedKeys,
     /// Tells of each change of the plugins, and of each that became ready here.
-    pub(crate) plugins_changed: tokio::sync::watch::Receiver<()>,
+    pub plugins_changed: tokio::sync::watch::Receiver<()>,
     /// How long a request may take that waits for other members.
-    pub(crate) patience: Duration,
+    pub patience: Duration,
     /// Where this process' monotonic time starts.
-    pub(crate) started: Instant,
+    pub started: Instant,
 }
 
 /// Uploads of plugins under way at a time, each with a piece or two in memory.
@@ -123,7 +122,7 @@ const UPLOADS_MAX: usize = 16;
 const PROMOTION_HEARD_WITHIN: Duration = Duration::from_secs(1);
 
 /// Room for uploads.
-pub(crate) fn uploads() -> Places {
+pub fn uploads() -> Places {
     Places::new(UPLOADS_MAX)
 }
 
@@ -131,18 +130,18 @@ pub(crate) fn uploads() -> Places {
 ///
 /// # Errors
 /// When the system gives no thread.
-pub(crate) fn slow_lane(cores: u16) -> std::io::Result<SlowLane> {
+pub fn slow_lane(cores: u16) -> std::io::Result<SlowLane> {
     SlowLane::start(cores.into())
 }
 
 impl Node {
     /// The sizes of the store, with all that is in it.
-    pub(crate) fn sizes(&self) -> Sizes {
+    pub fn sizes(&self) -> Sizes {
         self.store.get().sizes().and(self.plugins.pieces_bytes())
     }
 
     /// Waits for room for an answer, as long as a request may take.
-    pub(crate) async fn room(&self, of: Use) -> Result<(), Refusal> {
+    pub async fn room(&self, of: Use) -> Result<(), Refusal> {
         if !self.budget.is_full(of) {
             return Ok(());
         }
@@ -160,7 +159,7 @@ impl Node {
         *header = Some(if revision == 0 { self.header() } else { self.facts.header(revision) });
     }
 
-    pub(crate) fn is_learner(&self) -> bool {
+    pub fn is_learner(&self) -> bool {
         self.members.is_learner(self.facts.member_id)
     }
 
@@ -187,7 +186,7 @@ impl Node {
     }
 
     /// The quota as Status and metrics show it; -1 when it is off, as in etcd.
-    pub(crate) fn quota_bytes(&self) -> i64 {
+    pub fn quota_bytes(&self) -> i64 {
         self.gate.quota_bytes().map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
     }
 }

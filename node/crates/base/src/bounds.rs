@@ -2,16 +2,16 @@
 
 /// The longest key that the store takes, in bytes. The engine's limit for a row's key is 64 KiB. That key holds the
 /// escaped key and a revision, and escaping doubles a zero byte.
-pub(crate) const KEY_BYTES_MAX: usize = 30 << 10;
+pub const KEY_BYTES_MAX: usize = 30 << 10;
 /// Servers that one revision may be granted to reach, and directories.
-pub(crate) const OUTSIDE_GRANTS_MAX: usize = 16;
+pub const OUTSIDE_GRANTS_MAX: usize = 16;
 /// Prefixes that may have a limit.
 pub(crate) const LIMITS_MAX: usize = 256;
 /// Bytes of a prefix that has a limit.
-pub(crate) const PREFIX_BYTES_MAX: usize = 1_024;
+pub const PREFIX_BYTES_MAX: usize = 1_024;
 
 /// Checks that limits are within their bounds. The error is a sentence.
-pub(crate) fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {
+pub fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {
     if prefixes.len() > LIMITS_MAX {
         return Err(format!("{} prefixes have limits, and {LIMITS_MAX} may", prefixes.len()));
     }

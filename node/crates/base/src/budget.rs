@@ -12,7 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 
 /// The purpose of held room. Later variants may fill the budget further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Use {
+pub enum Use {
     /// Watch events. Without room a watcher falls behind and catches up from the store later.
     Events,
     /// A large answer. It waits for room or is refused.
@@ -26,7 +26,7 @@ pub(crate) enum Use {
 
 /// The budget. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Budget(Arc<State>);
+pub struct Budget(Arc<State>);
 
 struct State {
     bytes_max: usize,
@@ -45,23 +45,23 @@ struct State {
 }
 
 impl Budget {
-    pub(crate) fn new(bytes_max: usize) -> Budget {
+    pub fn new(bytes_max: usize) -> Budget {
         let [held_bytes, waiting, shortages] = [const { AtomicUsize::new(0) }; 3];
         let [large, others, much] = [const { Notify::const_new() }; 3];
         let much_turn = Semaphore::new(1);
         Budget(Arc::new(State { bytes_max, held_bytes, waiting, large, others, much, much_turn, shortages }))
     }
 
-    pub(crate) fn bytes_max(&self) -> usize {
+    pub fn bytes_max(&self) -> usize {
         self.0.bytes_max
     }
 
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub fn held_bytes(&self) -> usize {
         self.0.held_bytes.load(SeqCst)
     }
 
     /// How many bytes may be held in all before this use finds no more room.
-    pub(crate) fn mark(&self, of: Use) -> usize {
+    pub fn mark(&self, of: Use) -> usize {
         match of {
             Use::Events => self.0.bytes_max / 2,
             Use::LargeAnswer => self.0.bytes_max / 4 * 3,
@@ -71,7 +71,7 @@ impl Budget {
     }
 
     /// Holds room if there is enough.
-    pub(crate) fn try_hold(&self, of: Use, bytes: usize) -> Option<Held> {
+    pub fn try_hold(&self, of: Use, bytes: usize) -> Option<Held> {
         let mark = self.mark(of);
         let fits = |held: usize| held.checked_add(bytes).filter(|sum| *sum <= mark);
         if self.0.held_bytes.fetch_update(SeqCst, SeqCst, fits).is_err() {
@@ -82,22 +82,22 @@ impl Budget {
     }
 
     /// Holds room for bytes that exist already, even past the budget.
-    pub(crate) fn hold(&self, bytes: usize) -> Held {
+    pub fn hold(&self, bytes: usize) -> Held {
         self.0.held_bytes.fetch_add(bytes, SeqCst);
         Held { budget: self.clone(), bytes }
     }
 
     /// Makes bytes that hold their room for as long as anybody has them.
-    pub(crate) fn count(&self, bytes: Bytes) -> Bytes {
+    pub fn count(&self, bytes: Bytes) -> Bytes {
         self.hold(bytes.len()).with(bytes)
     }
 
-    pub(crate) fn is_full(&self, of: Use) -> bool {
+    pub fn is_full(&self, of: Use) -> bool {
         self.held_bytes() >= self.mark(of)
     }
 
     /// Waits until there is any room for this use. Tasks are served in their order.
-    pub(crate) async fn wait_for_room(&self, of: Use) {
+    pub async fn wait_for_room(&self, of: Use) {
         if !self.is_full(of) {
             return;
         }
@@ -112,7 +112,7 @@ impl Budget {
 
     /// Waits until there is room for a large answer of this size, and holds it. Never returns for more than
     /// [`Use::LargeAnswer`] may fill.
-    pub(crate) async fn hold_large(&self, bytes: usize) -> Held {
+    pub async fn hold_large(&self, bytes: usize) -> Held {
         if let Some(held) = self.try_hold(Use::LargeAnswer, bytes) {
             return held;
         }
@@ -127,12 +127,12 @@ impl Budget {
     }
 
     /// How often a task found no room so far. Compare two values to learn whether room was short in between.
-    pub(crate) fn shortages(&self) -> usize {
+    pub fn shortages(&self) -> usize {
         self.0.shortages.load(SeqCst)
     }
 
     /// Whether somebody waits for room now.
-    pub(crate) fn is_waited_for(&self) -> bool {
+    pub fn is_waited_for(&self) -> bool {
         self.0.waiting.load(SeqCst) > 0
     }
 
@@ -179,30 +179,30 @@ impl Drop for Waiting<'_> {
 
 /// Held room in the budget. Dropping it frees the room.
 #[must_use]
-pub(crate) struct Held {
+pub struct Held {
     budget: Budget,
     bytes: usize,
 }
 
 impl Held {
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Ties the room to bytes, for as long as anybody has them.
-    pub(crate) fn with(self, bytes: Bytes) -> Bytes {
+    pub fn with(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted { bytes, _room: self })
     }
 
     /// Splits off a part of the room, or all of it if there is less.
-    pub(crate) fn split(&mut self, bytes: usize) -> Held {
+    pub fn split(&mut self, bytes: usize) -> Held {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Held { budget: self.budget.clone(), bytes }
     }
 
     /// Holds this many more bytes if there is room for them.
-    pub(crate) fn try_grow(&mut self, of: Use, bytes: usize) -> bool {
+    pub fn try_grow(&mut self, of: Use, bytes: usize) -> bool {
         let more = self.budget.try_hold(of, bytes);
         let grew = more.is_some();
         // `more` keeps no bytes, so dropping it frees nothing.

@@ -2,29 +2,29 @@
 //!
 //! The core reads neither. Threads read the time here and hand it in as `now_ms`.
 
-pub(crate) mod date;
-pub(crate) mod duration;
-pub(crate) mod rest;
+pub mod date;
+pub mod duration;
+pub mod rest;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Measures how long something takes, for metrics and patience alone.
 #[derive(Clone, Copy)]
-pub(crate) struct Stopwatch(Instant);
+pub struct Stopwatch(Instant);
 
 impl Stopwatch {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of metrics")]
-    pub(crate) fn start() -> Stopwatch {
+    pub fn start() -> Stopwatch {
         Stopwatch(Instant::now())
     }
 
-    pub(crate) fn elapsed(self) -> Duration {
+    pub fn elapsed(self) -> Duration {
         self.0.elapsed()
     }
 
     /// Returns the time since the start or the last call.
     #[expect(clippy::disallowed_methods, reason = "the clock seam of metrics")]
-    pub(crate) fn lap(&mut self) -> Duration {
+    pub fn lap(&mut self) -> Duration {
         let now = Instant::now();
         now - std::mem::replace(&mut self.0, now)
     }
@@ -32,12 +32,12 @@ impl Stopwatch {
 
 /// Milliseconds of monotonic time since the process started: the `now` that the core is handed.
 #[expect(clippy::disallowed_methods, reason = "the clock seam of leases and upkeep")]
-pub(crate) fn now_ms(started: Instant) -> u64 {
+pub fn now_ms(started: Instant) -> u64 {
     u64::try_from(Instant::now().duration_since(started).as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Milliseconds since 1970 by the machine's clock, for plugins, the timeline that they are shown, and terms that can't be.
 #[expect(clippy::disallowed_methods, reason = "the clock seam of the time of day")]
-pub(crate) fn unix_ms() -> u64 {
+pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -5,13 +5,13 @@
 //! less if they grow by [`unsynced`] and go by [`removal`]. What is not a write leaves [`room`] for writes. The system tells in files
 //! how much [`memory`] there is. [`text`] decodes what editors save, and [`json`] what people write.
 
-pub(crate) mod json;
-pub(crate) mod memory;
-pub(crate) mod named;
-pub(crate) mod removal;
-pub(crate) mod room;
-pub(crate) mod text;
-pub(crate) mod unsynced;
+pub mod json;
+pub mod memory;
+pub mod named;
+pub mod removal;
+pub mod room;
+pub mod text;
+pub mod unsynced;
 
 use std::io;
 
@@ -32,7 +32,7 @@ const CLIENT_PART: u64 = 4;
 const METRICS_FILES: Share = Share { part: 16, min: 8, max: 32 };
 
 /// Whether a disk, or a file system that compares checksums, can't give back what was written.
-pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
@@ -45,16 +45,16 @@ struct Share {
 
 /// The number of files for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Shares {
-    pub(crate) tables: usize,
-    pub(crate) peers: usize,
-    pub(crate) metrics: usize,
+pub struct Shares {
+    pub tables: usize,
+    pub peers: usize,
+    pub metrics: usize,
     /// All remaining files.
-    pub(crate) clients: usize,
+    pub clients: usize,
 }
 
 impl Shares {
-    pub(crate) fn of_this_process() -> Shares {
+    pub fn of_this_process() -> Shares {
         Shares::of(limit().unwrap_or(u64::MAX))
     }
 
@@ -71,13 +71,13 @@ impl Shares {
 }
 
 /// The number of files that this process may open. `None` without a limit.
-pub(crate) fn limit() -> Option<u64> {
+pub fn limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// Raises this process's file limit as far as the system allows. Go's runtime does the same for etcd. The usual limit
 /// of 1,024 is not meant for servers.
-pub(crate) fn raise_limit() {
+pub fn raise_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     // If the system refuses, the limit stays as it is, and the shares follow it.
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();

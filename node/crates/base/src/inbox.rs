@@ -18,7 +18,7 @@ const PEER_BYTES_MAX: usize = 64 << 20;
 /// log and apply threads are not counted, since each answers work that the raft thread itself gave out and bounds. What
 /// comes from other members waits at [`PEER_BYTES_MAX`].
 // A lock with a condition: std's channels can neither be drained in one step nor bound one kind of sender alone.
-pub(crate) struct Inbox<E> {
+pub struct Inbox<E> {
     state: Mutex<State<E>>,
     arrived: Condvar,
     taken: Condvar,
@@ -33,13 +33,13 @@ struct State<E> {
 }
 
 impl<E> Inbox<E> {
-    pub(crate) fn new() -> Inbox<E> {
+    pub fn new() -> Inbox<E> {
         let state = State { events: Vec::new(), clients: 0, client_bytes: 0, peer_bytes: 0, closed: false };
         Inbox { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new() }
     }
 
     /// Puts in a client's event with so many bytes of payload, or gives it back when a bound is reached.
-    pub(crate) fn offer(&self, event: E, bytes: usize) -> Result<(), E> {
+    pub fn offer(&self, event: E, bytes: usize) -> Result<(), E> {
         let mut state = self.state.lock();
         if state.clients >= CLIENT_EVENTS_MAX || state.client_bytes >= CLIENT_BYTES_MAX {
             return Err(event);
@@ -51,13 +51,13 @@ impl<E> Inbox<E> {
     }
 
     /// Puts in an event of the node's own threads.
-    pub(crate) fn push(&self, event: E) {
+    pub fn push(&self, event: E) {
         self.put(self.state.lock(), event);
     }
 
     /// Puts in an event from another member, which took so many bytes on the way. Waits while too much is here already;
     /// nothing is put in once the inbox is closed.
-    pub(crate) fn push_from_peer(&self, event: E, bytes: usize) {
+    pub fn push_from_peer(&self, event: E, bytes: usize) {
         let mut state = self.state.lock();
         self.taken.wait_while(&mut state, |state| state.peer_bytes > PEER_BYTES_MAX && !state.closed);
         if !state.closed {
@@ -67,7 +67,7 @@ impl<E> Inbox<E> {
     }
 
     /// Nobody will take what comes from other members any more.
-    pub(crate) fn close_to_peers(&self) {
+    pub fn close_to_peers(&self) {
         self.state.lock().closed = true;
         self.taken.notify_all();
     }
@@ -82,19 +82,19 @@ impl<E> Inbox<E> {
     }
 
     /// Waits up to `wait` for the first event, and leaves it in.
-    pub(crate) fn wait(&self, wait: Duration) {
+    pub fn wait(&self, wait: Duration) {
         let mut state = self.state.lock();
         if state.events.is_empty() {
             self.arrived.wait_for(&mut state, wait);
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.state.lock().events.is_empty()
     }
 
     /// Swaps everything that has arrived into `batch` (which must be empty), waiting up to `wait` for the first event.
-    pub(crate) fn take(&self, batch: &mut Vec<E>, wait: Duration) {
+    pub fn take(&self, batch: &mut Vec<E>, wait: Duration) {
         let mut state = self.state.lock();
         if state.events.is_empty() && !wait.is_zero() {
             self.arrived.wait_for(&mut state, wait);

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// How many messages a method takes and gives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
     Unary,
     /// Many requests, one answer.
     ClientStream,
@@ -18,7 +18,7 @@ pub(crate) enum Kind {
 /// A method that is served, if only to say that it is not in this release.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(crate) enum Method {
+pub enum Method {
     Range,
     Put,
     Txn,
@@ -88,7 +88,7 @@ pub(crate) enum Method {
 
 /// Who may call a method while authentication is on, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asker {
+pub enum Asker {
     /// Everybody may call it. The keys decide, or nothing needs to be hidden.
     Anybody,
     /// Every user with a name may call it.
@@ -171,7 +171,7 @@ const TABLE: [(Method, &str, Kind); 65] = {
 };
 
 impl Method {
-    pub(crate) const ALL: [Method; TABLE.len()] = {
+    pub const ALL: [Method; TABLE.len()] = {
         let mut all = [Method::Range; TABLE.len()];
         let mut number = 0;
         while number < TABLE.len() {
@@ -183,20 +183,20 @@ impl Method {
 
     /// The method with this path.
     // A scan of the table: a comparison of lengths settles most rows, and the methods called most stand first.
-    pub(crate) fn at(path: &str) -> Result<Method, NoMethod> {
+    pub fn at(path: &str) -> Result<Method, NoMethod> {
         TABLE.iter().find(|row| row.1 == path).map(|row| row.0).ok_or_else(|| NoMethod::at(path))
     }
 
     /// Its place in [`Method::ALL`].
-    pub(crate) fn number(self) -> usize {
+    pub fn number(self) -> usize {
         self as usize
     }
 
-    pub(crate) fn kind(self) -> Kind {
+    pub fn kind(self) -> Kind {
         TABLE[self.number()].2
     }
 
-    pub(crate) fn asker(self) -> Asker {
+    pub fn asker(self) -> Asker {
         match self {
             // The keys of a request or a lease decide.
             Method::Range
@@ -272,27 +272,27 @@ impl Method {
 
     /// Whether a learner serves it (etcd: isRPCSupportedForLearner): what a member says of itself, and reads that need no
     /// leader, which the handler tells from others.
-    pub(crate) fn is_for_learners(self) -> bool {
+    pub fn is_for_learners(self) -> bool {
         matches!(self, Method::Range | Method::Status | Method::Snapshot)
     }
 
     /// Whether it shows what the store holds, which a member with wrong data must not.
-    pub(crate) fn reads_keys(self) -> bool {
+    pub fn reads_keys(self) -> bool {
         matches!(self, Method::Range | Method::RangeStream | Method::Txn | Method::Watch | Method::Snapshot)
     }
 
     /// The service's full name.
-    pub(crate) fn service(self) -> &'static str {
+    pub fn service(self) -> &'static str {
         self.parts().0
     }
 
     /// The name within the service.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.parts().1
     }
 
     /// Whether somebody means it by this name: its own, that of its service, or its path.
-    pub(crate) fn is_called(self, name: &str) -> bool {
+    pub fn is_called(self, name: &str) -> bool {
         let (service, method) = self.parts();
         let short = service.rsplit('.').next().unwrap_or_default();
         [method, short, TABLE[self.number()].1].contains(&name)
@@ -309,7 +309,7 @@ fn split(path: &str) -> Option<(&str, &str)> {
 
 /// Why a path leads nowhere, in the words of grpc-go.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum NoMethod {
+pub enum NoMethod {
     Malformed(String),
     Service(String),
     Method { service: String, method: String },

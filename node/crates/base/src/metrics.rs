@@ -3,7 +3,7 @@
 //! This module owns every metric's name, help text and buckets. Names and buckets are those of a running etcd 3.7.3.
 //! All metrics are registered once, before the first request, so that each shows its zero. The counting code holds a
 //! handle and pays one atomic addition. Values that another module owns (revision, sizes, leader) are not kept twice.
-//! The scrape sets them, see [`crate::http`]. A metric is listed here only if something real moves it.
+//! The scrape sets them, see [`kuorum_api::http`]. A metric is listed here only if something real moves it.
 //!
 //! Counters cover the whole process, which is one member. Only this module and its children name the metrics crates.
 
@@ -22,30 +22,30 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use ::metrics::Counter;
-pub(crate) use backup::Backups;
-pub(crate) use group::{Client, ClientBuffer, Disk, Health, Lease, Mvcc, Server, Watch};
+pub use backup::Backups;
+pub use group::{Client, ClientBuffer, Disk, Health, Lease, Mvcc, Server, Watch};
 use latency::Latencies;
-pub(crate) use method::{CODES, MethodCounts};
+pub use method::{CODES, MethodCounts};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-pub(crate) use peer::{Peer, Transfers, Way};
-pub(crate) use plugin::{Calls, Plans, Plugin, Policies, UserKind, UserSeries, Verdicts};
-pub(crate) use process::threads::Threads;
-pub(crate) use window::{SLICE, Window};
+pub use peer::{Peer, Transfers, Way};
+pub use plugin::{Calls, Plans, Plugin, Policies, UserKind, UserSeries, Verdicts};
+pub use process::threads::Threads;
+pub use window::{SLICE, Window};
 
 use self::registrar::Registrar;
 
 /// All handles, grouped by the part of the node that moves them.
-pub(crate) struct Metrics {
-    pub(crate) server: Server,
-    pub(crate) mvcc: Mvcc,
-    pub(crate) lease: Lease,
-    pub(crate) watch: Watch,
-    pub(crate) disk: Disk,
-    pub(crate) client: Client,
-    pub(crate) health: Health,
-    pub(crate) methods: MethodCounts,
-    pub(crate) latencies: Latencies,
+pub struct Metrics {
+    pub server: Server,
+    pub mvcc: Mvcc,
+    pub lease: Lease,
+    pub watch: Watch,
+    pub disk: Disk,
+    pub client: Client,
+    pub health: Health,
+    pub methods: MethodCounts,
+    pub latencies: Latencies,
     /// The alarms that a scrape has shown. A lock, since scrapes may come at the same time.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     client_buffer: OnceLock<ClientBuffer>,
@@ -53,7 +53,7 @@ pub(crate) struct Metrics {
     policies: OnceLock<Policies>,
     backups: OnceLock<Backups>,
     plugin_names: plugin::Names,
-    pub(crate) recent: Recent,
+    pub recent: Recent,
     user_names: plugin::UserNames,
     registrar: Registrar,
     handle: PrometheusHandle,
@@ -62,21 +62,21 @@ pub(crate) struct Metrics {
 const CLUSTER_VERSION_HELP: &str = "1 for the version the cluster works at, 0 for those before.";
 
 /// The facts of this process. They appear as labels of a gauge that is always 1, or as a constant value.
-pub(crate) struct Identity<'a> {
+pub struct Identity<'a> {
     /// The version that clients see.
-    pub(crate) server_version: &'a str,
-    pub(crate) cluster_version: &'a str,
+    pub server_version: &'a str,
+    pub cluster_version: &'a str,
     /// The member's id in hexadecimal.
-    pub(crate) server_id: &'a str,
-    pub(crate) quota_bytes: i64,
+    pub server_id: &'a str,
+    pub quota_bytes: i64,
 }
 
 /// Figures of late, which policies get.
 #[derive(Default)]
-pub(crate) struct Recent {
+pub struct Recent {
     /// The times of writes by this member's clients, from the proposal to the answer.
-    pub(crate) writes: Window,
-    pub(crate) fsyncs: Window,
+    pub writes: Window,
+    pub fsyncs: Window,
     writes_per_s: AtomicU32,
     growth_bytes_per_s: AtomicI64,
     puts: AtomicU64,
@@ -84,35 +84,35 @@ pub(crate) struct Recent {
 
 impl Recent {
     /// Counts an applied write that needs space.
-    pub(crate) fn add_put(&self) {
+    pub fn add_put(&self) {
         self.puts.fetch_add(1, Ordering::Relaxed);
     }
 
     /// How many there were.
-    pub(crate) fn puts(&self) -> u64 {
+    pub fn puts(&self) -> u64 {
         self.puts.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_writes_per_s(&self, mean: u32) {
+    pub fn set_writes_per_s(&self, mean: u32) {
         self.writes_per_s.store(mean, Ordering::Relaxed);
     }
 
     /// The cluster's writes per second, as this member applied them.
-    pub(crate) fn writes_per_s(&self) -> u32 {
+    pub fn writes_per_s(&self) -> u32 {
         self.writes_per_s.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_growth_bytes_per_s(&self, mean: i64) {
+    pub fn set_growth_bytes_per_s(&self, mean: i64) {
         self.growth_bytes_per_s.store(mean, Ordering::Relaxed);
     }
 
     /// How fast the data in use grows on this member, as a mean of ten minutes.
-    pub(crate) fn growth_bytes_per_s(&self) -> i64 {
+    pub fn growth_bytes_per_s(&self) -> i64 {
         self.growth_bytes_per_s.load(Ordering::Relaxed)
     }
 
     /// Begins a new slice in both windows. One thread must call this every [`SLICE`].
-    pub(crate) fn turn(&self) {
+    pub fn turn(&self) {
         self.writes.turn();
         self.fsyncs.turn();
     }
@@ -121,19 +121,19 @@ impl Recent {
 static METRICS: OnceLock<Metrics> = OnceLock::new();
 
 /// The metrics of this process. Registers the basic set if [`start`] was not called.
-pub(crate) fn get() -> &'static Metrics {
+pub fn get() -> &'static Metrics {
     METRICS.get_or_init(|| Metrics::new(false))
 }
 
 /// Has the library of the metrics measure its clock beside other work. It does that once, and it may take 0.2 s.
-pub(crate) fn prepare() {
+pub fn prepare() {
     // Without a thread, `start` does it.
     std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
 }
 
 /// Registers everything and sets the facts of this process. `extensive` adds a latency histogram for each method,
 /// like etcd's `--metrics=extensive`. Call it once, before anything counts.
-pub(crate) fn start(extensive: bool, identity: &Identity<'_>) {
+pub fn start(extensive: bool, identity: &Identity<'_>) {
     let metrics = METRICS.get_or_init(|| Metrics::new(extensive));
     metrics.registrar.fact(
         "etcd_server_version",
@@ -184,13 +184,13 @@ impl Metrics {
 
     /// The series for this kind and version of requests. Clients choose the version, so the caller must bound how
     /// many it asks for.
-    pub(crate) fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
+    pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
         self.registrar
             .labelled_counter("etcd_server_client_requests_total", [("type", kind), ("client_api_version", version)])
     }
 
     /// The cluster works at another version.
-    pub(crate) fn cluster_version(&self, before: &str, after: &str) {
+    pub fn cluster_version(&self, before: &str, after: &str) {
         for (version, value) in [(before, 0.0), (after, 1.0)] {
             let label = [("cluster_version", version)];
             self.registrar.labelled_gauge("etcd_cluster_version", CLUSTER_VERSION_HELP, label).set(value);
@@ -198,24 +198,24 @@ impl Metrics {
     }
 
     /// The series of another member. Both ids are in hexadecimal. Each call returns the same series.
-    pub(crate) fn peer(&self, local: &str, remote: &str) -> Peer {
+    pub fn peer(&self, local: &str, remote: &str) -> Peer {
         Peer::register(&self.registrar, local, remote)
     }
 
     /// The series of whole stores on their way to or from a member. They appear now and stay.
-    pub(crate) fn transfers(&self, way: Way, remote: &str) -> Transfers {
+    pub fn transfers(&self, way: Way, remote: &str) -> Transfers {
         Transfers::register(&self.registrar, way, remote)
     }
 
     /// Counts a learner that this leader did not make a voter. There are only a few reasons.
-    pub(crate) fn count_learner_refused(&self, reason: &str) {
+    pub fn count_learner_refused(&self, reason: &str) {
         let name = "etcd_server_learner_promote_failures";
         self.registrar.describe_counter(name, "Learners that this member, which leads, did not make voters.");
         self.registrar.labelled_counter(name, [("Reason", reason)]).increment(1);
     }
 
     /// Shows whether a feature gate is on.
-    pub(crate) fn show_feature(&self, name: &str, stage: &str, is_on: bool) {
+    pub fn show_feature(&self, name: &str, stage: &str, is_on: bool) {
         let help = "1 if the feature gate is on, else 0.";
         let gauge =
             self.registrar.labelled_gauge("etcd_server_feature_enabled", help, [("name", name), ("stage", stage)]);
@@ -223,7 +223,7 @@ impl Metrics {
     }
 
     /// Shows the raised alarms, each with the id of its member in hexadecimal, and 0 for those that were raised before.
-    pub(crate) fn show_alarms(&self, raised: BTreeSet<(String, &'static str)>) {
+    pub fn show_alarms(&self, raised: BTreeSet<(String, &'static str)>) {
         let mut shown = self.alarms.lock();
         let ended = shown.difference(&raised).map(|alarm| (alarm, 0.0));
         for ((member, alarm), value) in ended.chain(raised.iter().map(|alarm| (alarm, 1.0))) {
@@ -235,51 +235,51 @@ impl Metrics {
     }
 
     /// Counts calls that the audit log lacks. It is there once one was lost.
-    pub(crate) fn audit_lines_lost(&self) -> &Counter {
+    pub fn audit_lines_lost(&self) -> &Counter {
         let help = "Calls that the audit log does not have, since it could not be written in time.";
         self.audit_lines_lost.get_or_init(|| self.registrar.counter("kuorum_audit_lines_lost_total", help))
     }
 
     /// The series of the bytes that wait for clients. They have Kuorum's own names and appear with the first call.
-    pub(crate) fn client_buffer(&self) -> &ClientBuffer {
+    pub fn client_buffer(&self) -> &ClientBuffer {
         self.client_buffer.get_or_init(|| ClientBuffer::register(&self.registrar))
     }
 
     /// The series of all plugins together. They appear with the first call, so a cluster without plugins has none.
-    pub(crate) fn policies(&self) -> &Policies {
+    pub fn policies(&self) -> &Policies {
         self.policies.get_or_init(|| Policies::register(&self.registrar))
     }
 
     /// The series of backups. They appear with the first call.
-    pub(crate) fn backups(&self) -> &Backups {
+    pub fn backups(&self) -> &Backups {
         self.backups.get_or_init(|| Backups::register(&self.registrar))
     }
 
     /// The series of one plugin. They appear now and stay. Each call returns the same series.
-    pub(crate) fn plugin(&self, name: &str) -> Plugin {
+    pub fn plugin(&self, name: &str) -> Plugin {
         Plugin::register(&self.registrar, self.plugin_names.label(name))
     }
 
     /// The series of one plugin that plans compactions. Each call returns the same series.
-    pub(crate) fn plans(&self, plugin: &str) -> Plans {
+    pub fn plans(&self, plugin: &str) -> Plans {
         Plans::register(&self.registrar, self.plugin_names.label(plugin))
     }
 
     /// Counts a decision of a plugin of quota, or that it had none.
-    pub(crate) fn count_quota_decision(&self, plugin: &str, mode: &'static str, outcome: &'static str) {
+    pub fn count_quota_decision(&self, plugin: &str, mode: &'static str, outcome: &'static str) {
         let labels = [("plugin", self.plugin_names.label(plugin)), ("mode", mode), ("outcome", outcome)];
         self.registrar.labelled_counter(plugin::QUOTA_DECISIONS, labels).increment(1);
     }
 
     /// A series that a plugin makes, shown as `plugin_user_<name>`. `None` if the plugin can't have it. The caller
     /// must bound how many one plugin asks for.
-    pub(crate) fn plugin_user(&self, kind: UserKind, name: &str, labels: Vec<(String, String)>) -> Option<UserSeries> {
+    pub fn plugin_user(&self, kind: UserKind, name: &str, labels: Vec<(String, String)>) -> Option<UserSeries> {
         self.user_names.series(&self.registrar, kind, name, labels)
     }
 
     /// Counts one run of a health check. Its series appear with the first run, as in etcd, because a zero before that
     /// would look like a failed check.
-    pub(crate) fn count_check(&self, page: &str, check: &str, passed: bool) {
+    pub fn count_check(&self, page: &str, check: &str, passed: bool) {
         let help = "1 if the check passed when it last ran, else 0.";
         let latest = self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", page), ("name", check)]);
         latest.set(if passed { 1.0 } else { 0.0 });
@@ -288,7 +288,7 @@ impl Metrics {
     }
 
     /// Renders all metrics in Prometheus' text format, with the process's own figures.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let mut text = self.handle.render();
         self.latencies.append(&mut text);
         process::append(&mut text);
@@ -297,7 +297,7 @@ impl Metrics {
 
     /// Folds recorded histogram samples into their buckets. Samples pile up until a scrape or this call, so one shard
     /// calls it every few seconds.
-    pub(crate) fn fold_samples(&self) {
+    pub fn fold_samples(&self) {
         self.handle.run_upkeep();
     }
 }

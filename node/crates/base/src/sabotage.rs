@@ -5,7 +5,7 @@
 
 /// The parts that can be broken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Sabotage {
+pub enum Sabotage {
     /// A vote leaves before it is on the disk.
     VoteWithoutFsync,
     /// Rounds of reads share one context.
@@ -36,23 +36,23 @@ pub(crate) enum Sabotage {
     LonelyElection,
 }
 
-#[cfg(any(test, feature = "sim"))]
+#[cfg(any(test, feature = "testing"))]
 thread_local! {
     static ON: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
 }
 
-#[cfg(any(test, feature = "sim"))]
-pub(crate) fn is_on(fault: Sabotage) -> bool {
+#[cfg(any(test, feature = "testing"))]
+pub fn is_on(fault: Sabotage) -> bool {
     ON.get() == Some(fault)
 }
 
-#[cfg(not(any(test, feature = "sim")))]
-pub(crate) const fn is_on(_: Sabotage) -> bool {
+#[cfg(not(any(test, feature = "testing")))]
+pub const fn is_on(_: Sabotage) -> bool {
     false
 }
 
 /// Breaks this thread's node, or mends it.
-#[cfg(test)]
-pub(crate) fn switch(fault: Option<Sabotage>) {
+#[cfg(any(test, feature = "testing"))]
+pub fn switch(fault: Option<Sabotage>) {
     ON.set(fault);
 }

@@ -25,8 +25,8 @@ use std::time::SystemTime;
 
 use anyhow::Context as _;
 
-pub(crate) use escape::{escaped, escaped_lines};
-pub(crate) use line::time;
+pub use escape::{escaped, escaped_lines};
+pub use line::time;
 pub use line::{Field, FieldValue, Shown};
 use outlet::Outlet;
 use rotation::Rotated;
@@ -165,7 +165,7 @@ pub fn init(config: &LogConfig) -> anyhow::Result<()> {
 }
 
 /// Sets the lowest level that is written.
-pub(crate) fn set_level(level: Level) {
+pub fn set_level(level: Level) {
     LEVEL.store(level as u8, Ordering::Relaxed);
 }
 

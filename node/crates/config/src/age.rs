@@ -24,7 +24,7 @@ use curve25519_dalek::montgomery::MontgomeryPoint;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::{hkdf, hmac};
 
-pub(crate) use key::{Keys, Recipient};
+pub use key::{Keys, Recipient};
 
 const FIRST_LINE: &str = "age-encryption.org/v1\n";
 /// The kind of a key, in a header and for the derivation of keys.
@@ -41,10 +41,10 @@ const LINE_BYTES: usize = 64;
 
 /// The key of one file. Whoever has it can read that file alone.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct FileKey([u8; 16]);
+pub struct FileKey([u8; 16]);
 
 /// Bytes on their way into a sealed file.
-pub(crate) struct Sealer {
+pub struct Sealer {
     cipher: LessSafeKey,
     /// The chunk that is not full, or not known to be followed by another one.
     chunk: Vec<u8>,
@@ -52,13 +52,13 @@ pub(crate) struct Sealer {
 }
 
 /// A file that may be sealed. It reads as its content.
-pub(crate) enum Content {
+pub enum Content {
     Plain(File),
     Sealed(Box<Opened>),
 }
 
 /// A sealed file that was opened.
-pub(crate) struct Opened {
+pub struct Opened {
     file: File,
     cipher: LessSafeKey,
     /// The place of the first chunk in the file.
@@ -73,7 +73,7 @@ pub(crate) struct Opened {
 
 impl Sealer {
     /// Begins a file for these public keys. Returns its key and its first bytes too.
-    pub(crate) fn new(recipients: &[Recipient]) -> (Sealer, FileKey, Vec<u8>) {
+    pub fn new(recipients: &[Recipient]) -> (Sealer, FileKey, Vec<u8>) {
         let (key, nonce) = (FileKey(rand::random()), rand::random::<[u8; NONCE_BYTES]>());
         let stanzas: String = recipients.iter().map(|recipient| stanza(recipient, &key)).collect();
         let header = format!("{FIRST_LINE}{stanzas}---");
@@ -84,7 +84,7 @@ impl Sealer {
     }
 
     /// Takes the next bytes of the content. Returns those of the file, as far as they are known.
-    pub(crate) fn seal(&mut self, mut bytes: &[u8]) -> Vec<u8> {
+    pub fn seal(&mut self, mut bytes: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::new();
         while !bytes.is_empty() {
             if self.chunk.len() == CHUNK_BYTES {
@@ -98,7 +98,7 @@ impl Sealer {
     }
 
     /// Returns the end of the file.
-    pub(crate) fn finish(mut self) -> Vec<u8> {
+    pub fn finish(mut self) -> Vec<u8> {
         self.close(true)
     }
 
@@ -116,7 +116,7 @@ impl Content {
     ///
     /// # Errors
     /// `InvalidData` with a sentence if no key opens the file, or if it is damaged.
-    pub(crate) fn open(file: File, keys: &Keys) -> io::Result<Content> {
+    pub fn open(file: File, keys: &Keys) -> io::Result<Content> {
         let head = read_head(&file)?;
         if !head.starts_with(FIRST_LINE.as_bytes()) {
             return Ok(Content::Plain(file));
@@ -125,7 +125,7 @@ impl Content {
     }
 
     /// The length of the content.
-    pub(crate) fn bytes(&self) -> io::Result<u64> {
+    pub fn bytes(&self) -> io::Result<u64> {
         match self {
             Content::Plain(file) => Ok(file.metadata()?.len()),
             Content::Sealed(opened) => Ok(opened.bytes),
@@ -133,7 +133,7 @@ impl Content {
     }
 
     /// Reads up to `out.len()` bytes from this place on. Returns 0 at the end.
-    pub(crate) fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
+    pub fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         match self {
             Content::Plain(file) => file.read_at(out, offset),
             Content::Sealed(opened) => opened.read_at(out, offset),
@@ -144,7 +144,7 @@ impl Content {
     ///
     /// # Errors
     /// `UnexpectedEof` if the content ends before that.
-    pub(crate) fn read_exact_at(&self, mut out: &mut [u8], mut offset: u64) -> io::Result<()> {
+    pub fn read_exact_at(&self, mut out: &mut [u8], mut offset: u64) -> io::Result<()> {
         while !out.is_empty() {
             match self.read_at(out, offset) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use kuorum_base::method::Method;
+
 use super::ConfigError;
 use super::settings::Settings;
 use super::validate::refused;
-use crate::method::Method;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditConfig {

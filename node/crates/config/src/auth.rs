@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kuorum_base::clock::duration;
+
 use super::settings::Settings;
 use super::{AuthConfig, ConfigError, TokenConfig};
-use crate::clock::duration;
 
 /// The range of the bcrypt algorithm and etcd's default in it.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u64> = 4..=31;

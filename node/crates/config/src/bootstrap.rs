@@ -40,7 +40,7 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
 ///
 /// # Errors
 /// A sentence, when they can't make a cluster with this member.
-pub(crate) fn discovered_cluster(config: &Config, members: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+pub fn discovered_cluster(config: &Config, members: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let cluster = parse(members).map_err(|words| format!("the members that discovery found: {words}"))?;
     if !cluster.contains_key(&config.member.name) {
         return Err(format!("discovery found {members}, and {:?} is not among them", config.member.name));

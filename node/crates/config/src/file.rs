@@ -7,12 +7,13 @@
 
 use std::path::Path;
 
+use kuorum_base::{clock, files};
+
 use super::ConfigError;
 use super::earlier::{self, EXPERIMENTAL, Successor};
 use super::flags::{self, Flag, Kind};
 use super::settings::{self, Settings, Value};
 use super::yaml::{self, Dropped, Node, Yaml};
-use crate::{clock, files};
 
 /// Sections and what their keys mean as flags. A section in another has both names. Those of TLS come first.
 const SECTIONS: [(&str, &[(&str, &str)]); 7] = [

@@ -101,7 +101,7 @@ impl FeatureGates {
     }
 
     /// The name and stage of each gate, and whether it is on.
-    pub(crate) fn list(mut self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
+    pub fn list(mut self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         GATES.iter().map(move |gate| {
             let stage = if gate.stage == Stage::Alpha { "ALPHA" } else { "BETA" };
             (gate.name, stage, *(gate.field)(&mut self))

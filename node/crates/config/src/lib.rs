@@ -10,6 +10,7 @@
 //!
 //! Called by `main` alone. Nothing here binds a port, resolves a name or writes a file; only `file` reads one.
 
+pub mod age;
 mod arguments;
 mod audit;
 mod auth;
@@ -31,7 +32,7 @@ mod validate;
 mod yaml;
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -40,21 +41,22 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use audit::{AuditConfig, AuditRule};
-pub(crate) use bootstrap::discovered_cluster;
+pub use bootstrap::discovered_cluster;
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};
 pub use error::ConfigError;
 pub use gates::FeatureGates;
-pub(crate) use number::switch;
+pub use number::switch;
 pub use security::{CertificateFiles, SecurityConfig, SelfSigned, TlsConfig};
 pub use url::{Scheme, Url};
 
+use kuorum_base::trace::{self, LogConfig};
+
 use crate::age::Recipient;
-use crate::trace::{self, LogConfig};
 
 /// The etcd release whose surface this server offers. `--version`, `/version` and snapshots name it.
 pub const ETCD_VERSION: &str = "3.7.3";
 /// The default of `--initial-advertise-peer-urls`.
-pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+pub const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The command on the command line.
 #[derive(Debug)]

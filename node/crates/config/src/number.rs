@@ -41,7 +41,7 @@ pub(super) fn boolean(text: &str) -> Option<bool> {
 ///
 /// # Errors
 /// A sentence that names the flag.
-pub(crate) fn switch(name: &str, text: &str) -> Result<bool, String> {
+pub fn switch(name: &str, text: &str) -> Result<bool, String> {
     boolean(text).ok_or_else(|| format!("--{name} is true or false, and not {text:?}"))
 }
 

@@ -1,11 +1,11 @@
 //! `--log-rotation-config-json`: when the log's file is full, and which old files are kept.
 
+use kuorum_base::trace::Rotation;
 use serde::Deserialize;
 
 use super::ConfigError;
 use super::settings::Settings;
 use super::validate::refused;
-use crate::trace::Rotation;
 
 /// etcd's size of a file, which 0 stands for.
 const MEBIBYTES: u64 = 100;

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use kuorum_base::clock::duration;
+
 use super::Warning;
 use super::flags::{self, Flag, Kind};
 use super::gates::FeatureGates;
 use super::number::{self, NumberError};
 use super::url::{self, Url};
-use crate::clock::duration;
 
 /// A value of one of the table's kinds.
 #[derive(Clone, Debug, PartialEq)]

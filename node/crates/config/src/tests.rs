@@ -28,7 +28,7 @@ fn served(arguments: &[&str], environment: &[(&str, &str)]) -> (Config, Vec<Stri
 }
 
 /// The configuration that these arguments make.
-pub(crate) fn config(arguments: &[&str]) -> Config {
+fn config(arguments: &[&str]) -> Config {
     served(arguments, &[]).0
 }
 
@@ -75,7 +75,7 @@ fn no_flag_at_all_is_etcds_defaults() {
     assert_eq!(config.upkeep.watch_progress_interval, Duration::from_mins(10));
     assert_eq!(config.upkeep.corrupt_check_interval, None);
     assert_eq!(config.gates, FeatureGates::default());
-    assert_eq!(config.log.level, crate::trace::Level::Info);
+    assert_eq!(config.log.level, kuorum_base::trace::Level::Info);
 }
 
 #[test]
@@ -602,7 +602,7 @@ fn every_flag_is_once_in_the_table_and_in_the_usage() {
 
 #[test]
 fn the_log_goes_to_the_journal_and_to_files_that_are_rotated() {
-    use crate::trace::{LogOutput, Rotation};
+    use kuorum_base::trace::{LogOutput, Rotation};
     let flags =
         |rules| ["--log-outputs=systemd/journal,a.log", "--enable-log-rotation", "--log-rotation-config-json", rules];
     let rotation = Rotation { bytes_max: 100 << 20, age_ms_max: Some(172_800_000), files_max: None, compresses: true };

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use crate::trace::FieldValue;
+use kuorum_base::trace::FieldValue;
 
 /// The words that etcd accepts before the `://`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,7 +60,7 @@ impl Url {
     }
 
     /// Whether both name the same endpoint, `localhost` and 127.0.0.1 being one host.
-    pub(crate) fn is_same_endpoint(&self, other: &Url) -> bool {
+    pub fn is_same_endpoint(&self, other: &Url) -> bool {
         if self.text == other.text {
             return true;
         }
@@ -70,7 +70,7 @@ impl Url {
         }
     }
 
-    pub(crate) fn parse(text: &str) -> Result<Url, String> {
+    pub fn parse(text: &str) -> Result<Url, String> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
         let (host, port) = match scheme {

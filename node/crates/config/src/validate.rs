@@ -8,6 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kuorum_base::clock::{self, date, duration};
+use kuorum_base::trace::{Level, LogConfig, LogFormat, LogOutput, Rotation};
+
 use super::bootstrap::Initial;
 use super::flags::Tier;
 use super::gates::FeatureGates;
@@ -21,8 +24,6 @@ use super::{
 };
 use super::{audit, auth, bootstrap, discovery, rotation};
 use crate::age::Recipient;
-use crate::clock::{self, date, duration};
-use crate::trace::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 
 /// etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;

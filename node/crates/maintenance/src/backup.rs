@@ -44,43 +44,42 @@ mod target;
 mod turn;
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) use increment::fuzz;
+pub use increment::fuzz;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kuorum_base::warn;
+use kuorum_state::admission::Gate;
+use kuorum_state::apply::tap::Tap;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::{Opening, Reader, Refused};
 use parking_lot::Mutex;
 
 use self::collecting::Collector;
 use self::host::Host;
 use self::spool::Spool;
-use crate::admission::Gate;
-use crate::apply::tap::Tap;
-use crate::log::{Opening, Reader, Refused};
-use crate::mvcc::revision::Revision;
 
-pub(crate) use gap::Gap;
-pub(crate) use history::{Moment, Wanted, check, fetch, inventory, listed, open, open_one};
-pub(crate) use host::Parts;
-pub(crate) use inventory::{Inventory, Item};
-pub(crate) use name::Name;
-pub(crate) use place::Places;
-pub(crate) use plugin_target::PluginTarget;
-pub(crate) use proving::{CHILD_FLAG, prepare_child};
-pub(crate) use standing::{Handle, Request, Taken};
-pub(crate) use target::Target;
-#[cfg(test)]
-pub(crate) use target::{Meta, TargetError};
+pub use gap::Gap;
+pub use history::{Moment, Wanted, check, fetch, inventory, listed, open, open_one};
+pub use host::Parts;
+pub use inventory::{Inventory, Item};
+pub use name::Name;
+pub use place::Places;
+pub use plugin_target::PluginTarget;
+pub use proving::{CHILD_FLAG, prepare_child};
+pub use standing::{Handle, Request, Taken};
+pub use target::Target;
 
 /// The directory of the spool, below this member's directory for backups.
 const SPOOL: &str = "spool";
 
 /// The threads that back up.
-pub(crate) struct Running(Collector);
+pub struct Running(Collector);
 
 /// Makes the tap for a store at this revision. To be called before anything is applied. The tap is open, and the WAL releases
 /// nothing, until the threads know better.
-pub(crate) fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision) -> Tap {
+pub fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision) -> Tap {
     let refused = Refused::open(dir.join(SPOOL).join(spool::REFUSED), opening);
     wal.keep_behind(Some(refused.after()));
     Tap::new(refused, opening.applied, revision)
@@ -90,18 +89,18 @@ pub(crate) fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision
 ///
 /// # Errors
 /// When the system gives no thread.
-pub(crate) fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) -> io::Result<Running> {
+pub fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) -> io::Result<Running> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL))));
     let collector = Collector { tap, wal, gate, spool };
     let (running, stop) = (Running(collector.clone()), parts.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let loaded = collector.spool.lock().load();
         if let Err(error) = loaded {
-            crate::warn!("the changes that were collected for backups can't be read", error = error.to_string());
+            warn!("the changes that were collected for backups can't be read", error = error.to_string());
         }
         if let Err(error) = collector.start(stop) {
             collector.wal.keep_behind(None);
-            crate::warn!("changes are collected only when backups are listed or taken", error = error.to_string());
+            warn!("changes are collected only when backups are listed or taken", error = error.to_string());
         }
         Host::new(parts, dir, collector).run();
     })?;
@@ -110,7 +109,7 @@ pub(crate) fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate:
 
 impl Running {
     /// Keeps what was applied last, for the next start. To be called when nothing is applied any more.
-    pub(crate) fn finish(self) {
+    pub fn finish(self) {
         self.0.collect();
         // What is not durable is read from the WAL.
         self.0.sync().ok();

@@ -16,35 +16,34 @@
 //! No thread changes the replicated state itself. Each proposes an entry of the log instead.
 
 mod asking;
-pub(crate) mod clock;
-pub(crate) mod corruption;
-pub(crate) mod disk;
+pub mod clock;
+pub mod corruption;
+pub mod disk;
 mod keeping;
-pub(crate) mod planning;
-pub(crate) mod preparation;
-pub(crate) mod quota;
-pub(crate) mod scrub;
+pub mod planning;
+pub mod preparation;
+pub mod quota;
+pub mod scrub;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::revision::Revision;
 use tokio::sync::{oneshot, watch};
-
-use crate::mvcc::revision::Revision;
-use crate::refusal::Refusal;
 
 /// How many defragmentations may wait for the disk thread. Further ones are refused.
 const JOBS_MAX: usize = 16;
 
 /// Work of the disk thread for which a client waits.
-pub(crate) enum Job {
+pub enum Job {
     /// Rewrites the store without its dead rows. The sender gets the outcome.
     Defragment(oneshot::Sender<Result<(), Refusal>>, Defragmenting),
 }
 
 /// Counts a defragmentation that waits or is under way, even after its client has gone.
-pub(crate) struct Defragmenting(Arc<AtomicUsize>);
+pub struct Defragmenting(Arc<AtomicUsize>);
 
 impl Defragmenting {
     fn begin(count: &Arc<AtomicUsize>) -> Defragmenting {
@@ -61,7 +60,7 @@ impl Drop for Defragmenting {
 
 /// The way from request handlers to the upkeep. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Upkeep {
+pub struct Upkeep {
     jobs: Sender<Job>,
     /// The revision up to which compactions have been carried out on disk.
     compacted: watch::Receiver<i64>,
@@ -71,7 +70,7 @@ pub(crate) struct Upkeep {
 
 impl Upkeep {
     /// Makes both ends: one for the handlers, and for the disk thread its jobs and the place to report compactions.
-    pub(crate) fn with_queue() -> (Upkeep, Receiver<Job>, watch::Sender<i64>) {
+    pub fn with_queue() -> (Upkeep, Receiver<Job>, watch::Sender<i64>) {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
         let (tell, compacted) = watch::channel(0);
         (Upkeep { jobs, compacted, defragmenting: Arc::default() }, queue, tell)
@@ -81,7 +80,7 @@ impl Upkeep {
     ///
     /// # Errors
     /// `TooManyRequests` when [`JOBS_MAX`] wait already, `Stopped` when the node stops, and failures of the store.
-    pub(crate) async fn defragment(&self) -> Result<(), Refusal> {
+    pub async fn defragment(&self) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
         let job = Job::Defragment(done, Defragmenting::begin(&self.defragmenting));
         self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests)?;
@@ -89,7 +88,7 @@ impl Upkeep {
     }
 
     /// Whether a defragmentation waits or is under way.
-    pub(crate) fn is_defragmenting(&self) -> bool {
+    pub fn is_defragmenting(&self) -> bool {
         self.defragmenting.load(Ordering::Relaxed) > 0
     }
 
@@ -99,7 +98,7 @@ impl Upkeep {
     }
 
     /// Resolves once the compaction to this revision, or a later one, is carried out on disk.
-    pub(crate) async fn compaction_done(&self, revision: Revision) -> Result<(), Refusal> {
+    pub async fn compaction_done(&self, revision: Revision) -> Result<(), Refusal> {
         let mut compacted = self.compacted.clone();
         match compacted.wait_for(|done| *done >= revision.0).await {
             Ok(_) => Ok(()),

@@ -11,12 +11,12 @@
 //! later ones have to judge. A plugin in force that is not ready here stands in the table all the same, so that no
 //! request slips past it.
 
-pub(crate) mod judge;
-pub(crate) mod reader;
-pub(crate) mod recorded;
-pub(crate) mod recorder;
+pub mod judge;
+pub mod reader;
+pub mod recorded;
+pub mod recorder;
 mod standing;
-pub(crate) mod tail;
+pub mod tail;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,21 +24,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kuorum_base::clock::{self, Stopwatch};
+use kuorum_plugin_host::{Ctx, Kind, Op, Prepared, Scope};
 use kuorum_proto::kuorum::v1::PluginMode;
+use kuorum_raft::consensus::handle::RaftStatus;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::plugins::{InForce, Registry};
+use kuorum_store::mvcc::Store;
 use parking_lot::{Mutex, RwLock};
 
-use crate::clock::{self, Stopwatch};
-use crate::cluster::MemberId;
-use crate::consensus::handle::RaftStatus;
-use crate::mvcc::Store;
-use crate::plugin::{Ctx, Kind, Op, Prepared, Scope};
-use crate::policy::plugins::{InForce, Registry};
 use recorder::Recorders;
 use tail::Broadcaster;
 
 /// The part of a question that is the same for all kinds of plugins: the moment, and the member that asks. `seed` must
 /// be a number that nobody can foretell. The host sets the deadline.
-pub(crate) fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Registry, seed: u64) -> Ctx {
+pub fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Registry, seed: u64) -> Ctx {
     Ctx {
         now_ms: clock::unix_ms(),
         seed,
@@ -68,14 +68,14 @@ struct Made {
 
 /// Whether a plugin's answer counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Weight {
+pub enum Weight {
     Enforced,
     /// The answer is counted and logged, but not followed.
     Shadow,
 }
 
 /// How far a plugin in force is prepared on this member.
-pub(crate) enum Readiness<'a> {
+pub enum Readiness<'a> {
     Ready(&'a Prepared),
     /// It could not be prepared. The text says why.
     Failed(&'a str),
@@ -85,15 +85,15 @@ pub(crate) enum Readiness<'a> {
 }
 
 /// A plugin in force, as this member has it.
-pub(crate) struct Asked {
-    pub(crate) name: String,
-    pub(crate) revision: u64,
+pub struct Asked {
+    pub name: String,
+    pub revision: u64,
     pub(crate) weight: Weight,
     made: Made,
 }
 
 impl Asked {
-    pub(crate) fn readiness(&self) -> Readiness<'_> {
+    pub fn readiness(&self) -> Readiness<'_> {
         match &self.made.outcome {
             Some(Ok(prepared)) => Readiness::Ready(prepared),
             Some(Err(failure)) => Readiness::Failed(failure),
@@ -112,7 +112,7 @@ impl Asked {
     }
 
     /// Whether requests pass that the plugin can't judge. They do not while its manifest is unknown.
-    pub(crate) fn fails_open(&self) -> bool {
+    pub fn fails_open(&self) -> bool {
         self.made.scope.as_ref().is_some_and(|scope| scope.fails_open())
     }
 
@@ -138,10 +138,10 @@ impl Asked {
 
 /// The plugins in force by kind. Enforced ones come first, then those in shadow, each sorted by name.
 #[derive(Default)]
-pub(crate) struct Table([Vec<Arc<Asked>>; Kind::ALL.len()]);
+pub struct Table([Vec<Arc<Asked>>; Kind::ALL.len()]);
 
 impl Table {
-    pub(crate) fn of(&self, kind: Kind) -> &[Arc<Asked>] {
+    pub fn of(&self, kind: Kind) -> &[Arc<Asked>] {
         &self.0[kind as usize]
     }
 
@@ -158,7 +158,7 @@ impl Table {
 
 /// The plugins that this member asks. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Roster(Arc<Inner>);
+pub struct Roster(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -174,34 +174,34 @@ struct Inner {
 
 impl Roster {
     /// Keeps the table up to date with a registry from now on.
-    pub(crate) fn follow(&self, registry: &Registry) {
+    pub fn follow(&self, registry: &Registry) {
         let roster = self.clone();
         registry.observe(move |in_force| roster.make_table(in_force));
     }
 
     /// Whether a plugin of admission is in force.
     #[inline]
-    pub(crate) fn has_admission(&self) -> bool {
+    pub fn has_admission(&self) -> bool {
         self.0.has_admission.load(Ordering::Acquire)
     }
 
     /// The table. `None` if no plugin of admission is in force.
     #[inline]
-    pub(crate) fn admission(&self) -> Option<Arc<Table>> {
+    pub fn admission(&self) -> Option<Arc<Table>> {
         self.has_admission().then(|| self.table())
     }
 
-    pub(crate) fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<Table> {
         Arc::clone(&self.0.table.read())
     }
 
     /// The live lines about what plugins decide.
-    pub(crate) fn broadcaster(&self) -> &Broadcaster {
+    pub fn broadcaster(&self) -> &Broadcaster {
         &self.0.broadcaster
     }
 
     /// Those who record what plugins are asked.
-    pub(crate) fn recorders(&self) -> &Recorders {
+    pub fn recorders(&self) -> &Recorders {
         &self.0.recorders
     }
 
@@ -233,7 +233,7 @@ impl Roster {
     }
 
     /// Forgets all revisions but those for which `is_kept` returns true.
-    pub(crate) fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
+    pub fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
         let mut gone = Vec::new();
         {
             let mut made = self.0.made.lock();

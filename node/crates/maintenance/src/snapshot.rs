@@ -24,23 +24,23 @@ mod tests;
 mod unfit;
 mod v2;
 
-pub(crate) use bolt::Hashed;
+pub use bolt::Hashed;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) use bolt::fuzz;
-pub(crate) use contents::Contents;
-pub(crate) use incoming::{Incoming, Owner, Restored};
-pub(crate) use outgoing::{Failure, Outgoing};
-pub(crate) use replay::Replay;
-pub(crate) use stopped::{DATABASE, Stopped};
-pub(crate) use unfit::Unfit;
+pub use bolt::fuzz;
+pub use contents::Contents;
+pub use incoming::{Incoming, Owner, Restored};
+pub use outgoing::{Failure, Outgoing};
+pub use replay::Replay;
+pub use stopped::{DATABASE, Stopped};
+pub use unfit::Unfit;
 
 use std::path::Path;
 
-use crate::files;
+use kuorum_base::files;
 
 /// Describes the state of a database of etcd by the number of its last change and a checksum. Every start of etcd raises the
 /// number. Databases that were made of snapshots may have the same. The checksum is left out if a page can't be read.
-pub(crate) fn state(path: &Path) -> Result<String, Unfit> {
+pub fn state(path: &Path) -> Result<String, Unfit> {
     let reader = bolt::Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
     let sum = sum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
     Ok(format!("{}{sum}", reader.transaction()))

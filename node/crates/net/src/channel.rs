@@ -3,6 +3,7 @@
 
 use anyhow::{Context as _, anyhow};
 use hyper_util::rt::TokioIo;
+use kuorum_config::SecurityConfig;
 use kuorum_proto::etcdserverpb::AuthenticateRequest;
 use kuorum_proto::etcdserverpb::auth_client::AuthClient;
 use rustls::pki_types::ServerName;
@@ -12,18 +13,17 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Uri;
-pub(crate) use tonic::transport::{Channel, Endpoint};
+pub use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tower::service_fn;
 
-use crate::config::SecurityConfig;
 use crate::tls::{self, Credentials};
 
 /// Connects to the server at a URL. TLS is spoken if the URL begins with `https://`.
 ///
 /// # Errors
 /// When there is no connection, or a certificate can't be used.
-pub(crate) async fn connect(
+pub async fn connect(
     url: &str,
     rules: &SecurityConfig,
     settings: impl Fn(Endpoint) -> Endpoint,
@@ -53,16 +53,16 @@ async fn secured(
 }
 
 /// A channel on which a login is put on every call.
-pub(crate) type LoggedIn = InterceptedService<Channel, Login>;
+pub type LoggedIn = InterceptedService<Channel, Login>;
 
 /// Puts the token of a login on every call. There is none without a user.
 #[derive(Clone, Default)]
-pub(crate) struct Login(Option<AsciiMetadataValue>);
+pub struct Login(Option<AsciiMetadataValue>);
 
 impl Login {
     /// # Errors
     /// When the server refuses the user.
-    pub(crate) async fn of_user(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Login> {
+    pub async fn of_user(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Login> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match AuthClient::new(channel.clone()).authenticate(request).await {
             Ok(answer) => Ok(Login(Some(answer.into_inner().token.parse().context("the token is no text")?))),
@@ -72,7 +72,7 @@ impl Login {
         }
     }
 
-    pub(crate) fn has_token(&self) -> bool {
+    pub fn has_token(&self) -> bool {
         self.0.is_some()
     }
 }

@@ -8,9 +8,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
+use kuorum_base::files;
 use ring::rand::{SecureRandom as _, SystemRandom};
-
-use crate::files;
 
 /// Names whom to ask.
 const SETTINGS: &str = "/etc/resolv.conf";
@@ -37,7 +36,7 @@ const PARTS_MAX: usize = 128;
 ///
 /// # Errors
 /// When no name server answers, or there is no such record.
-pub(crate) fn places(name: &str) -> io::Result<Vec<(String, u16)>> {
+pub fn places(name: &str) -> io::Result<Vec<(String, u16)>> {
     let settings = files::named::read_text(Path::new(SETTINGS)).unwrap_or_default();
     let mut last = ErrorKind::NotFound.into();
     for name in names(name, &settings) {

@@ -17,7 +17,7 @@
 //!
 //! Most cryptography is ring's, which builds in seconds with a C compiler alone.
 
-pub(crate) mod address;
+pub mod address;
 mod asn1;
 mod certificate;
 mod chain;
@@ -37,7 +37,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+pub use certificate::Certificate;
+use files::{Contents, Identity, Warnings};
+pub use keys::{PrivateKey, public_key};
+use kuorum_base::{info, warn};
+use kuorum_config::{Scheme, SecurityConfig, TlsConfig, Url};
 use parking_lot::RwLock;
+use refusal::Refusal;
+pub use refusal::{explain, told};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
@@ -45,13 +52,6 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
-
-use crate::config::{Scheme, SecurityConfig, TlsConfig, Url};
-pub(crate) use certificate::Certificate;
-use files::{Contents, Identity, Warnings};
-pub(crate) use keys::{PrivateKey, public_key};
-use refusal::Refusal;
-pub(crate) use refusal::{explain, told};
 use self_signed::Made;
 use trust::{Called, Caller, Trust};
 
@@ -59,15 +59,15 @@ use trust::{Called, Caller, Trust};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The credentials for all connections of this member.
-pub(crate) struct Security {
+pub struct Security {
     /// Also of pages and metrics.
-    pub(crate) clients: Credentials,
-    pub(crate) peers: Credentials,
+    pub clients: Credentials,
+    pub peers: Credentials,
 }
 
 /// The certificates and authorities for one kind of connection. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Credentials(Arc<Inner>);
+pub struct Credentials(Arc<Inner>);
 
 struct Inner {
     rules: SecurityConfig,
@@ -88,7 +88,7 @@ struct Loaded {
 
 /// The certificate that a client has shown in its handshake, and why it was refused. Each is set once at most.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Shown(Arc<(OnceLock<Certificate>, OnceLock<Refusal>)>);
+pub struct Shown(Arc<(OnceLock<Certificate>, OnceLock<Refusal>)>);
 
 impl Shown {
     fn note(&self, certificate: Certificate) -> &Certificate {
@@ -101,12 +101,12 @@ impl Shown {
     }
 
     /// The certificate, whether or not it was accepted. `None` if none was shown, or one that can't be parsed.
-    pub(crate) fn certificate(&self) -> Option<&Certificate> {
+    pub fn certificate(&self) -> Option<&Certificate> {
         self.0.0.get()
     }
 
     /// Says why the handshake has ended with this error.
-    pub(crate) fn reason(&self, error: std::io::Error) -> String {
+    pub fn reason(&self, error: std::io::Error) -> String {
         self.0.1.get().map_or_else(|| explain(error).to_string(), ToString::to_string)
     }
 }
@@ -116,7 +116,7 @@ impl Security {
     ///
     /// # Errors
     /// A sentence that names the file, what is wrong with it, and what to do.
-    pub(crate) fn load(config: &TlsConfig) -> Result<Security, String> {
+    pub fn load(config: &TlsConfig) -> Result<Security, String> {
         Ok(Security { clients: Credentials::load(&config.clients)?, peers: Credentials::load(&config.peers)? })
     }
 
@@ -125,7 +125,7 @@ impl Security {
     ///
     /// # Errors
     /// When a file can't be written, or the system gives no thread.
-    pub(crate) fn keep(self) -> Result<(), String> {
+    pub fn keep(self) -> Result<(), String> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
             credentials.keep()?;
@@ -148,7 +148,7 @@ impl Credentials {
     ///
     /// # Errors
     /// A sentence that names the file, what is wrong with it, and what to do.
-    pub(crate) fn load(rules: &SecurityConfig) -> Result<Credentials, String> {
+    pub fn load(rules: &SecurityConfig) -> Result<Credentials, String> {
         let provider = Arc::new(provider(&rules.suites));
         let made = rules.self_signed.as_ref().map(Made::find_or_make).transpose()?;
         let contents = Contents::read(rules)?;
@@ -166,13 +166,13 @@ impl Credentials {
     }
 
     /// Whether those who connect have to call from where their certificate says.
-    pub(crate) fn checks_address(&self) -> bool {
+    pub fn checks_address(&self) -> bool {
         self.0.rules.checks_address
     }
 
     /// The settings of one connection that somebody opens to this member, and what will be known of the certificate shown on
     /// it. `None` when there is no certificate to answer with.
-    pub(crate) fn for_caller(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, Shown)> {
+    pub fn for_caller(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, Shown)> {
         let loaded = Arc::clone(&self.0.loaded.read());
         let own = Arc::clone(&loaded.own.as_ref()?.certified);
         let shown = Shown::default();
@@ -192,13 +192,13 @@ impl Credentials {
     }
 
     /// The settings of one connection that this member opens to another.
-    pub(crate) fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
+    pub fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
         self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: false }, protocols)
     }
 
     /// Like [`Self::for_called`] without ALPN, but the CAs of the system count beside those of the CA file.
-    pub(crate) fn for_called_with_system_cas(&self) -> Arc<ClientConfig> {
+    pub fn for_called_with_system_cas(&self) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
         self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: true }, &[])
     }
@@ -221,7 +221,7 @@ impl Credentials {
     }
 
     /// The address to call others from. `None` when the system chooses.
-    pub(crate) fn calls_from(&self) -> Option<IpAddr> {
+    pub fn calls_from(&self) -> Option<IpAddr> {
         self.0.rules.calls_from
     }
 
@@ -229,7 +229,7 @@ impl Credentials {
     ///
     /// # Errors
     /// When the URL's host is none.
-    pub(crate) fn name_at(&self, url: &Url) -> Result<ServerName<'static>, String> {
+    pub fn name_at(&self, url: &Url) -> Result<ServerName<'static>, String> {
         let host = match (&self.0.rules.called_as, url.scheme()) {
             (Some(name), _) => name,
             // A unix socket leads nowhere else.
@@ -260,7 +260,7 @@ impl Credentials {
         match loaded {
             Ok(loaded) => {
                 *refused = None;
-                crate::info!(
+                info!(
                     "certificates have changed; new connections are secured by them",
                     certificate = loaded.own.as_ref().map_or_else(String::new, |own| own.leaf.to_string())
                 );
@@ -284,7 +284,7 @@ struct Refused {
 impl Refused {
     fn tell(&mut self) {
         if !std::mem::replace(&mut self.is_told, true) {
-            crate::warn!("new certificates can't be used; those before stay in use", error = self.words);
+            warn!("new certificates can't be used; those before stay in use", error = self.words);
         }
     }
 }
@@ -304,7 +304,7 @@ impl Loaded {
         };
         let trust = Arc::new(Trust::new(&contents, rules, &mut warnings)?);
         for warning in warnings {
-            crate::warn!("a part of a TLS file is not used", error = warning);
+            warn!("a part of a TLS file is not used", error = warning);
         }
         Ok(Loaded { contents, own, when_calling, trust })
     }

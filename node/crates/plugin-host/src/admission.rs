@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kuorum_base::files::memory::memory_bytes;
+use kuorum_base::metrics;
 use parking_lot::Mutex;
 use wasmtime::Store;
 
@@ -18,11 +20,9 @@ use super::instance::{self, CallKind, Failure, Spent, Started, State, Template};
 use super::limits::SETUP;
 use super::manifest::ValueShown;
 use super::{Inner, Kind, Prepared};
-use crate::files::memory::memory_bytes;
-use crate::metrics;
 
-pub(crate) use super::bindings::exports::kuorum::policy::admission::{Code, Space};
-pub(crate) use super::bindings::kuorum::policy::types::Ctx;
+pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
+pub use super::bindings::kuorum::policy::types::Ctx;
 
 /// Instances of one plugin that are kept warm. A node has as many shards as cores, and each asks one at a time.
 const WARM_MAX: usize = 16;
@@ -36,24 +36,24 @@ const LARGE_OPERATIONS: usize = 128;
 const LARGE_BYTES: usize = 64 << 10;
 
 /// A request that a plugin may be asked about.
-pub(crate) struct Question<'a> {
+pub struct Question<'a> {
     /// The host sets its deadline.
-    pub(crate) ctx: Ctx,
-    pub(crate) user: Option<&'a str>,
-    pub(crate) roles: &'a [&'a str],
-    pub(crate) cert_cn: Option<&'a str>,
+    pub ctx: Ctx,
+    pub user: Option<&'a str>,
+    pub roles: &'a [&'a str],
+    pub cert_cn: Option<&'a str>,
     /// Address and port of the client.
-    pub(crate) peer: &'a str,
+    pub peer: &'a str,
     /// Whether the operations come from a transaction with compares.
-    pub(crate) conditional: bool,
-    pub(crate) space: Space,
+    pub conditional: bool,
+    pub space: Space,
     /// All operations of the request, in order. The plugin is shown those that its rules match.
-    pub(crate) ops: &'a [Op<'a>],
+    pub ops: &'a [Op<'a>],
 }
 
 /// An operation of a request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Op<'a> {
+pub enum Op<'a> {
     Put {
         key: &'a [u8],
         value: &'a Bytes,
@@ -74,21 +74,21 @@ pub(crate) enum Op<'a> {
 
 /// A key that a plugin read for its verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadKey {
-    pub(crate) key: Vec<u8>,
+pub struct ReadKey {
+    pub key: Vec<u8>,
     /// 0 if the key did not exist.
-    pub(crate) mod_revision: i64,
+    pub mod_revision: i64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     Allow,
     Warn(String),
     Deny { code: Code, message: String },
 }
 
 impl Verdict {
-    pub(crate) fn count(&self, verdicts: &metrics::Verdicts) {
+    pub fn count(&self, verdicts: &metrics::Verdicts) {
         match self {
             Verdict::Allow => verdicts.allow.increment(1),
             Verdict::Warn(_) => verdicts.warn.increment(1),
@@ -99,13 +99,13 @@ impl Verdict {
 
 impl Code {
     /// The code with this name.
-    pub(crate) fn named(name: &str) -> Option<Code> {
+    pub fn named(name: &str) -> Option<Code> {
         let all = [Code::PermissionDenied, Code::InvalidArgument, Code::FailedPrecondition, Code::ResourceExhausted];
         all.into_iter().find(|code| code.as_str() == name)
     }
 
     /// The name of the code in the plugin interface.
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Code::PermissionDenied => "permission-denied",
             Code::InvalidArgument => "invalid-argument",
@@ -117,10 +117,10 @@ impl Code {
 
 /// A plugin's verdict on a request, the keys that it depends on, and the cost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Judged {
-    pub(crate) verdict: Verdict,
-    pub(crate) read_set: Vec<ReadKey>,
-    pub(crate) spent: Spent,
+pub struct Judged {
+    pub verdict: Verdict,
+    pub read_set: Vec<ReadKey>,
+    pub spent: Spent,
 }
 
 /// An instance that is ready for the next question.
@@ -202,7 +202,7 @@ fn warm(template: &Template, mut started: Started) -> Result<Warm, Failure> {
 impl Prepared {
     /// Whether the plugin has to judge a request with this operation. Costs two comparisons.
     #[inline]
-    pub(crate) fn matches(&self, op: &Op<'_>) -> bool {
+    pub fn matches(&self, op: &Op<'_>) -> bool {
         self.0.rules.match_op(op)
     }
 
@@ -210,23 +210,23 @@ impl Prepared {
     /// wait for it. That includes the start of a new instance, if the last one broke. The plugin's limits decide, and
     /// how long it took lately.
     #[inline]
-    pub(crate) fn may_take_long(&self) -> bool {
+    pub fn may_take_long(&self) -> bool {
         self.0.may_take_long || self.0.template.plugin.pace.is_slow()
     }
 
     /// Whether the plugin can see more of a value than its first `bytes` bytes.
-    pub(crate) fn sees_more_of_values_than(&self, bytes: usize) -> bool {
+    pub fn sees_more_of_values_than(&self, bytes: usize) -> bool {
         let shown = self.0.value_shown.bytes_max().unwrap_or(0);
         self.0.reads_values || shown as usize > bytes
     }
 
     /// Frees the warm instances of a plugin that is not asked for now. They may have much memory.
-    pub(crate) fn free_spares(&self) {
+    pub fn free_spares(&self) {
         self.0.pool.clear();
     }
 
     /// Asks the plugin, on a thread for which nobody else waits. At least one operation should match.
-    pub(crate) fn admission(&self, question: &Question<'_>) -> Result<Judged, Failure> {
+    pub fn admission(&self, question: &Question<'_>) -> Result<Judged, Failure> {
         self.admission_after(question, |template| template.start(SETUP))
     }
 
@@ -234,7 +234,7 @@ impl Prepared {
     ///
     /// # Errors
     /// `StartsSlowly` if it has to be asked on another thread.
-    pub(crate) fn admission_on_shard(&self, question: &Question<'_>) -> Result<Judged, Failure> {
+    pub fn admission_on_shard(&self, question: &Question<'_>) -> Result<Judged, Failure> {
         self.admission_after(question, Template::start_on_shard)
     }
 

@@ -24,7 +24,7 @@ const CUSTOM: u8 = 0;
 
 /// Makes a component with a manifest, from a core module that has the interface embedded or from a component without one. Tools of
 /// some languages make components.
-pub(crate) fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> {
+pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> {
     let mut component = match module {
         component if Parser::is_component(component) => match inspect::inspect(component) {
             Ok(_) => return Err("the file has a manifest already: it can be loaded as it is".to_owned()),
@@ -58,7 +58,7 @@ fn write_leb128(bytes: &mut Vec<u8>, mut number: usize) {
 
 /// Reads the manifest and the kinds of a component without compiling it, and checks that they fit each other. The error
 /// is one sentence.
-pub(crate) fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind>), String> {
+pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind>), String> {
     let inspected = inspect::inspect(component)?;
     let manifest = Manifest::parse(&inspected.manifest)?;
     if inspected.form == inspect::Form::CoreModule {
@@ -69,7 +69,7 @@ pub(crate) fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind
 }
 
 /// An instance that the author of a plugin asks as often as they like. Nothing that it does quarantines the plugin.
-pub(crate) struct Trial<'a> {
+pub struct Trial<'a> {
     prepared: &'a Prepared,
     started: Started,
     has_answered: bool,
@@ -77,27 +77,27 @@ pub(crate) struct Trial<'a> {
 
 impl Prepared {
     /// Starts a configured instance.
-    pub(crate) fn trial(&self) -> Result<Trial<'_>, Failure> {
+    pub fn trial(&self) -> Result<Trial<'_>, Failure> {
         Ok(Trial { prepared: self, started: self.0.template.start(SETUP)?, has_answered: false })
     }
 }
 
 impl Trial<'_> {
-    pub(crate) fn prepared(&self) -> &Prepared {
+    pub fn prepared(&self) -> &Prepared {
         self.prepared
     }
 
     /// The cost of starting the instance.
-    pub(crate) fn start_cost(&self) -> Spent {
+    pub fn start_cost(&self) -> Spent {
         self.started.spent
     }
 
     /// The memory that the instance has now.
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.started.store.data().ceiling.memory_bytes()
     }
 
-    pub(crate) fn admission(&mut self, question: &Question<'_>) -> Result<Judged, Failure> {
+    pub fn admission(&mut self, question: &Question<'_>) -> Result<Judged, Failure> {
         let mut judged = self.admission_once(question);
         if is_worn_out(self.has_answered, &judged) {
             self.started = self.prepared.0.template.start(SETUP)?;
@@ -113,12 +113,12 @@ impl Trial<'_> {
     }
 
     /// Asks for a plan. A node would ask a new instance each time.
-    pub(crate) fn compaction(&mut self, input: &Input<'_>) -> Result<Planned, Failure> {
+    pub fn compaction(&mut self, input: &Input<'_>) -> Result<Planned, Failure> {
         self.prepared.plan_in(&mut self.started, input)
     }
 
     /// Asks for a plan of backups.
-    pub(crate) fn backup_schedule(
+    pub fn backup_schedule(
         &mut self,
         input: &backup_schedule::Input<'_>,
     ) -> Result<(backup_schedule::Plan, Spent), Failure> {
@@ -126,18 +126,18 @@ impl Trial<'_> {
     }
 
     /// Asks for a decision about the quota. A node would ask a new instance each time.
-    pub(crate) fn quota(&mut self, input: &quota::Input<'_>) -> Result<Decided, Failure> {
+    pub fn quota(&mut self, input: &quota::Input<'_>) -> Result<Decided, Failure> {
         self.prepared.decide_in(&mut self.started, input)
     }
 }
 
 /// A store of a few keys, the same at every revision.
 #[derive(Default)]
-pub(crate) struct Keys(BTreeMap<Vec<u8>, KvRow>);
+pub struct Keys(BTreeMap<Vec<u8>, KvRow>);
 
 impl Keys {
     /// Makes a store of these keys and values, each with its mod revision.
-    pub(crate) fn of<'a>(rows: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> Keys {
+    pub fn of<'a>(rows: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> Keys {
         let row = |(key, value, mod_revision): (&[u8], &[u8], i64)| {
             let row = KvRow {
                 key: Bytes::copy_from_slice(key),
@@ -176,9 +176,9 @@ impl KvReader for Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugin::Verdict;
-    use crate::plugin::tests::guest::{self, Guest};
-    use crate::plugin::tests::{TestHost, put, question};
+    use crate::Verdict;
+    use crate::tests::guest::{self, Guest};
+    use crate::tests::{TestHost, put, question};
 
     /// The module of a guest as a compiler leaves it, without a manifest.
     fn module() -> Vec<u8> {

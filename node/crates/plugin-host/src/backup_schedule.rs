@@ -5,7 +5,7 @@ use super::instance::{self, CallKind, Failure, Spent, Started};
 use super::limits::SETUP;
 use super::{Kind, Prepared};
 
-pub(crate) use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
+pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
 
 /// Backups that a plan may delete at a time.
 const DELETE_MAX: usize = 1_024;
@@ -14,7 +14,7 @@ const PLAN_BYTES_MAX: usize = 8 << 20;
 
 impl Prepared {
     /// Asks the plugin for a plan. The caller applies the guard rails.
-    pub(crate) fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
+    pub fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
         let inner = &*self.0;
         if inner.template.backup_schedule.is_none() {
             return Err(Failure::NotAsked);

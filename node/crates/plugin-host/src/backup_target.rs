@@ -20,7 +20,7 @@ use super::limits::SETUP;
 use super::outside::Trouble;
 use super::{Kind, Prepared};
 
-pub(crate) use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
+pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 
 /// Bytes that one call may copy between the plugin and the host: a part of a backup on its way to a server, or a list. Each
 /// backup in a list takes some 250.
@@ -31,7 +31,7 @@ const PIECE_BYTES_MAX: usize = 1 << 20;
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
 /// A backup in a plugin's list.
-pub(crate) type KeptBackup = Object;
+pub type KeptBackup = Object;
 
 /// An instance that keeps backups.
 struct Keeper {
@@ -41,7 +41,7 @@ struct Keeper {
 }
 
 /// A backup on its way to a plugin. If it is dropped before it is finished, the plugin is told to forget it.
-pub(crate) struct PluginUpload {
+pub struct PluginUpload {
     keeper: Keeper,
     id: String,
     upload: ResourceAny,
@@ -50,7 +50,7 @@ pub(crate) struct PluginUpload {
 }
 
 /// A backup on its way back.
-pub(crate) struct PluginDownload {
+pub struct PluginDownload {
     keeper: Keeper,
     download: ResourceAny,
     bytes: u64,
@@ -58,23 +58,23 @@ pub(crate) struct PluginDownload {
 
 impl Prepared {
     /// Lists the backups that the plugin keeps.
-    pub(crate) fn list_backups(&self) -> Result<Vec<KeptBackup>, Failure> {
+    pub fn list_backups(&self) -> Result<Vec<KeptBackup>, Failure> {
         self.keeper()?.ask_with_retries(|store, guest| guest.call_list_objects(store))
     }
 
     /// Has the plugin delete a backup.
-    pub(crate) fn remove_backup(&self, id: &str) -> Result<(), Failure> {
+    pub fn remove_backup(&self, id: &str) -> Result<(), Failure> {
         self.keeper()?.ask_with_retries(|store, guest| guest.call_remove(store, id))
     }
 
-    pub(crate) fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, Failure> {
+    pub fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, Failure> {
         let mut keeper = self.keeper()?;
         let id = meta.id.to_owned();
         let upload = keeper.ask(|store, guest| guest.call_begin(store, meta))?;
         Ok(PluginUpload { keeper, id, upload, is_finished: false, bytes: 0 })
     }
 
-    pub(crate) fn open_backup(&self, id: &str) -> Result<PluginDownload, Failure> {
+    pub fn open_backup(&self, id: &str) -> Result<PluginDownload, Failure> {
         let mut keeper = self.keeper()?;
         let download = keeper.ask_with_retries(|store, guest| guest.call_open(store, id))?;
         Ok(PluginDownload { keeper, download, bytes: 0 })
@@ -154,7 +154,7 @@ fn explained(mut failure: types::Failure, trouble: Option<&Trouble>) -> Failure 
 
 impl PluginUpload {
     /// Hands over the next bytes.
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         for piece in bytes.chunks(PIECE_BYTES_MAX) {
             let (upload, offset) = (self.upload, self.bytes);
             self.keeper.ask(|store, guest| guest.upload().call_write(store, upload, offset, piece))?;
@@ -164,7 +164,7 @@ impl PluginUpload {
     }
 
     /// Ends the backup, which is durable then as far as the plugin says. Returns where it is, for people.
-    pub(crate) fn finish(mut self, sha256: &[u8; 32]) -> Result<String, Failure> {
+    pub fn finish(mut self, sha256: &[u8; 32]) -> Result<String, Failure> {
         let upload = self.upload;
         let Stored { id, bytes, sha256: kept, location } =
             self.keeper.ask(|store, guest| guest.upload().call_finish(store, upload, sha256))?;
@@ -193,7 +193,7 @@ impl Drop for PluginUpload {
 
 impl PluginDownload {
     /// Returns up to `max` of the next bytes, and none at the end.
-    pub(crate) fn read(&mut self, max: usize) -> Result<Vec<u8>, Failure> {
+    pub fn read(&mut self, max: usize) -> Result<Vec<u8>, Failure> {
         let max = u32::try_from(max.min(PIECE_BYTES_MAX)).expect("a piece is small");
         let (download, offset) = (self.download, self.bytes);
         let bytes =

@@ -9,7 +9,7 @@
 )]
 
 wasmtime::component::bindgen!({
-    path: "../plugin-sdk/wit",
+    path: "../../../plugin-sdk/wit",
     world: "any-plugin",
     ownership: Borrowing { duplicate_if_necessary: true },
     imports: { default: trappable },

@@ -18,7 +18,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_mins(2);
 
 /// The state of the breaker of one plugin on this member, the best one first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Health {
+pub enum Health {
     /// The plugin is asked as usual. `failures` counts those in a row so far.
     Asked { failures: u32 },
     /// One call is trying it.
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn failures_in_a_row_open_it_and_a_success_between_them_does_not() {
-        let (breaker, now) = (Breaker::default(), crate::plugin::engine::now());
+        let (breaker, now) = (Breaker::default(), crate::engine::now());
         for _ in 1..FAILURES_MAX {
             assert!(!breaker.note_failure(now));
         }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn after_a_rest_one_call_tries_it() {
-        let (breaker, now) = (Breaker::default(), crate::plugin::engine::now());
+        let (breaker, now) = (Breaker::default(), crate::engine::now());
         for _ in 0..FAILURES_MAX {
             breaker.note_failure(now);
         }

@@ -14,11 +14,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use kuorum_base::files::room;
+use kuorum_base::warn;
 use rustix::event::Timespec;
 use rustix::fs::{AtFlags, CWD, Timestamps, UTIME_NOW, utimensat};
 use sha2::{Digest, Sha256};
-
-use crate::files::room;
 
 const MAGIC: &[u8; 8] = b"KUOCODE1";
 const SUM_BYTES: usize = 32;
@@ -51,7 +51,7 @@ impl Cache {
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Cache {
         let cache = Cache { dir: dir.to_owned(), fingerprint };
         if let Err(error) = cache.clear() {
-            crate::warn!("compiled code may not be kept", path = dir.to_owned(), error = error.to_string());
+            warn!("compiled code may not be kept", path = dir.to_owned(), error = error.to_string());
         }
         cache
     }

@@ -3,14 +3,14 @@
 use super::instance::{self, CallKind, Failure, Spent, Started};
 use super::{Kind, Prepared};
 
-pub(crate) use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
+pub use super::bindings::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 
 /// A plugin's plan, and the cost of making it.
 #[derive(Debug)]
-pub(crate) struct Planned {
+pub struct Planned {
     /// The plan as the plugin made it. The caller applies the guard rails.
-    pub(crate) plan: Plan,
-    pub(crate) spent: Spent,
+    pub plan: Plan,
+    pub spent: Spent,
 }
 
 /// Members that a plan may name.
@@ -18,7 +18,7 @@ const DEFRAGMENT_MAX: usize = 64;
 
 impl Prepared {
     /// Asks the plugin for a plan.
-    pub(crate) fn compaction(&self, input: &Input<'_>) -> Result<Planned, Failure> {
+    pub fn compaction(&self, input: &Input<'_>) -> Result<Planned, Failure> {
         let calls = &self.0.template.plugin.counts.compactions;
         self.ask_anew(Kind::Compaction, calls, |started| self.plan_in(started, input))
     }

@@ -17,13 +17,13 @@ use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
+use kuorum_base::files::memory::{self, memory_bytes};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
 
 use super::engine;
 use super::inspect::{self, FILE_BYTES_MAX, Form};
-use crate::files::memory::{self, memory_bytes};
 
 /// The hidden first argument.
 pub(super) const ARGUMENT: &str = "plugin-compile";
@@ -71,7 +71,7 @@ pub(super) enum CompileError {
 
 /// How soon code is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Urgency {
+pub enum Urgency {
     /// The node's clients go first.
     Whenever,
     /// Requests wait for the code, or the plugin's author does.
@@ -80,17 +80,17 @@ pub(crate) enum Urgency {
 
 /// The place where plugins are compiled.
 #[derive(Clone, Debug)]
-pub(crate) enum Compiler {
+pub enum Compiler {
     /// In a process. Without a `program` it runs the node's own.
     Process { program: Option<PathBuf>, arguments: Vec<String>, wall: Option<Duration> },
     /// On the calling thread, without limits. The programs of the unit tests have no `plugin-compile`.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     InProcess,
 }
 
 impl Compiler {
     /// Compiles with the node's own program.
-    pub(crate) fn own() -> Compiler {
+    pub fn own() -> Compiler {
         Compiler::Process { program: None, arguments: vec![ARGUMENT.to_owned()], wall: None }
     }
 
@@ -114,7 +114,7 @@ impl Compiler {
                 let late = || format!("compiling it took longer than {} s", wall.as_secs_f32());
                 code.ok_or_else(|| CompileError::Hindered(late()))
             }
-            #[cfg(test)]
+            #[cfg(any(test, feature = "testing"))]
             Compiler::InProcess => compile_file(file).map_err(CompileError::Refused),
         }
     }

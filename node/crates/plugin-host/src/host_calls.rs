@@ -13,9 +13,11 @@ mod request_values;
 
 use std::time::Duration;
 
-pub(crate) use log::LineListener;
+pub use log::LineListener;
 pub(super) use log::LogBudget;
 pub(super) use metrics::UserMetrics;
+
+use kuorum_base::warn;
 
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
@@ -85,7 +87,7 @@ impl State {
         let plugin = &self.plugin;
         if plugin.may_log() {
             let (name, error) = (plugin.name.as_str(), one_line(text));
-            crate::warn!(message, plugin = name, revision = plugin.number, error = error);
+            warn!(message, plugin = name, revision = plugin.number, error = error);
         }
     }
 }

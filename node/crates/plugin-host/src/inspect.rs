@@ -272,13 +272,13 @@ fn flow_of(body: &FunctionBody<'_>) -> Result<Flow, String> {
 
 /// The names of a component's imports and exports. Imports of types alone are left out, since they ask for nothing.
 #[derive(Default)]
-pub(crate) struct Interfaces {
-    pub(crate) imports: Vec<String>,
-    pub(crate) exports: Vec<String>,
+pub struct Interfaces {
+    pub imports: Vec<String>,
+    pub exports: Vec<String>,
 }
 
 /// Reads the names without compiling the component. The error is one sentence.
-pub(crate) fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
+pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
     let mut interfaces = Interfaces::default();
     // Modules and components in the component have imports and exports too.
     let mut depth = 0_usize;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ::metrics::Histogram;
 use bytes::Bytes;
+use kuorum_base::metrics;
 use rustix::time::{ClockId, clock_gettime};
 use wasmtime::component::{Instance, InstancePre, ResourceTable};
 use wasmtime::{Store, Trap, UpdateDeadline};
@@ -27,7 +28,6 @@ use super::limits::{Budget, Ceiling, Limits, NoMemoryLeft, SETUP, SETUP_ON_SHARD
 use super::outside::{Backoff, Reach, ReadAhead, Trouble};
 use super::pace::Pace;
 use super::rules::Prefixes;
-use crate::metrics;
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
@@ -171,7 +171,7 @@ fn thread_cpu_time() -> Duration {
 }
 
 /// Does some work. Returns also how many milliseconds of processor time it took. Waits for others do not count.
-pub(crate) fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
+pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let began = thread_cpu_time();
     let done = work();
     let worked = thread_cpu_time().saturating_sub(began);
@@ -180,7 +180,7 @@ pub(crate) fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
 
 /// Why a question has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The plugin failed too often, and rests.
     Quarantined,
     /// The plugin needs a new instance, which takes too long for a shard. It has to be asked on another thread.
@@ -245,7 +245,7 @@ impl Failure {
     }
 
     /// The failure without the details for the plugin's author.
-    pub(crate) fn brief(&self) -> String {
+    pub fn brief(&self) -> String {
         match self {
             Failure::Trapped { cause, .. } => format!("it trapped: {cause}"),
             other => other.to_string(),
@@ -288,9 +288,9 @@ impl Failure {
 
 /// The cost of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Spent {
-    pub(crate) elapsed: Duration,
-    pub(crate) fuel: u64,
+pub struct Spent {
+    pub elapsed: Duration,
+    pub fuel: u64,
 }
 
 impl std::ops::Add for Spent {
@@ -303,9 +303,9 @@ impl std::ops::Add for Spent {
 
 /// A field of the configuration that the plugin does not take.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FieldProblem {
-    pub(crate) path: String,
-    pub(crate) message: String,
+pub struct FieldProblem {
+    pub path: String,
+    pub message: String,
 }
 
 /// Field problems that are reported of one configuration.

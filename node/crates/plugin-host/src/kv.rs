@@ -4,18 +4,18 @@ use bytes::Bytes;
 
 /// A key as of a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KvRow {
-    pub(crate) key: Bytes,
+pub struct KvRow {
+    pub key: Bytes,
     /// Empty where only keys were asked for.
-    pub(crate) value: Bytes,
-    pub(crate) create_revision: i64,
-    pub(crate) mod_revision: i64,
-    pub(crate) version: i64,
-    pub(crate) lease: i64,
+    pub value: Bytes,
+    pub create_revision: i64,
+    pub mod_revision: i64,
+    pub version: i64,
+    pub lease: i64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum KvError {
+pub enum KvError {
     /// The revision is compacted.
     Compacted,
     /// The store can't be read. The text says why.
@@ -23,7 +23,7 @@ pub(crate) enum KvError {
 }
 
 /// Reads the store as of a revision. The caller has checked the grants.
-pub(crate) trait KvReader: Send + Sync {
+pub trait KvReader: Send + Sync {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvRow>, KvError>;
 
     /// Returns up to `limit` keys that begin with `prefix` and come after `after`, in order.

@@ -32,9 +32,11 @@ mod limits;
 mod manifest;
 mod outside;
 mod pace;
-pub(crate) mod quota;
+pub mod quota;
 mod rules;
 
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 
@@ -53,24 +55,26 @@ use sha2::{Digest as _, Sha256};
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
-pub(crate) use self::admission::{Code, Ctx, Judged, Op, Question, Space, Verdict};
-pub(crate) use self::author::{Keys, Trial, describe_component, make_component};
-pub(crate) use self::backup_target::{BackupMeta, KeptBackup, PluginDownload, PluginUpload};
+pub use self::admission::{Code, Ctx, Judged, Op, Question, Space, Verdict};
+pub use self::author::{Keys, Trial, describe_component, make_component};
+pub use self::backup_target::{BackupMeta, KeptBackup, PluginDownload, PluginUpload};
 /// Questions about backups and their answers.
-pub(crate) mod backups {
-    pub(crate) use super::backup_schedule::{Action, Backup, Input, Plan};
+pub mod backups {
+    pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
-pub(crate) use self::breaker::Health;
-pub(crate) use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, Planned};
-pub(crate) use self::compile::{Compiler, Urgency};
-pub(crate) use self::host_calls::LineListener;
-pub(crate) use self::inspect::{Interfaces, read_interfaces};
-pub(crate) use self::instance::{Failure, FieldProblem, Spent, with_cpu_ms};
-pub(crate) use self::kv::{KvError, KvReader, KvRow};
-pub(crate) use self::limits::{AskedLimits, Limits};
-pub(crate) use self::manifest::{Key, Manifest, OnFailure, OpKind, check_name};
-pub(crate) use self::outside::Outside;
-pub(crate) use self::rules::Rules;
+pub use self::breaker::Health;
+pub use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, Planned};
+pub use self::compile::{Compiler, Urgency};
+pub use self::host_calls::LineListener;
+pub use self::inspect::{Interfaces, read_interfaces};
+pub use self::instance::{Failure, FieldProblem, Spent, with_cpu_ms};
+pub use self::kv::{KvError, KvReader, KvRow};
+pub use self::limits::{AskedLimits, Limits};
+pub use self::manifest::{Key, Manifest, OnFailure, OpKind, check_name};
+pub use self::outside::Outside;
+pub use self::rules::Rules;
+
+use kuorum_base::{debug, info, metrics, warn};
 
 use self::admission::Pool;
 use self::bindings::exports::kuorum::policy as exports;
@@ -85,7 +89,6 @@ use self::manifest::ValueShown;
 use self::outside::Reach;
 use self::pace::Pace;
 use self::rules::Prefixes;
-use crate::metrics;
 
 /// The package of the interface, and its version.
 const PACKAGE: &str = "kuorum:policy/";
@@ -101,7 +104,7 @@ pub fn compile_child(words: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// The kinds of questions that a plugin can answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Compaction,
     Quota,
     Admission,
@@ -111,11 +114,11 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Every kind, in the order of the variants.
-    pub(crate) const ALL: [Kind; 5] =
+    pub const ALL: [Kind; 5] =
         [Kind::Compaction, Kind::Quota, Kind::Admission, Kind::BackupSchedule, Kind::BackupTarget];
 
     /// The name of the kind's interface.
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Kind::Compaction => "compaction",
             Kind::Quota => "quota",
@@ -127,26 +130,26 @@ impl Kind {
 }
 
 /// One revision of a plugin, as the host prepares it: the file, and the settings that decide what it answers.
-pub(crate) struct PluginSource {
-    pub(crate) name: String,
-    pub(crate) number: u64,
+pub struct PluginSource {
+    pub name: String,
+    pub number: u64,
     /// The file as it was uploaded: a component, or a core module with the interface embedded.
-    pub(crate) component: Bytes,
+    pub component: Bytes,
     /// The configuration, as JSON.
-    pub(crate) config: String,
+    pub config: String,
     /// Prefixes that the plugin may read.
-    pub(crate) grants: Vec<Vec<u8>>,
+    pub grants: Vec<Vec<u8>>,
     /// Servers and directories that the plugin may reach.
-    pub(crate) outside: PluginOutside,
+    pub outside: PluginOutside,
     /// Limits that the operator sets. They replace those that the manifest asks for.
-    pub(crate) limits: AskedLimits,
+    pub limits: AskedLimits,
     /// How soon the revision is needed, if it has to be compiled.
-    pub(crate) urgency: Urgency,
+    pub urgency: Urgency,
 }
 
 /// Why a revision can't be asked on this member. Shown as one line for the operator.
 #[derive(Debug)]
-pub(crate) enum PrepareError {
+pub enum PrepareError {
     /// The file is damaged, too complex, or does not compile.
     File(String),
     /// The manifest is wrong, or the name, the grants or the limits do not fit it.
@@ -164,7 +167,7 @@ pub(crate) enum PrepareError {
 
 impl PrepareError {
     /// Whether the reason is this member's own, so that requests wait for another try.
-    pub(crate) fn is_members(&self) -> bool {
+    pub fn is_members(&self) -> bool {
         matches!(
             self,
             PrepareError::Grant(_) | PrepareError::Member(_) | PrepareError::Start(Failure::OutOfMemory { .. })
@@ -172,7 +175,7 @@ impl PrepareError {
     }
 
     /// Whether another try can go well.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub fn may_pass(&self) -> bool {
         // On a busy machine a plugin may need more time to start than it has.
         let is_late = matches!(self, PrepareError::Start(Failure::OutOfTime { .. } | Failure::Transient { .. }));
         is_late || self.is_members()
@@ -207,7 +210,7 @@ impl std::error::Error for PrepareError {}
 
 /// The host of a process. It is kept as long as any plugin that it prepared is asked, because its clock enforces their
 /// deadlines.
-pub(crate) struct Host {
+pub struct Host {
     runtime: Runtime,
     linker: Linker<State>,
     cache: Cache,
@@ -227,10 +230,10 @@ type Digest = [u8; 32];
 impl Host {
     /// Starts the engine and makes sure that its deadlines hold. `cache_dir` is where compiled code is kept. The error is
     /// for the operator.
-    pub(crate) fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Host, String> {
+    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Host, String> {
         let runtime = Runtime::start().map_err(|error| format!("the engine of plugins does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the engine of plugins is not safe: {problem}"))?;
-        crate::debug!("an endless loop was stopped in time", took = took);
+        debug!("an endless loop was stopped in time", took = took);
         let cache = Cache::open(cache_dir, engine::fingerprint(runtime.engine()));
         let mut linker = Linker::new(runtime.engine());
         bindings::AnyPlugin::add_to_linker::<State, HasSelf<State>>(&mut linker, |state| state)
@@ -241,17 +244,17 @@ impl Host {
     }
 
     /// Sets the servers and directories that plugins can be granted, for all that are prepared from now on.
-    pub(crate) fn set_outside(&mut self, outside: Outside) {
+    pub fn set_outside(&mut self, outside: Outside) {
         self.outside = outside;
     }
 
     /// Hands the log lines of all plugins that are prepared from now on to a listener.
-    pub(crate) fn set_listener(&mut self, listener: Arc<dyn LineListener>) {
+    pub fn set_listener(&mut self, listener: Arc<dyn LineListener>) {
         self.listener = Some(listener);
     }
 
     /// Makes a revision ready to be asked. That takes as long as its component takes to compile, within a bound.
-    pub(crate) fn prepare(&self, revision: &PluginSource) -> Result<Prepared, PrepareError> {
+    pub fn prepare(&self, revision: &PluginSource) -> Result<Prepared, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
         let limits =
@@ -317,7 +320,7 @@ impl Host {
             CompileError::Io(error) => PrepareError::Member(error.to_string()),
         })?;
         let took: Duration = engine::now().saturating_duration_since(began);
-        crate::info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
+        info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
         let is_systems = |error: &wasmtime::Error| error.is::<std::io::Error>() || error.is::<rustix::io::Errno>();
         let component = self.load_code(&code).map_err(|error| match is_systems(&error) {
             // Such as a lack of memory.
@@ -325,7 +328,7 @@ impl Host {
             false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
         })?;
         if let Err(error) = self.cache.put(file, &code) {
-            crate::warn!("compiled code is not kept, and will be made again", error = error.to_string());
+            warn!("compiled code is not kept, and will be made again", error = error.to_string());
         }
         Ok(component)
     }
@@ -335,15 +338,15 @@ impl Host {
             Ok(Lookup::Found(code)) => match self.load_code(&code) {
                 Ok(component) => return Some(component),
                 Err(error) => {
-                    crate::warn!("compiled code is not taken, and made again", error = one_line(&format!("{error:#}")));
+                    warn!("compiled code is not taken, and made again", error = one_line(&format!("{error:#}")));
                     if let Err(error) = self.cache.remove(file) {
-                        crate::warn!("compiled code can't be removed", error = error.to_string());
+                        warn!("compiled code can't be removed", error = error.to_string());
                     }
                 }
             },
-            Ok(Lookup::Damaged) => crate::warn!("compiled code was damaged on disk, and is made again"),
+            Ok(Lookup::Damaged) => warn!("compiled code was damaged on disk, and is made again"),
             Ok(Lookup::Missing) => {}
-            Err(error) => crate::warn!("compiled code can't be read", error = error.to_string()),
+            Err(error) => warn!("compiled code can't be read", error = error.to_string()),
         }
         None
     }
@@ -448,7 +451,7 @@ fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
 impl Manifest {
     /// Reads the manifest of a component or a core module, without compiling it. Checks what a component answers and needs. The
     /// error is one sentence.
-    pub(crate) fn of_file(file: &[u8]) -> Result<Manifest, String> {
+    pub fn of_file(file: &[u8]) -> Result<Manifest, String> {
         let inspected = inspect::inspect(file)?;
         let manifest = Manifest::parse(&inspected.manifest)?;
         if inspected.form == inspect::Form::Component {
@@ -459,12 +462,7 @@ impl Manifest {
 
     /// Checks that the manifest has this name and asks for every prefix that is granted. Returns the limits in force.
     /// The error is one sentence.
-    pub(crate) fn allow(
-        &self,
-        name: &str,
-        grants: &[impl AsRef<[u8]>],
-        limits: &AskedLimits,
-    ) -> Result<Limits, String> {
+    pub fn allow(&self, name: &str, grants: &[impl AsRef<[u8]>], limits: &AskedLimits) -> Result<Limits, String> {
         if self.name != name {
             return Err(format!("the manifest names the plugin {}, and it was loaded as {name}", self.name));
         }
@@ -477,7 +475,7 @@ impl Manifest {
     }
 
     /// Prefixes that the manifest asks to read and that these grants do not cover fully.
-    pub(crate) fn not_granted(&self, grants: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
+    pub fn not_granted(&self, grants: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
         let granted = Prefixes::of(grants.iter().map(AsRef::as_ref));
         self.kv_read.iter().map(|prefix| prefix.0.as_slice()).filter(|prefix| !granted.cover(prefix)).collect()
     }
@@ -506,7 +504,7 @@ fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
 }
 
 /// The requests that a plugin wants to judge, as its file says before it is compiled.
-pub(crate) struct Scope {
+pub struct Scope {
     /// The rules of admission. `None` if the plugin judges no requests.
     rules: Option<Rules>,
     on_failure: OnFailure,
@@ -516,7 +514,7 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Reads the manifest of a file. The error is for the operator.
-    pub(crate) fn of(file: &[u8]) -> Result<Scope, String> {
+    pub fn of(file: &[u8]) -> Result<Scope, String> {
         let inspected = inspect::inspect(file)?;
         let is_exported = |kind: &Kind| inspected.interfaces.contains(&interface(kind.as_str()));
         let kinds = Kind::ALL.into_iter().filter(is_exported).collect();
@@ -529,7 +527,7 @@ impl Scope {
     }
 
     /// Whether the plugin answers this kind, as far as its file says.
-    pub(crate) fn may_answer(&self, kind: Kind) -> bool {
+    pub fn may_answer(&self, kind: Kind) -> bool {
         match kind {
             // The manifest decides about admission. It also says whether requests pass meanwhile.
             Kind::Admission => self.rules.is_some(),
@@ -538,19 +536,19 @@ impl Scope {
     }
 
     /// Whether the plugin has to judge a request with this operation.
-    pub(crate) fn matches(&self, op: &Op<'_>) -> bool {
+    pub fn matches(&self, op: &Op<'_>) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.match_op(op))
     }
 
     /// Whether requests pass that the plugin can't judge.
-    pub(crate) fn fails_open(&self) -> bool {
+    pub fn fails_open(&self) -> bool {
         self.on_failure == OnFailure::Open
     }
 }
 
 /// A revision that can be asked. Cheap to clone. The last clone to go frees the instances.
 #[derive(Clone)]
-pub(crate) struct Prepared(Arc<Inner>);
+pub struct Prepared(Arc<Inner>);
 
 struct Inner {
     template: Template,
@@ -570,31 +568,31 @@ struct Inner {
 }
 
 impl Prepared {
-    pub(crate) fn manifest(&self) -> &Manifest {
+    pub fn manifest(&self) -> &Manifest {
         &self.0.manifest
     }
 
     /// Every kind that the component answers, also those that this release does not ask.
-    pub(crate) fn kinds(&self) -> &[Kind] {
+    pub fn kinds(&self) -> &[Kind] {
         &self.0.kinds
     }
 
     /// The limits in force.
-    pub(crate) fn limits(&self) -> Limits {
+    pub fn limits(&self) -> Limits {
         self.0.template.plugin.limits
     }
 
-    pub(crate) fn counts(&self) -> &metrics::Plugin {
+    pub fn counts(&self) -> &metrics::Plugin {
         &self.0.template.plugin.counts
     }
 
     /// Takes a line from what the plugin may log in a second. Returns false if none is left.
-    pub(crate) fn may_log(&self) -> bool {
+    pub fn may_log(&self) -> bool {
         self.0.template.plugin.may_log()
     }
 
     /// Whether the plugin is asked, or rests after failures. The kind that fares worst counts.
-    pub(crate) fn health(&self) -> Health {
+    pub fn health(&self) -> Health {
         let now = engine::now();
         let healths = self.0.breakers.iter().map(|breaker| breaker.health(now));
         healths.max().expect("there are kinds")
@@ -637,13 +635,13 @@ impl Prepared {
             None => {
                 if breaker.note_success() {
                     let (plugin, revision) = (plugin.name.as_str(), plugin.number);
-                    crate::info!("a plugin answers again", plugin = plugin, revision = revision, kind = kind.as_str());
+                    info!("a plugin answers again", plugin = plugin, revision = revision, kind = kind.as_str());
                 }
             }
             Some(failure) if breaker.note_failure(engine::now()) => {
                 let (plugin, revision) = (plugin.name.as_str(), plugin.number);
                 let error = failure.to_string();
-                crate::warn!(
+                warn!(
                     "a plugin failed too often, and is not asked for a while",
                     plugin = plugin,
                     revision = revision,
@@ -653,7 +651,7 @@ impl Prepared {
             }
             Some(failure) => {
                 let (plugin, revision) = (plugin.name.as_str(), plugin.number);
-                crate::debug!("a plugin failed", plugin = plugin, revision = revision, error = failure.to_string());
+                debug!("a plugin failed", plugin = plugin, revision = revision, error = failure.to_string());
             }
         }
     }

@@ -8,10 +8,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kuorum_base::files::memory::memory_bytes;
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
-
-use crate::files::memory::memory_bytes;
 
 /// About 10 ms of a slow plugin. A check written in Rust uses some thousands.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
@@ -45,18 +44,18 @@ pub(super) const MEMORIES_MAX: u32 = 8;
 /// Limits that a manifest asks for, or that an operator sets when loading a plugin. A missing limit means the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct AskedLimits {
+pub struct AskedLimits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) fuel: Option<u64>,
+    pub fuel: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) memory_bytes: Option<u64>,
+    pub memory_bytes: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) deadline_ms: Option<u32>,
+    pub deadline_ms: Option<u32>,
 }
 
 impl AskedLimits {
     /// The limits that an operator sets. 0 stands for none.
-    pub(crate) fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> AskedLimits {
+    pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> AskedLimits {
         let set = |limit: u64| (limit != 0).then_some(limit);
         AskedLimits {
             fuel: set(fuel),
@@ -69,13 +68,13 @@ impl AskedLimits {
 
 /// The limits in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limits {
+pub struct Limits {
     /// Fuel of one call.
-    pub(crate) fuel: u64,
+    pub fuel: u64,
     /// Memory of one instance.
-    pub(crate) memory_bytes: u64,
+    pub memory_bytes: u64,
     /// Wall time of one call.
-    pub(crate) deadline_ms: u32,
+    pub deadline_ms: u32,
 }
 
 /// The budget of one call.

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::outside::{DirectoryAsked, ServerAsked};
+pub use self::outside::{DirectoryAsked, ServerAsked};
 
 use super::compile::one_line;
 use super::limits::{AskedLimits, Limits};
@@ -27,59 +27,59 @@ pub(super) const VALUE_INLINE_BYTES_MAX: u32 = 8 * 1024;
 /// A plugin's name, the kinds it is made for, and what it asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Manifest {
-    pub(crate) name: String,
-    pub(crate) version: String,
+pub struct Manifest {
+    pub name: String,
+    pub version: String,
     #[serde(default)]
-    pub(crate) description: String,
+    pub description: String,
     #[serde(default)]
-    pub(crate) admission: Option<AdmissionManifest>,
+    pub admission: Option<AdmissionManifest>,
     #[serde(default)]
-    pub(crate) quota: Option<QuotaManifest>,
+    pub quota: Option<QuotaManifest>,
     /// Prefixes that the plugin asks to read.
     #[serde(default)]
-    pub(crate) kv_read: Vec<Key>,
+    pub kv_read: Vec<Key>,
     /// Servers that the plugin asks to reach.
     #[serde(default)]
-    pub(crate) http: Vec<ServerAsked>,
+    pub http: Vec<ServerAsked>,
     /// Directories that the plugin asks for.
     #[serde(default)]
-    pub(crate) files: Vec<DirectoryAsked>,
+    pub files: Vec<DirectoryAsked>,
     #[serde(default)]
-    pub(crate) limits: AskedLimits,
+    pub limits: AskedLimits,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct AdmissionManifest {
+pub struct AdmissionManifest {
     #[serde(rename = "match")]
-    pub(crate) rules: Vec<Rule>,
+    pub rules: Vec<Rule>,
     #[serde(default)]
-    pub(crate) value: ValueShown,
+    pub value: ValueShown,
     #[serde(default)]
-    pub(crate) on_failure: OnFailure,
+    pub on_failure: OnFailure,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct QuotaManifest {
+pub struct QuotaManifest {
     /// Prefixes whose usage the plugin is told.
-    pub(crate) prefixes: Vec<Key>,
+    pub prefixes: Vec<Key>,
 }
 
 /// A rule that selects the operations that a plugin judges.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Rule {
-    pub(crate) ops: Vec<OpKind>,
+pub struct Rule {
+    pub ops: Vec<OpKind>,
     /// Absent in rules that select only lease grants.
     #[serde(default)]
-    pub(crate) prefix: Option<Key>,
+    pub prefix: Option<Key>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum OpKind {
+pub enum OpKind {
     Put,
     Delete,
     LeaseGrant,
@@ -88,7 +88,7 @@ pub(crate) enum OpKind {
 /// How much of a value comes with the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum ValueShown {
+pub enum ValueShown {
     #[default]
     None,
     /// The whole value, up to 8 KiB.
@@ -110,7 +110,7 @@ impl ValueShown {
 /// The fate of a matched request if the plugin does not answer. `Closed` refuses it, `Open` lets it pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum OnFailure {
+pub enum OnFailure {
     #[default]
     Closed,
     Open,
@@ -118,7 +118,7 @@ pub(crate) enum OnFailure {
 
 /// A key or a prefix: text, or `hex:` and its bytes in hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Key(pub(crate) Vec<u8>);
+pub struct Key(pub Vec<u8>);
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -128,7 +128,7 @@ impl fmt::Debug for Key {
 
 impl Key {
     /// Reads a key as it stands in manifests.
-    pub(crate) fn parse(text: &str) -> Result<Key, String> {
+    pub fn parse(text: &str) -> Result<Key, String> {
         let Some(digits) = text.strip_prefix("hex:") else {
             return Ok(Key(text.as_bytes().to_vec()));
         };
@@ -165,7 +165,7 @@ impl<'de> Deserialize<'de> for Key {
 
 impl Manifest {
     /// Reads and checks the text of the section. The error is one sentence for the author.
-    pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Manifest, String> {
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(format!("the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most", bytes.len()));
         }
@@ -177,7 +177,7 @@ impl Manifest {
 
     /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
     /// with the line if it is known.
-    pub(crate) fn parse_toml(text: &str) -> Result<(Manifest, String), String> {
+    pub fn parse_toml(text: &str) -> Result<(Manifest, String), String> {
         let told = |error: toml::de::Error| {
             let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
             let what = one_line(error.message());
@@ -190,7 +190,7 @@ impl Manifest {
     }
 
     /// Prefixes whose usage the plugin is told when it is asked about the quota.
-    pub(crate) fn quota_prefixes(&self) -> &[Key] {
+    pub fn quota_prefixes(&self) -> &[Key] {
         self.quota.as_ref().map_or(&[][..], |quota| &quota.prefixes)
     }
 
@@ -260,7 +260,7 @@ fn check_prefix(field: &str, prefix: &Key) -> Result<(), String> {
 }
 
 /// Checks that a plugin can have this name. The error is one sentence.
-pub(crate) fn check_name(text: &str) -> Result<(), String> {
+pub fn check_name(text: &str) -> Result<(), String> {
     let is_part = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
     let is_name = text.len() <= NAME_CHARS_MAX
         && text.bytes().next().is_some_and(|first| first.is_ascii_lowercase())

@@ -49,14 +49,14 @@ fn variable(name: &str) -> Option<String> {
 
 /// The servers and directories that this member can offer. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Outside {
+pub struct Outside {
     credentials: Option<Credentials>,
     directories: BTreeMap<String, PathBuf>,
 }
 
 impl Outside {
     /// Reads the file of credentials, if there is one. The error names the file and what is wrong with it.
-    pub(crate) fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Outside, String> {
+    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Outside, String> {
         Ok(Outside { credentials: credentials.map(Credentials::open).transpose()?, directories })
     }
 

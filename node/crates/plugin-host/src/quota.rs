@@ -1,23 +1,24 @@
 //! Asks a plugin how full the cluster is: which alarm holds, and what may lie below which prefix.
 
+use kuorum_base::bounds;
+
 use super::instance::{self, CallKind, Failure, Spent, Started};
 use super::{Kind, Prepared};
-use crate::bounds;
 
-pub(crate) use super::bindings::exports::kuorum::policy::quota::{
+pub use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
 };
 
 /// A plugin's decision, and the cost of making it.
 #[derive(Debug)]
-pub(crate) struct Decided {
-    pub(crate) decision: Decision,
-    pub(crate) spent: Spent,
+pub struct Decided {
+    pub decision: Decision,
+    pub spent: Spent,
 }
 
 impl Prepared {
     /// Asks the plugin for a decision.
-    pub(crate) fn quota(&self, input: &Input<'_>) -> Result<Decided, Failure> {
+    pub fn quota(&self, input: &Input<'_>) -> Result<Decided, Failure> {
         let calls = &self.0.template.plugin.counts.quotas;
         self.ask_anew(Kind::Quota, calls, |started| self.decide_in(started, input))
     }

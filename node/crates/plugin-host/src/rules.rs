@@ -6,7 +6,7 @@ use super::manifest::{OpKind, Rule};
 
 /// The rules of one plugin.
 #[derive(Debug, Default)]
-pub(crate) struct Rules {
+pub struct Rules {
     puts: Prefixes,
     deletes: Prefixes,
     lease_grants: bool,
@@ -26,13 +26,13 @@ impl Rules {
     }
 
     /// Rules that match every operation on keys with one of these prefixes. Without a prefix, they match everything.
-    pub(crate) fn touching(prefixes: &[impl AsRef<[u8]>]) -> Rules {
+    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> Rules {
         let all = prefixes.is_empty().then_some(&[][..]);
         let keys = || Prefixes::of(prefixes.iter().map(AsRef::as_ref).chain(all));
         Rules { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
     }
 
-    pub(crate) fn match_op(&self, op: &Op<'_>) -> bool {
+    pub fn match_op(&self, op: &Op<'_>) -> bool {
         match op {
             Op::Put { key, .. } => self.puts.cover(key),
             Op::Delete { key, range_end: None } => self.deletes.cover(key),
@@ -127,7 +127,7 @@ mod tests {
     fn rules_are_kept_apart_by_operation() {
         let text = br#"{"name":"a","version":"1","admission":{"match":[
             {"ops":["put"],"prefix":"/p/"},{"ops":["delete"],"prefix":"/d/"},{"ops":["lease-grant"]}]}}"#;
-        let manifest = crate::plugin::manifest::Manifest::parse(text).unwrap();
+        let manifest = crate::manifest::Manifest::parse(text).unwrap();
         let rules = Rules::of(&manifest.admission.unwrap().rules);
         let value = Bytes::new();
         let put = |key| Op::Put { key, value: &value, lease: 0, prev_kv: false };

@@ -3,7 +3,6 @@
 
 pub(super) mod guest;
 mod hostile;
-mod keeper;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
@@ -167,7 +166,7 @@ fn a_plugin_decides_about_the_quota() {
 #[test]
 fn what_a_file_is_made_for_is_known_before_it_is_compiled() {
     let golden = |name: &str| {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/golden");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/golden");
         Scope::of(&std::fs::read(format!("{directory}/{name}.wasm")).unwrap()).unwrap()
     };
     for (name, kind) in [

@@ -6,26 +6,26 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::{fatal, info, metrics, warn};
+use kuorum_state::admission::space::Sizes;
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::Compactions;
+use kuorum_state::apply::tap::Tap;
+use kuorum_state::apply::{Applier, Asked, Reply};
+use kuorum_state::command::TXN_STACK_BYTES;
+use kuorum_state::refusal::Refusal;
+use kuorum_state::watch::Feed;
+use kuorum_store::mvcc::{AppliedMark, Store, Writer};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::Index;
 use parking_lot::Mutex;
 
-use crate::admission::space::Sizes;
-use crate::apply::Answer;
-use crate::apply::Compactions;
-use crate::apply::tap::Tap;
-use crate::apply::{Applier, Asked, Reply};
-use crate::clock::Stopwatch;
-use crate::command::TXN_STACK_BYTES;
 use crate::consensus::answers::{Delivery, Waiter};
 use crate::consensus::effects::Committed;
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
-use crate::inbox::Inbox;
-use crate::log::Index;
-use crate::metrics;
-use crate::mvcc::{AppliedMark, Store, Writer};
-use crate::refusal::Refusal;
-use crate::storage::StorageError;
-use crate::watch::Feed;
 
 /// Entries applied in one batch of the store. Large enough that the batch's fixed cost is spread thin, small enough
 /// that the first answer of a long backlog does not wait for the last.
@@ -35,7 +35,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// A task of the apply thread.
 #[derive(Debug)]
-pub(crate) enum Task {
+pub enum Task {
     /// Committed entries, in index order.
     Apply(Vec<Committed>),
     /// Another member's rows, as of this entry, take the place of the store.
@@ -47,43 +47,43 @@ pub(crate) enum Task {
 }
 
 /// A store that takes the place of the one before.
-pub(crate) struct Installed {
-    pub(crate) store: Store,
-    pub(crate) writer: Writer,
-    pub(crate) applied: AppliedMark,
+pub struct Installed {
+    pub store: Store,
+    pub writer: Writer,
+    pub applied: AppliedMark,
     /// Has requests read it from now on.
-    pub(crate) show: Box<dyn FnOnce()>,
+    pub show: Box<dyn FnOnce()>,
 }
 
 /// Everything the apply thread works with.
-pub(crate) struct Parts {
-    pub(crate) applier: Applier,
-    pub(crate) delivery: Delivery,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) feed: Feed,
+pub struct Parts {
+    pub applier: Applier,
+    pub delivery: Delivery,
+    pub shared: Arc<Shared>,
+    pub feed: Feed,
     /// Where backups take the entries.
-    pub(crate) tap: Tap,
+    pub tap: Tap,
     /// Compactions to be carried out on disk.
-    pub(crate) compactions: Compactions,
-    pub(crate) applied: AppliedMark,
+    pub compactions: Compactions,
+    pub applied: AppliedMark,
     /// The raft thread, told of changes of the members once they are committed to the store.
-    pub(crate) raft: Arc<Inbox<Event>>,
+    pub raft: Arc<Inbox<Event>>,
     /// Called before it is, for the connections to members.
-    pub(crate) members_changed: Box<dyn Fn() + Send>,
+    pub members_changed: Box<dyn Fn() + Send>,
     /// Called once changes of plugins are committed to the store.
-    pub(crate) plugins_changed: Box<dyn Fn() + Send>,
+    pub plugins_changed: Box<dyn Fn() + Send>,
     /// Puts the store that arrived as of this entry in the place of the one in use, durably.
-    pub(crate) install: Box<dyn FnMut(Index) -> Installed + Send>,
+    pub install: Box<dyn FnMut(Index) -> Installed + Send>,
     /// Called with the error that ends the process.
-    pub(crate) failed: Box<dyn Fn(&StorageError) + Send>,
+    pub failed: Box<dyn Fn(&StorageError) + Send>,
     /// Told how much each batch added, so that a quota holds between two looks at the disk.
-    pub(crate) sizes: Sizes,
+    pub sizes: Sizes,
     /// How long a batch may take before the log says so (etcd: --warning-apply-duration).
-    pub(crate) slow: Duration,
+    pub slow: Duration,
 }
 
 /// Starts the apply thread, which ends after [`Task::Stop`].
-pub(crate) fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
+pub fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
     let queue = Queue::new(parts);
     let builder = std::thread::Builder::new().name("apply".into()).stack_size(TXN_STACK_BYTES);
     let thread = builder.spawn({
@@ -98,19 +98,19 @@ pub(crate) fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
 // two that a put at one client waits for. Whoever holds the lock empties the inbox first or finds it empty, so entries
 // stay in order.
 #[derive(Clone)]
-pub(crate) struct Queue {
+pub struct Queue {
     inbox: Arc<Inbox<Task>>,
     applying: Arc<Mutex<Applying>>,
 }
 
 impl Queue {
     /// A queue that somebody empties by [`Queue::take_turn`]: the thread, or the simulation in its place.
-    pub(crate) fn new(parts: Parts) -> Queue {
+    pub fn new(parts: Parts) -> Queue {
         let applying = Applying { parts, reads: Vec::new() };
         Queue { inbox: Arc::new(Inbox::new()), applying: Arc::new(Mutex::new(applying)) }
     }
 
-    pub(crate) fn push(&self, task: Task) {
+    pub fn push(&self, task: Task) {
         self.inbox.push(task);
     }
 
@@ -137,7 +137,7 @@ impl Queue {
     }
 
     /// Carries out everything that waits. Returns whether it was told to stop. `tasks` is empty before and after.
-    pub(crate) fn take_turn(&self, tasks: &mut Vec<Task>) -> bool {
+    pub fn take_turn(&self, tasks: &mut Vec<Task>) -> bool {
         let mut applying = self.applying.lock();
         self.inbox.take(tasks, Duration::ZERO);
         let mut entries = Vec::new();
@@ -158,8 +158,8 @@ impl Queue {
     }
 
     /// Whether nothing waits.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn is_empty(&self) -> bool {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn is_empty(&self) -> bool {
         self.inbox.is_empty()
     }
 }
@@ -227,12 +227,7 @@ impl Applying {
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
         if took > self.parts.slow {
             metrics::get().server.slow_applies.increment(1);
-            crate::warn!(
-                "apply request took too long",
-                took = took,
-                "expected-duration" = self.parts.slow,
-                entries = entries
-            );
+            warn!("apply request took too long", took = took, "expected-duration" = self.parts.slow, entries = entries);
         }
         assert!(
             answers.len() + reconfigured.len() == entries,
@@ -286,7 +281,7 @@ impl Applying {
         // Carried out by its sender or not: the disk thread finds out.
         self.parts.compactions.push(store.compacted());
         self.parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
-        crate::info!("applied snapshot", "snapshot-index" = applied.index.get(), revision = store.revision().0);
+        info!("applied snapshot", "snapshot-index" = applied.index.get(), revision = store.revision().0);
         self.parts.tap.begin_anew(applied.index, store.revision());
         self.parts.feed.replace_store(store);
         (self.parts.members_changed)();
@@ -308,7 +303,7 @@ impl Applying {
 /// Ends the process: memory may be ahead of what the store holds, and only a restart finds out.
 fn stop_for(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
     failed(error);
-    crate::fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
+    fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
 }
 
 #[cfg(test)]
@@ -316,22 +311,22 @@ mod tests {
     use std::sync::Arc;
 
     use crossbeam_channel::{Receiver, bounded};
+    use kuorum_base::budget::Budget;
     use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest};
+    use kuorum_state::alarm::Alarms;
+    use kuorum_state::cluster::{ClusterId, Facts, MemberId, Members};
+    use kuorum_state::command::Command;
+    use kuorum_state::lease::Leases;
+    use kuorum_state::policy::plugins::Registry;
+    use kuorum_state::watch;
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::revision::Revision;
+    use kuorum_store::mvcc::{self, MvccOptions};
+    use kuorum_store::storage::Storage;
+    use kuorum_wal::{EntryKind, LogEntry, Term};
 
     use super::*;
-    use crate::alarm::Alarms;
-    use crate::budget::Budget;
-    use crate::cluster::{ClusterId, Facts, MemberId, Members};
-    use crate::command::Command;
     use crate::consensus::answers::PostOffice;
-    use crate::lease::Leases;
-    use crate::log::{EntryKind, LogEntry, Term};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::revision::Revision;
-    use crate::mvcc::{self, MvccOptions};
-    use crate::policy::plugins::Registry;
-    use crate::storage::Storage;
-    use crate::watch;
 
     fn waiter() -> (Waiter, Receiver<Answer>) {
         let (sender, receiver) = bounded(1);
@@ -343,7 +338,7 @@ mod tests {
             term: Term::new(1),
             index: Index::new(index),
             kind: EntryKind::Normal,
-            data: command.encode(0, crate::command::Judgement::default()),
+            data: command.encode(0, kuorum_state::command::Judgement::default()),
         };
         Committed { entry, waiter }
     }

@@ -15,10 +15,10 @@
 //! ```
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod head;
 mod receive;
 mod send;
 
-pub(crate) use receive::{Arrival, Receiver, index_dump};
-pub(crate) use send::Sender;
+pub use receive::{Arrival, Receiver, index_dump};
+pub use send::Sender;

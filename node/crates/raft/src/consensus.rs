@@ -8,23 +8,23 @@
 //!
 //! Only the modules below name the crate `raft`.
 
-pub(crate) mod answers;
-pub(crate) mod driver;
-pub(crate) mod effects;
-pub(crate) mod event;
+pub mod answers;
+pub mod driver;
+pub mod effects;
+pub mod event;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
-pub(crate) mod handle;
-pub(crate) mod inlet;
-pub(crate) mod log_writer;
-pub(crate) mod older;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod promise;
-pub(crate) mod proposals;
+pub mod fuzz;
+pub mod handle;
+pub mod inlet;
+pub mod log_writer;
+pub mod older;
+#[cfg(any(test, feature = "testing"))]
+pub mod promise;
+pub mod proposals;
 mod read_index;
-pub(crate) mod round;
-pub(crate) mod runner;
-pub(crate) mod tail;
-pub(crate) mod wire;
+pub mod round;
+pub mod runner;
+pub mod tail;
+pub mod wire;
 
-pub(crate) use handle::Handle;
+pub use handle::Handle;

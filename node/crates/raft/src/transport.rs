@@ -14,10 +14,10 @@
 
 mod call;
 mod conversation;
-pub(crate) mod frame;
+pub mod frame;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
-pub(crate) mod hello;
+pub mod fuzz;
+pub mod hello;
 mod inbound;
 mod link;
 mod socket;
@@ -27,20 +27,20 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kuorum_base::metrics;
+use kuorum_config::DEFAULT_PEER_URL;
+use kuorum_net::tls::Credentials;
+use kuorum_state::cluster::{Identity, Member, MemberId, Members};
 use parking_lot::RwLock;
 
-use crate::cluster::{Identity, Member, MemberId, Members};
-use crate::config::DEFAULT_PEER_URL;
-use crate::metrics;
-use crate::tls::Credentials;
 use call::{Call, Failure};
-pub(crate) use conversation::Conversation;
-pub(crate) use frame::Kind;
+pub use conversation::Conversation;
+pub use frame::Kind;
 use hello::{Hello, Reason};
-pub(crate) use hello::{MAGIC, Stream};
+pub use hello::{MAGIC, Stream};
 use inbound::Inbound;
 use link::Link;
-pub(crate) use socket::{PROTOCOL, Socket};
+pub use socket::{PROTOCOL, Socket};
 
 /// A connection on which nothing came, or nothing could be written, for so long is given up.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 const GUESTS_MAX: usize = 16;
 
 /// Where frames from other members go, and news of the connections.
-pub(crate) trait Inlet: Send + Sync {
+pub trait Inlet: Send + Sync {
     /// Takes in a frame. May wait while too much of this member's has not been looked at yet.
     ///
     /// # Errors
@@ -82,24 +82,24 @@ pub(crate) trait Inlet: Send + Sync {
 
 /// The connections of this member. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Peers(Arc<Inner>);
+pub struct Peers(Arc<Inner>);
 
 /// The facts about this member that it needs to call others.
 #[derive(Clone)]
-pub(crate) struct Own {
+pub struct Own {
     /// The number of its data directory, 0 when it has none.
-    pub(crate) data_dir: u64,
+    pub data_dir: u64,
     /// The peer URLs that it advertises. The log may not say them yet, or say others.
-    pub(crate) urls: Vec<String>,
+    pub urls: Vec<String>,
     /// The credentials for connections to https:// URLs.
-    pub(crate) credentials: Credentials,
+    pub credentials: Credentials,
 }
 
 #[cfg(test)]
 impl Own {
     /// The facts of a member without certificates.
-    pub(crate) fn for_tests(data_dir: u64, urls: Vec<String>) -> Own {
-        let credentials = Credentials::load(&crate::config::SecurityConfig::default()).unwrap();
+    pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Own {
+        let credentials = Credentials::load(&kuorum_config::SecurityConfig::default()).unwrap();
         Own { data_dir, urls, credentials }
     }
 }
@@ -126,7 +126,7 @@ struct Links {
 
 impl Peers {
     /// No connections yet; see [`Peers::follow_members`].
-    pub(crate) fn new(identity: Identity, own: Own, members: Members, inlet: Arc<dyn Inlet>) -> Peers {
+    pub fn new(identity: Identity, own: Own, members: Members, inlet: Arc<dyn Inlet>) -> Peers {
         let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
             let inbound = Arc::new(Inbound::new(Weak::clone(weak), Arc::clone(&inlet)));
             Inner { identity, own, inlet, inbound, members, links: RwLock::default() }
@@ -139,7 +139,7 @@ impl Peers {
     ///
     /// # Errors
     /// When the system gives no thread.
-    pub(crate) fn follow_members(&self) -> std::io::Result<()> {
+    pub fn follow_members(&self) -> std::io::Result<()> {
         let me = self.0.identity.member_id;
         let mut others = self.0.members.list();
         others.retain(|member| member.id != me);
@@ -192,7 +192,7 @@ impl Peers {
     }
 
     /// Whether this is a member still.
-    pub(crate) fn knows(&self, id: MemberId) -> bool {
+    pub fn knows(&self, id: MemberId) -> bool {
         self.0.members.get(id).is_some()
     }
 
@@ -249,7 +249,7 @@ impl Peers {
         let Entry::Vacant(place) = links.entry(hello.from) else { return };
         match self.links_to(hello.from, &hello.peer_urls) {
             Ok(streams) => drop(place.insert(Links { streams, is_guest: true, is_leaving: false })),
-            Err(error) => crate::warn!("a peer's connection gets no thread", error = error.to_string()),
+            Err(error) => kuorum_base::warn!("a peer's connection gets no thread", error = error.to_string()),
         }
     }
 
@@ -272,7 +272,7 @@ impl Peers {
     ///
     /// # Errors
     /// Why there is none.
-    pub(crate) fn converse(&self, to: MemberId) -> std::io::Result<Conversation> {
+    pub fn converse(&self, to: MemberId) -> std::io::Result<Conversation> {
         let urls = {
             let links = self.0.links.read();
             let links = links.get(&to).ok_or_else(|| std::io::Error::other(format!("member {to} is not known")))?;
@@ -327,13 +327,13 @@ impl Peers {
     }
 
     /// For how long there has been a connection to this member; `None` when there is none.
-    pub(crate) fn connected_for(&self, member: MemberId) -> Option<Duration> {
+    pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let links = self.0.links.read();
         links.get(&member).and_then(|links| links.streams[Stream::Messages as usize].connected_for())
     }
 
     /// Sends a frame. Returns false when it is lost already: the member is unknown, or does not keep up.
-    pub(crate) fn send(
+    pub fn send(
         &self,
         to: MemberId,
         stream: Stream,
@@ -347,12 +347,12 @@ impl Peers {
 
     /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still to be read. `guest` is dropped
     /// when it ends.
-    pub(crate) fn accept(&self, connection: Socket, guest: impl Send + 'static) {
+    pub fn accept(&self, connection: Socket, guest: impl Send + 'static) {
         self.0.inbound.accept(connection, guest);
     }
 
     /// Ends every connection.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.0.inbound.end(None);
         let links = std::mem::take(&mut *self.0.links.write());
         links.into_values().for_each(Links::stop);

@@ -5,9 +5,9 @@
 //! [`Checked`], and is admitted under their [`Judgement`]. This module refuses everything that could make apply go
 //! wrong. Apply checks it again, because entries of other members have not passed here.
 
-pub(crate) mod permission;
-pub(crate) mod shape;
-pub(crate) mod space;
+pub mod permission;
+pub mod shape;
+pub mod space;
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{
@@ -18,14 +18,14 @@ use kuorum_proto::kuorum::v1::{
     PluginChange, PluginCommand, QuotaCommand, TimelineMark, plugin_command, quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
+use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_wal::EntryKind;
 use prost::Message;
 
 use crate::auth::{self, Author};
 use crate::cluster::{Change, VersionChange};
 use crate::command::{self, Command, Judgement};
 use crate::lease::{LeaseId, TTL_SECONDS_MAX};
-use crate::log::EntryKind;
-use crate::mvcc::query::RangeQuery;
 use crate::policy::epoch::Epoch;
 use crate::policy::plugins::Registry;
 use crate::policy::quota::Quota;
@@ -35,14 +35,14 @@ use crate::refusal::Refusal;
 const USUAL_BYTES_MAX: usize = 3 << 19;
 
 /// A command that passed every check, and the judgement of the policies on it.
-pub(crate) struct Admitted(Command, Judgement);
+pub struct Admitted(Command, Judgement);
 
 /// Keys that policies read while they judged a request, with the revisions that they found.
-pub(crate) type ReadSet = Vec<ReadSetEntry>;
+pub type ReadSet = Vec<ReadSetEntry>;
 
 /// A write that policies judge.
 #[derive(Clone, Debug)]
-pub(crate) enum Write {
+pub enum Write {
     Put(PutRequest),
     Txn(TxnRequest),
     LeaseGrant {
@@ -53,47 +53,47 @@ pub(crate) enum Write {
 }
 
 /// A well-formed write for which there is space.
-pub(crate) struct Checked {
+pub struct Checked {
     command: Command,
     cost_bytes: u64,
 }
 
 impl Admitted {
     /// Names who asks for the command. Nobody does otherwise.
-    pub(crate) fn by(mut self, author: Author) -> Admitted {
+    pub fn by(mut self, author: Author) -> Admitted {
         self.1.author = author;
         self
     }
 
     /// The size of the request that was admitted.
-    pub(crate) fn request_bytes(&self) -> usize {
+    pub fn request_bytes(&self) -> usize {
         self.0.encoded_len()
     }
 
     /// The name of the command in metrics.
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         self.0.name()
     }
 
     /// Encodes the log entry. The proposer finds it again by `number`.
-    pub(crate) fn into_entry(self, number: u64) -> (EntryKind, Bytes) {
+    pub fn into_entry(self, number: u64) -> (EntryKind, Bytes) {
         (self.0.kind(), self.0.encode(number, self.1))
     }
 }
 
 /// This member's bounds, from its flags.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    pub(crate) request_bytes_max: usize,
-    pub(crate) txn_operations_max: usize,
+pub struct Limits {
+    pub request_bytes_max: usize,
+    pub txn_operations_max: usize,
     /// The size of the store past which writes are refused, unless the members agreed on another. `None` when the quota
     /// is off.
-    pub(crate) quota_bytes: Option<u64>,
+    pub quota_bytes: Option<u64>,
 }
 
 /// The gate that every request passes.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub struct Gate {
     limits: Limits,
     sizes: space::Sizes,
     room: space::Room,
@@ -102,7 +102,7 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
-    pub(crate) fn new(limits: Limits, sizes: space::Sizes, room: space::Room, registry: &Registry) -> Gate {
+    pub fn new(limits: Limits, sizes: space::Sizes, room: space::Room, registry: &Registry) -> Gate {
         Gate { limits, sizes, room, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
@@ -111,7 +111,7 @@ impl Gate {
     /// # Errors
     /// Returns `NoSpace` when the store would outgrow its quota, and `DiskFull` when its disk is nearly full. Otherwise returns the
     /// fault of the write.
-    pub(crate) fn check(&self, write: Write) -> Result<Checked, Refusal> {
+    pub fn check(&self, write: Write) -> Result<Checked, Refusal> {
         let cost_bytes = match &write {
             Write::Put(put) => space::put_cost(put),
             Write::Txn(txn) => space::txn_cost(txn),
@@ -141,7 +141,7 @@ impl Gate {
 
     /// The judgement of policies that read nothing. The caller must make it before it asks the policies, so that
     /// newer policies must judge the write too.
-    pub(crate) fn judgement(&self) -> Judgement {
+    pub fn judgement(&self) -> Judgement {
         Judgement { epoch: self.epoch.get(), ..Judgement::default() }
     }
 
@@ -150,7 +150,7 @@ impl Gate {
     ///
     /// # Errors
     /// Returns `NoSpace` or `DiskFull`.
-    pub(crate) fn admit(&self, checked: Checked, judgement: Judgement) -> Result<Admitted, Refusal> {
+    pub fn admit(&self, checked: Checked, judgement: Judgement) -> Result<Admitted, Refusal> {
         let Checked { command, cost_bytes } = checked;
         // Other writes may have taken the space meanwhile. Asking the policies can take seconds.
         self.check_space(cost_bytes)?;
@@ -159,24 +159,24 @@ impl Gate {
     }
 
     /// Checks and admits a write without asking policies.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn admit_unasked(&self, write: Write) -> Result<Admitted, Refusal> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn admit_unasked(&self, write: Write) -> Result<Admitted, Refusal> {
         self.admit(self.check(write)?, self.judgement())
     }
 
-    pub(crate) fn delete_range(&self, request: DeleteRangeRequest) -> Result<Admitted, Refusal> {
+    pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<Admitted, Refusal> {
         shape::check_delete(&request)?;
         self.plain(Command::DeleteRange(request))
     }
 
     /// Checks a transaction that only reads. Nobody proposes such a transaction.
-    pub(crate) fn read_only_txn(&self, request: &TxnRequest) -> Result<(), Refusal> {
+    pub fn read_only_txn(&self, request: &TxnRequest) -> Result<(), Refusal> {
         shape::check_txn(request, self.limits.txn_operations_max)
     }
 
     /// Decodes a transaction from the wire. Refuses one that nests deeper than the operations limit allows, without
     /// decoding it.
-    pub(crate) fn decode_txn(&self, bytes: Bytes) -> Result<TxnRequest, Refusal> {
+    pub fn decode_txn(&self, bytes: Bytes) -> Result<TxnRequest, Refusal> {
         // Each level needs at least one operation to hold the next level.
         let operations_max = self.limits.txn_operations_max;
         let depth_max = (operations_max + 1).min(command::TXN_DEPTH_MAX);
@@ -190,34 +190,34 @@ impl Gate {
         decoded.map_err(|error| Refusal::Internal(error.to_string()))
     }
 
-    pub(crate) fn compact(&self, request: CompactionRequest) -> Result<Admitted, Refusal> {
+    pub fn compact(&self, request: CompactionRequest) -> Result<Admitted, Refusal> {
         self.plain(Command::Compact(request))
     }
 
-    pub(crate) fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<Admitted, Refusal> {
+    pub fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<Admitted, Refusal> {
         self.plain(Command::LeaseRevoke(request))
     }
 
     /// Makes checkpoints of leases. The leader makes them itself, so there is nothing to check.
-    pub(crate) fn lease_checkpoints(remaining: Vec<(LeaseId, i64)>) -> Admitted {
+    pub fn lease_checkpoints(remaining: Vec<(LeaseId, i64)>) -> Admitted {
         let checkpoint = |(id, remaining_ttl): (LeaseId, i64)| LeaseCheckpoint { id: id.0, remaining_ttl };
         let checkpoints = remaining.into_iter().map(checkpoint).collect();
         Admitted(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }), Judgement::default())
     }
 
     /// Takes back the checkpoints of leases that are about to be renewed.
-    pub(crate) fn leases_renewed(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
+    pub fn leases_renewed(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
         Gate::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
     }
 
     /// Checks an alarm request. Refuses an unknown action, which crashes etcd 3.7.
-    pub(crate) fn alarm(&self, request: AlarmRequest) -> Result<Admitted, Refusal> {
+    pub fn alarm(&self, request: AlarmRequest) -> Result<Admitted, Refusal> {
         shape::check_alarm(&request)?;
         self.plain(Command::Alarm(request))
     }
 
     /// Admits a change of users or roles, or a login. Apply checks whether it fits the users and roles at that time.
-    pub(crate) fn users(&self, change: auth::change::Change) -> Result<Admitted, Refusal> {
+    pub fn users(&self, change: auth::change::Change) -> Result<Admitted, Refusal> {
         self.plain(Command::Auth(Box::new(change)))
     }
 
@@ -226,11 +226,7 @@ impl Gate {
     ///
     /// # Errors
     /// Returns `NoSpace` when a piece of a component would make the store outgrow its quota.
-    pub(crate) fn plugin(
-        &self,
-        change: plugin_command::Change,
-        note: Option<PluginChange>,
-    ) -> Result<Admitted, Refusal> {
+    pub fn plugin(&self, change: plugin_command::Change, note: Option<PluginChange>) -> Result<Admitted, Refusal> {
         if let plugin_command::Change::Chunk(chunk) = &change {
             let cost_bytes = chunk.data.len() as u64;
             self.check_space(cost_bytes)?;
@@ -242,69 +238,69 @@ impl Gate {
     }
 
     /// Makes a mark of the timeline. The leader makes it itself, so there is nothing to check.
-    pub(crate) fn mark(mark: TimelineMark) -> Admitted {
+    pub fn mark(mark: TimelineMark) -> Admitted {
         Admitted(Command::Mark(mark), Judgement::default())
     }
 
     /// Admits a change of the quota. No policy judges it, and it adds next to nothing to the store. Apply checks it.
-    pub(crate) fn quota(change: quota_command::Change) -> Admitted {
+    pub fn quota(change: quota_command::Change) -> Admitted {
         Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), Judgement::default())
     }
 
     /// Admits a change of the members. Apply checks whether it fits the members at that time. The caller must have
     /// checked the form of its URLs.
-    pub(crate) fn membership(change: Change) -> Admitted {
+    pub fn membership(change: Change) -> Admitted {
         Admitted(Command::Membership(change), Judgement::default())
     }
 
     /// A change of the versions, which was looked at by whoever asks for it.
-    pub(crate) fn version(change: VersionChange) -> Admitted {
+    pub fn version(change: VersionChange) -> Admitted {
         Admitted(Command::Version(change), Judgement::default())
     }
 
     /// Admits the attributes that a member tells at its start. They come from no client, so there is nothing to
     /// check.
-    pub(crate) fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
+    pub fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
         Admitted(Command::MemberAttributes(request), Judgement::default())
     }
 
     /// Checks a read and turns it into a query for the store.
-    pub(crate) fn range(&self, request: RangeRequest) -> Result<RangeQuery, Refusal> {
+    pub fn range(&self, request: RangeRequest) -> Result<RangeQuery, Refusal> {
         shape::range_query(request)
     }
 
     /// The last known size of the store and its quota, in bytes. A quota of 0 means none.
-    pub(crate) fn space(&self) -> (u64, u64) {
+    pub fn space(&self) -> (u64, u64) {
         (self.sizes.allocated_bytes(), self.quota_bytes().unwrap_or(0))
     }
 
     /// The size of the store past which writes are refused. `None` when the quota is off.
-    pub(crate) fn quota_bytes(&self) -> Option<u64> {
+    pub fn quota_bytes(&self) -> Option<u64> {
         self.quota.size_bytes().or(self.limits.quota_bytes)
     }
 
     /// The last known free space of the store's disk, in bytes.
-    pub(crate) fn disk_free_bytes(&self) -> u64 {
+    pub fn disk_free_bytes(&self) -> u64 {
         self.sizes.disk_free_bytes()
     }
 
     /// Returns true when an alarm can be written to the log at all.
-    pub(crate) fn can_raise_alarms(&self) -> bool {
+    pub fn can_raise_alarms(&self) -> bool {
         !self.room.log_waits()
     }
 
     /// Whether this member's disk has no room for the largest of usual writes.
-    pub(crate) fn lacks_room(&self) -> bool {
+    pub fn lacks_room(&self) -> bool {
         !self.room.fits(self.limits.request_bytes_max.min(USUAL_BYTES_MAX) as u64)
     }
 
     /// Whether this member's store has reached the quota.
-    pub(crate) fn is_over_quota(&self) -> bool {
+    pub fn is_over_quota(&self) -> bool {
         self.quota_bytes().is_some_and(|quota| self.sizes.allocated_bytes() >= quota)
     }
 
     /// Whether to ask the other members for their room now. That is worth a question only every now and then.
-    pub(crate) fn may_ask_for_room(&self) -> bool {
+    pub fn may_ask_for_room(&self) -> bool {
         self.room.may_ask()
     }
 

@@ -7,19 +7,19 @@ use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use parking_lot::RwLock;
 
 /// The name of the alarms' row in the store's `sys` space.
-pub(crate) const ROW: &[u8] = b"alarms";
+pub const ROW: &[u8] = b"alarms";
 
 /// The raised alarms. Cheap to clone. Only apply changes them.
 // A lock, because every shard and health check reads while apply writes. It is held only for a short look.
 #[derive(Clone, Default)]
-pub(crate) struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
+pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
 
 /// Stands for the member where a plugin decided that the quota is used up.
-pub(crate) const NOBODY: u64 = 0;
+pub const NOBODY: u64 = 0;
 
 impl Alarms {
     /// Raises an alarm for a member. Returns the alarm, even if it was raised before.
-    pub(crate) fn activate(&self, member_id: u64, alarm: i32) -> AlarmMember {
+    pub fn activate(&self, member_id: u64, alarm: i32) -> AlarmMember {
         self.0.write().insert((alarm, member_id));
         AlarmMember { member_id, alarm }
     }
@@ -30,7 +30,7 @@ impl Alarms {
     }
 
     /// The raised alarms of one type, or of every type for `NONE`.
-    pub(crate) fn list(&self, alarm: i32) -> Vec<AlarmMember> {
+    pub fn list(&self, alarm: i32) -> Vec<AlarmMember> {
         let all = alarm == i32::from(AlarmType::None);
         let raised = self.0.read();
         let wanted = raised.iter().filter(|(raised, _)| all || *raised == alarm);
@@ -38,17 +38,17 @@ impl Alarms {
     }
 
     /// Returns true when writes that need space are refused.
-    pub(crate) fn no_space(&self) -> bool {
+    pub fn no_space(&self) -> bool {
         self.raised(AlarmType::Nospace)
     }
 
     /// Returns true when everything that goes through the log is refused.
-    pub(crate) fn corrupt(&self) -> bool {
+    pub fn corrupt(&self) -> bool {
         self.raised(AlarmType::Corrupt)
     }
 
     /// Whether the alarm CORRUPT names this member.
-    pub(crate) fn names_corrupt(&self, member_id: u64) -> bool {
+    pub fn names_corrupt(&self, member_id: u64) -> bool {
         self.0.read().contains(&(AlarmType::Corrupt.into(), member_id))
     }
 
@@ -57,13 +57,13 @@ impl Alarms {
     }
 
     /// Encodes the alarms as a row, which keeps them over a restart.
-    pub(crate) fn to_row(&self) -> Vec<u8> {
+    pub fn to_row(&self) -> Vec<u8> {
         let raised = self.0.read();
         raised.iter().flat_map(|(alarm, member)| [&alarm.to_be_bytes()[..], &member.to_be_bytes()].concat()).collect()
     }
 
     /// Restores the alarms from their row. Returns false and changes nothing when the row is damaged.
-    pub(crate) fn recover(&self, row: &[u8]) -> bool {
+    pub fn recover(&self, row: &[u8]) -> bool {
         let (entries, rest) = row.as_chunks::<12>();
         if !rest.is_empty() {
             return false;

@@ -7,21 +7,27 @@
 //! The apply thread takes everything that is committed, applies it as one batch, commits that batch with
 //! its applied index to the store, hands the events to the watchers, and then answers.
 
-pub(crate) mod auth;
+pub mod auth;
 mod compactions;
 mod compare;
-pub(crate) mod plugin;
+pub mod plugin;
 mod quota;
-pub(crate) mod tap;
+pub mod tap;
 mod txn;
 mod unread;
 
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
     DeleteRangeResponse, LeaseCheckpointRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, PutRequest, PutResponse, ReadSetEntry, RequestHeader, ResponseHeader, TxnResponse,
     alarm_request,
 };
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{AppliedMark, Committed, Store, WriteTxn, Writer};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::{EntryKind, LogEntry};
 
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
@@ -32,28 +38,22 @@ use crate::auth::Auth;
 use crate::cluster::{self, Change, Member, MemberId, Members, Reconfiguration, VERSIONS_ROW, VersionChange};
 use crate::command::Command;
 use crate::lease::{LeaseId, LeaseRow, Leases, TTL_SECONDS_MAX};
-use crate::log::{EntryKind, LogEntry};
-use crate::metrics;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{AppliedMark, Committed, Store, WriteTxn, Writer};
 use crate::policy::plugins::{self, Registry};
 use crate::policy::{self, epoch, timeline};
 use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
-use crate::storage::StorageError;
 use auth::author_of;
 use unread::Shown;
 
-pub(crate) use compactions::Compactions;
-pub(crate) use txn::read_only as read_only_txn;
-pub(crate) use unread::{Asked, Unread};
+pub use compactions::Compactions;
+pub use txn::read_only as read_only_txn;
+pub use unread::{Asked, Unread};
 
 /// The result of a proposal.
-pub(crate) type Answer = Result<Reply, Refusal>;
+pub type Answer = Result<Reply, Refusal>;
 
 /// The answer to an applied entry. Headers carry the revision alone; the front door fills in the rest.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Reply {
+pub enum Reply {
     /// Nothing to say: a read barrier, or an entry of the leader's own.
     Empty,
     Put(PutResponse),
@@ -88,8 +88,8 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl From<crate::mvcc::query::BadRevision> for Failure {
-    fn from(bad: crate::mvcc::query::BadRevision) -> Failure {
+impl From<kuorum_store::mvcc::query::BadRevision> for Failure {
+    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> Failure {
         Failure::Refused(bad.into())
     }
 }
@@ -101,7 +101,7 @@ impl From<StorageError> for Failure {
 }
 
 /// The replicated state and the rules that change it.
-pub(crate) struct Applier {
+pub struct Applier {
     writer: Writer,
     leases: Leases,
     alarms: Alarms,
@@ -123,13 +123,7 @@ pub(crate) struct Applier {
 
 impl Applier {
     /// Makes an applier over what was recovered.
-    pub(crate) fn new(
-        mut writer: Writer,
-        leases: Leases,
-        alarms: Alarms,
-        members: Members,
-        registry: Registry,
-    ) -> Applier {
+    pub fn new(mut writer: Writer, leases: Leases, alarms: Alarms, members: Members, registry: Registry) -> Applier {
         let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
         let (applied, command) = (AppliedMark::default(), None);
         if !is_on(Sabotage::ForgottenLimits) {
@@ -152,17 +146,17 @@ impl Applier {
     }
 
     /// Whether plugins changed since this was asked last.
-    pub(crate) fn take_plugins_changed(&mut self) -> bool {
+    pub fn take_plugins_changed(&mut self) -> bool {
         std::mem::take(&mut self.plugins_changed)
     }
 
     /// Takes the name that metrics have for the last entry's command, if it had one.
-    pub(crate) fn take_command(&mut self) -> Option<&'static str> {
+    pub fn take_command(&mut self) -> Option<&'static str> {
         self.command.take()
     }
 
     /// Takes the meaning for raft of the last entry, if raft must hear of it.
-    pub(crate) fn take_reconfiguration(&mut self) -> Option<Reconfiguration> {
+    pub fn take_reconfiguration(&mut self) -> Option<Reconfiguration> {
         self.reconfiguration.take()
     }
 
@@ -170,7 +164,7 @@ impl Applier {
     ///
     /// # Errors
     /// When its rows can't be read, which is fatal.
-    pub(crate) fn replace(&mut self, store: &Store, writer: Writer, show: impl FnOnce()) -> Result<(), StorageError> {
+    pub fn replace(&mut self, store: &Store, writer: Writer, show: impl FnOnce()) -> Result<(), StorageError> {
         self.writer = writer;
         recover(store, &self.leases, &self.alarms, &self.registry)?;
         self.writer.set_limits(self.registry.quota().limits());
@@ -185,17 +179,17 @@ impl Applier {
     }
 
     /// Adds a row of the space `sys` to the batch under way.
-    pub(crate) fn sys_put(&mut self, name: &'static [u8], row: Vec<u8>) {
+    pub fn sys_put(&mut self, name: &'static [u8], row: Vec<u8>) {
         self.writer.sys_put(name, row);
     }
 
     /// See [`Writer::raise`].
-    pub(crate) fn raise(&mut self, to: Revision) {
+    pub fn raise(&mut self, to: Revision) {
         self.writer.raise(to);
     }
 
     /// Commits the batch under way and makes it visible.
-    pub(crate) fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
+    pub fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
         self.users.writer.begin_commit();
         let committed = self.writer.commit(applied)?;
         self.users.writer.end_commit();
@@ -209,17 +203,17 @@ impl Applier {
     }
 
     /// The revision with the batch under way.
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.writer.revision()
     }
 
     /// The compacted revision with the batch under way. -1 before the first compaction.
-    pub(crate) fn compacted(&self) -> Revision {
+    pub fn compacted(&self) -> Revision {
         self.writer.compacted()
     }
 
     /// Whether the batch under way is to be committed before the next entry.
-    pub(crate) fn is_batch_full(&self) -> bool {
+    pub fn is_batch_full(&self) -> bool {
         self.writer.is_batch_full()
     }
 
@@ -227,7 +221,7 @@ impl Applier {
     ///
     /// # Errors
     /// A failure of the store.
-    pub(crate) fn would_write(&mut self, command: &Command) -> Result<bool, StorageError> {
+    pub fn would_write(&mut self, command: &Command) -> Result<bool, StorageError> {
         match command {
             Command::Put(_) => Ok(true),
             Command::DeleteRange(request) => txn::would_delete(&self.writer.txn(), request),
@@ -260,7 +254,7 @@ impl Applier {
     ///
     /// # Errors
     /// A failure of the store, which is fatal.
-    pub(crate) fn apply(&mut self, entry: LogEntry, asked: Asked) -> Result<Answer, StorageError> {
+    pub fn apply(&mut self, entry: LogEntry, asked: Asked) -> Result<Answer, StorageError> {
         let applied = AppliedMark { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
         let answer = self.answer(entry, asked)?;
@@ -298,7 +292,7 @@ impl Applier {
                 }
             }
             Err(error) => {
-                crate::warn!("skipped a log entry that is no command", index = index.get(), error = error.to_string());
+                warn!("skipped a log entry that is no command", index = index.get(), error = error.to_string());
                 return Ok(Err(Refusal::Internal(error.to_string())));
             }
         };
@@ -539,7 +533,7 @@ impl Applier {
         self.writer.sys_put(VERSIONS_ROW, row);
         let after = self.members.versions().cluster;
         if after != before {
-            crate::info!("updated cluster version", from = before.short(), to = after.short());
+            info!("updated cluster version", from = before.short(), to = after.short());
             metrics::get().cluster_version(&before.short(), &after.short());
         }
         Reply::Empty
@@ -580,12 +574,7 @@ impl Applier {
 ///
 /// # Errors
 /// When a row can't be read.
-pub(crate) fn recover(
-    store: &Store,
-    leases: &Leases,
-    alarms: &Alarms,
-    registry: &Registry,
-) -> Result<(), StorageError> {
+pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Registry) -> Result<(), StorageError> {
     leases.clear();
     for (name, value) in store.sys_scan(Leases::row_prefix())? {
         if !leases.recover_row(&name, &value) {
@@ -625,12 +614,13 @@ fn header_in(txn: &WriteTxn<'_>) -> Option<ResponseHeader> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{self, InitialState, MvccOptions};
+    use kuorum_store::storage::{Space, Storage};
+    use kuorum_wal::{Index, Term};
+
     use super::*;
     use crate::command::Judgement;
-    use crate::log::{Index, Term};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{self, InitialState, MvccOptions};
-    use crate::storage::{Space, Storage};
 
     /// Applies a command to a store without keys at this revision.
     fn applied_at(revision: Revision, command: Command) -> Answer {

@@ -16,14 +16,14 @@
 //! Nothing here reads a clock or draws a random number: [`token`] and [`password`] are handed both.
 
 mod author;
-pub(crate) mod change;
-pub(crate) mod password;
+pub mod change;
+pub mod password;
 mod permission;
 mod refused;
 mod role;
 #[cfg(test)]
 mod tests;
-pub(crate) mod token;
+pub mod token;
 mod user;
 mod view;
 
@@ -34,10 +34,10 @@ use bytes::Bytes;
 use kuorum_proto::authpb;
 use prost::Message as _;
 
-pub(crate) use author::{ANY_REVISION, Author, Rights};
-pub(crate) use permission::Access;
-pub(crate) use refused::Refused;
-pub(crate) use view::{Auth, Seen, Writer};
+pub use author::{ANY_REVISION, Author, Rights};
+pub use permission::Access;
+pub use refused::Refused;
+pub use view::{Auth, Seen, Writer};
 
 use self::permission::Permissions;
 use self::role::Role;
@@ -47,7 +47,7 @@ use self::user::User;
 pub(crate) const ROOT: &str = "root";
 /// Bytes of the name of a user or a role. Names are parts of row names, which the storage engine bounds, and keys of etcd's
 /// snapshots, where the bound is 32 KiB.
-pub(crate) const NAME_BYTES_MAX: usize = 30 << 10;
+pub const NAME_BYTES_MAX: usize = 30 << 10;
 
 /// The auth revision of a cluster in which no user or role was ever changed, as in etcd.
 const REVISION_INITIAL: u64 = 1;
@@ -57,14 +57,14 @@ const STATE_ROW: &[u8] = b"auth-state";
 const USER_ROWS: &[u8] = b"auth-user/";
 const ROLE_ROWS: &[u8] = b"auth-role/";
 /// The prefix of all rows above.
-pub(crate) const ROWS: &[u8] = b"auth-";
+pub const ROWS: &[u8] = b"auth-";
 
 /// A row of the `sys` space to be written, or to be removed where there is no value.
-pub(crate) type RowChange = (Vec<u8>, Option<Vec<u8>>);
+pub type RowChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// All users and roles, as of an entry.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct State {
+pub struct State {
     is_enabled: bool,
     revision: u64,
     users: BTreeMap<String, Arc<User>>,
@@ -78,31 +78,31 @@ impl Default for State {
 }
 
 impl State {
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         self.revision
     }
 
     /// The names of all users, in order.
-    pub(crate) fn users(&self) -> impl Iterator<Item = &String> {
+    pub fn users(&self) -> impl Iterator<Item = &String> {
         self.users.keys()
     }
 
     /// The names of all roles, in order.
-    pub(crate) fn roles(&self) -> impl Iterator<Item = &String> {
+    pub fn roles(&self) -> impl Iterator<Item = &String> {
         self.roles.keys()
     }
 
     /// The roles of a user, in order.
-    pub(crate) fn roles_of(&self, user: &str) -> Result<&[String], Refused> {
+    pub fn roles_of(&self, user: &str) -> Result<&[String], Refused> {
         self.users.get(user).map(|user| user.roles()).ok_or(Refused::NoUser)
     }
 
     /// Returns the permissions of a role. Those of `root` are not kept but known.
-    pub(crate) fn permissions_of(&self, role: &str) -> Result<Vec<authpb::Permission>, Refused> {
+    pub fn permissions_of(&self, role: &str) -> Result<Vec<authpb::Permission>, Refused> {
         let known = self.roles.get(role).ok_or(Refused::NoRole)?;
         if role == ROOT {
             return Ok(vec![authpb::Permission {
@@ -118,7 +118,7 @@ impl State {
     ///
     /// # Errors
     /// Why nobody can log in under this name.
-    pub(crate) fn password_of(&self, user: &str) -> Result<Bytes, Refused> {
+    pub fn password_of(&self, user: &str) -> Result<Bytes, Refused> {
         if !self.is_enabled {
             return Err(Refused::NotEnabled);
         }
@@ -135,7 +135,7 @@ impl State {
     }
 
     /// From the rows that keep it, of which each begins with [`ROWS`]. `None` when one can't be read.
-    pub(crate) fn from_rows(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
+    pub fn from_rows(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
         let mut state = State::default();
         for (name, row) in rows {
             if let Some(name) = name.strip_prefix(USER_ROWS) {
@@ -158,7 +158,7 @@ impl State {
     }
 
     /// Makes a state from the users and roles of an etcd.
-    pub(crate) fn from_etcd(
+    pub fn from_etcd(
         (is_enabled, revision): (bool, u64),
         users: Vec<authpb::User>,
         roles: Vec<authpb::Role>,
@@ -176,14 +176,14 @@ impl State {
     }
 
     /// All rows, in no order.
-    pub(crate) fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let users = self.users.iter().map(|(name, user)| (row_name(USER_ROWS, name), user.to_row()));
         let roles = self.roles.iter().map(|(name, role)| (row_name(ROLE_ROWS, name), role.to_row()));
         users.chain(roles).chain([(STATE_ROW.to_vec(), self.state_row())]).collect()
     }
 
     /// The users and the roles as etcd keeps them, by name.
-    pub(crate) fn to_etcd(&self) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
+    pub fn to_etcd(&self) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
         let users = self.users.iter().map(|(name, user)| (name.clone().into_bytes(), user.to_row()));
         let roles = self.roles.iter().map(|(name, role)| (name.clone().into_bytes(), role.to_row()));
         [users.collect(), roles.collect()]

@@ -17,18 +17,18 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
-pub(crate) use change::{Change, FOUNDING_TERM, RESTORED_TERM, Reconfiguration, Refused, founding_entries};
-pub(crate) use version::{VERSIONS_ROW, Version, VersionChange, Versions};
+pub use change::{Change, FOUNDING_TERM, RESTORED_TERM, Reconfiguration, Refused, founding_entries};
+pub use version::{VERSIONS_ROW, Version, VersionChange, Versions};
 
-use crate::log::{Index, SnapshotMark, Term};
+use kuorum_wal::{Index, SnapshotMark, Term};
 
 /// The id of a member. Shown in hexadecimal, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub(crate) struct MemberId(pub(crate) u64);
+pub struct MemberId(pub u64);
 
 /// The id of a cluster. Shown in hexadecimal, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct ClusterId(pub(crate) u64);
+pub struct ClusterId(pub u64);
 
 impl fmt::Display for MemberId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,22 +43,22 @@ impl fmt::Display for ClusterId {
 }
 
 /// The name of the row in the store's `sys` space that holds the member list.
-pub(crate) const MEMBERS_ROW: &[u8] = b"members";
+pub const MEMBERS_ROW: &[u8] = b"members";
 /// The name of the row with the ids of removed members. The row is missing until the first removal.
-pub(crate) const REMOVED_ROW: &[u8] = b"removed";
+pub const REMOVED_ROW: &[u8] = b"removed";
 /// The name of the row with the store's [`Identity`]. It is written with the first member list and never changed.
-pub(crate) const IDENTITY_ROW: &[u8] = b"identity";
+pub const IDENTITY_ROW: &[u8] = b"identity";
 
 /// The owner of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Identity {
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) member_id: MemberId,
+pub struct Identity {
+    pub cluster_id: ClusterId,
+    pub member_id: MemberId,
 }
 
 impl Identity {
     /// The row of the store that says whose it is.
-    pub(crate) fn to_row(self) -> Vec<u8> {
+    pub fn to_row(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("ids are always JSON")
     }
 }
@@ -76,14 +76,14 @@ fn id_of(parts: &[&[u8]]) -> u64 {
 
 impl MemberId {
     /// The id of a member known at bootstrap. It comes from the sorted peer URLs and the cluster token.
-    pub(crate) fn at_bootstrap(peer_urls: &[String], token: &str) -> MemberId {
+    pub fn at_bootstrap(peer_urls: &[String], token: &str) -> MemberId {
         let mut sorted = peer_urls.to_vec();
         sorted.sort();
         MemberId(id_of(&[sorted.concat().as_bytes(), token.as_bytes()]))
     }
 
     /// The id of a member added to a running cluster at this time.
-    pub(crate) fn when_added(peer_urls: &[String], unix_seconds: u64) -> MemberId {
+    pub fn when_added(peer_urls: &[String], unix_seconds: u64) -> MemberId {
         // etcd hashes the time in place of the cluster token here.
         MemberId::at_bootstrap(peer_urls, &unix_seconds.to_string())
     }
@@ -91,7 +91,7 @@ impl MemberId {
 
 impl ClusterId {
     /// The id of a new cluster. It comes from the sorted ids of its first members.
-    pub(crate) fn of(members: &[MemberId]) -> ClusterId {
+    pub fn of(members: &[MemberId]) -> ClusterId {
         let mut sorted = members.to_vec();
         sorted.sort();
         let bytes: Vec<u8> = sorted.iter().flat_map(|member| member.0.to_be_bytes()).collect();
@@ -100,7 +100,7 @@ impl ClusterId {
 
     /// The id of a cluster that begins with a snapshot, of which these are figures. Members that were given another one, or none,
     /// belong to another cluster, and are refused.
-    pub(crate) fn restored(self, figures: [u64; 3]) -> ClusterId {
+    pub fn restored(self, figures: [u64; 3]) -> ClusterId {
         let bytes: Vec<u8> = [self.0].into_iter().chain(figures).flat_map(u64::to_be_bytes).collect();
         ClusterId(id_of(&[&bytes]))
     }
@@ -108,15 +108,15 @@ impl ClusterId {
 
 /// One member as the cluster knows it. The name is empty until the member has started.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Member {
-    pub(crate) id: MemberId,
-    pub(crate) name: String,
-    pub(crate) peer_urls: Vec<String>,
-    pub(crate) client_urls: Vec<String>,
-    pub(crate) is_learner: bool,
+pub struct Member {
+    pub id: MemberId,
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+    pub is_learner: bool,
     /// The number of the data directory that the member started with. 0 before its first start.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub(crate) data_dir: u64,
+    pub data_dir: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands over a reference")]
@@ -126,12 +126,12 @@ fn is_zero(number: &u64) -> bool {
 
 impl Member {
     /// Makes a member that has not told its name and client URLs yet.
-    pub(crate) fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Member {
+    pub fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Member {
         Member { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
     }
 
     /// Returns true when the member has told its name. Every member does so after its start.
-    pub(crate) fn has_started(&self) -> bool {
+    pub fn has_started(&self) -> bool {
         !self.name.is_empty()
     }
 }
@@ -141,7 +141,7 @@ impl Member {
 // A lock, because every shard reads the list while the apply thread replaces it. It is held for a clone of a few
 // lines.
 #[derive(Clone)]
-pub(crate) struct Members(Arc<RwLock<MemberList>>);
+pub struct Members(Arc<RwLock<MemberList>>);
 
 #[derive(Default)]
 struct MemberList {
@@ -162,20 +162,20 @@ impl MemberList {
 }
 
 impl Members {
-    pub(crate) fn new(mut members: Vec<Member>) -> Members {
+    pub fn new(mut members: Vec<Member>) -> Members {
         members.sort_by_key(|member| member.id);
         Members(Arc::new(RwLock::new(MemberList { members, ..MemberList::default() })))
     }
 
     /// The members of a cluster that others have left for good.
-    pub(crate) fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Members {
+    pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Members {
         let found = Members::new(members);
         found.0.write().removed = removed.into_iter().collect();
         found
     }
 
     /// Reads the members from their rows.
-    pub(crate) fn from_rows(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
+    pub fn from_rows(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
         let found = Members::new(serde_json::from_slice(members)?);
         if let Some(row) = removed {
             found.0.write().removed = serde_json::from_slice(row)?;
@@ -184,24 +184,24 @@ impl Members {
     }
 
     /// Takes the versions from their row, if there is one.
-    pub(crate) fn recover_versions(&self, row: Option<&[u8]>) -> serde_json::Result<()> {
+    pub fn recover_versions(&self, row: Option<&[u8]>) -> serde_json::Result<()> {
         self.0.write().versions = row.map_or(Ok(Versions::default()), serde_json::from_slice)?;
         Ok(())
     }
 
-    pub(crate) fn versions(&self) -> Versions {
+    pub fn versions(&self) -> Versions {
         self.0.read().versions
     }
 
     /// Changes the versions, and returns their row.
-    pub(crate) fn change_version(&self, change: VersionChange) -> Vec<u8> {
+    pub fn change_version(&self, change: VersionChange) -> Vec<u8> {
         let versions = &mut self.0.write().versions;
         versions.change(change);
         versions.to_row()
     }
 
     /// Encodes the members as rows. Returns the names of the rows in the store's `sys` space and their content.
-    pub(crate) fn to_rows(&self) -> [(&'static [u8], Vec<u8>); 2] {
+    pub fn to_rows(&self) -> [(&'static [u8], Vec<u8>); 2] {
         let list = self.0.read();
         let always = "member ids and texts are always JSON";
         let members = serde_json::to_vec(&list.members).expect(always);
@@ -210,17 +210,17 @@ impl Members {
     }
 
     /// Every member, sorted by id.
-    pub(crate) fn list(&self) -> Vec<Member> {
+    pub fn list(&self) -> Vec<Member> {
         self.0.read().members.clone()
     }
 
     /// The ids of members that were removed, sorted.
-    pub(crate) fn removed(&self) -> Vec<MemberId> {
+    pub fn removed(&self) -> Vec<MemberId> {
         self.0.read().removed.iter().copied().collect()
     }
 
     /// Makes the mark of a store that holds these members as of this entry.
-    pub(crate) fn mark(&self, index: Index, term: Term) -> SnapshotMark {
+    pub fn mark(&self, index: Index, term: Term) -> SnapshotMark {
         let list = self.0.read();
         let ids = |is_learner: bool| {
             let members = list.members.iter().filter(|member| member.is_learner == is_learner);
@@ -230,27 +230,27 @@ impl Members {
     }
 
     /// Replaces everything here by the content of another list.
-    pub(crate) fn replace(&self, other: &Members) {
+    pub fn replace(&self, other: &Members) {
         let other = other.0.read();
         let (members, removed, versions) = (other.members.clone(), other.removed.clone(), other.versions);
         *self.0.write() = MemberList { members, removed, versions };
     }
 
-    pub(crate) fn get(&self, id: MemberId) -> Option<Member> {
+    pub fn get(&self, id: MemberId) -> Option<Member> {
         self.0.read().members.iter().find(|member| member.id == id).cloned()
     }
 
-    pub(crate) fn is_learner(&self, id: MemberId) -> bool {
+    pub fn is_learner(&self, id: MemberId) -> bool {
         self.0.read().members.iter().any(|member| member.id == id && member.is_learner)
     }
 
     /// Returns true when a member with this id was removed from the cluster.
-    pub(crate) fn was_removed(&self, id: MemberId) -> bool {
+    pub fn was_removed(&self, id: MemberId) -> bool {
         self.0.read().removed.contains(&id)
     }
 
     /// Removes all other members and makes this one the only voter. Returns false when there was no other.
-    pub(crate) fn keep_only(&self, id: MemberId) -> bool {
+    pub fn keep_only(&self, id: MemberId) -> bool {
         let mut list = self.0.write();
         let (own, others): (Vec<_>, Vec<_>) =
             std::mem::take(&mut list.members).into_iter().partition(|member| member.id == id);
@@ -261,38 +261,38 @@ impl Members {
     }
 
     /// Adds the member, or replaces it if its id is known.
-    pub(crate) fn put(&self, member: Member) {
+    pub fn put(&self, member: Member) {
         self.0.write().put(member);
     }
 
     /// Applies a change. Refuses it if it does not fit, and every member then refuses it alike.
-    pub(crate) fn change(&self, change: &Change) -> Result<Reconfiguration, Refused> {
+    pub fn change(&self, change: &Change) -> Result<Reconfiguration, Refused> {
         self.0.write().change(change)
     }
 }
 
 /// The facts about this member in every response header.
-pub(crate) struct Facts {
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) member_id: MemberId,
+pub struct Facts {
+    pub cluster_id: ClusterId,
+    pub member_id: MemberId,
     /// The current term. The raft thread writes it, and everyone reads it.
     raft_term: AtomicU64,
 }
 
 impl Facts {
-    pub(crate) fn new(cluster_id: ClusterId, member_id: MemberId) -> Facts {
+    pub fn new(cluster_id: ClusterId, member_id: MemberId) -> Facts {
         Facts { cluster_id, member_id, raft_term: AtomicU64::new(0) }
     }
 
-    pub(crate) fn set_raft_term(&self, term: Term) {
+    pub fn set_raft_term(&self, term: Term) {
         self.raft_term.store(term.get(), Ordering::Release);
     }
 
-    pub(crate) fn raft_term(&self) -> Term {
+    pub fn raft_term(&self) -> Term {
         Term::new(self.raft_term.load(Ordering::Acquire))
     }
 
-    pub(crate) fn header(&self, revision: i64) -> etcdserverpb::ResponseHeader {
+    pub fn header(&self, revision: i64) -> etcdserverpb::ResponseHeader {
         etcdserverpb::ResponseHeader {
             cluster_id: self.cluster_id.0,
             member_id: self.member_id.0,

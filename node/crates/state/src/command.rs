@@ -6,7 +6,7 @@
 //! bound of its own.
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 
 use std::fmt;
 
@@ -18,12 +18,12 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_proto::kuorum::v1::{PluginCommand, QuotaCommand, TimelineMark};
 use kuorum_proto::membershippb::{ClusterMemberAttrSetRequest, ClusterVersionSetRequest, DowngradeInfoSetRequest};
+use kuorum_wal::EntryKind;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, decode_varint, skip_field};
 
 use crate::auth::{self, Author};
 use crate::cluster::{Change, VersionChange};
-use crate::log::EntryKind;
 
 /// How deep transactions may nest on the wire. The default `max-txn-ops` admits far less, because each level costs at least one
 /// operation. A stack of [`TXN_STACK_BYTES`] holds far more.
@@ -31,7 +31,7 @@ pub(crate) const TXN_DEPTH_MAX: usize = 1_024;
 /// The stack of every thread that decodes, checks, applies or answers transactions, because all of that recurses. The
 /// deepest transaction needed between 4 and 6 MiB in a build without optimisation, and a thread gets only 2 MiB by
 /// default. Only the touched part takes memory.
-pub(crate) const TXN_STACK_BYTES: usize = 16 << 20;
+pub const TXN_STACK_BYTES: usize = 16 << 20;
 
 /// The field number of `txn` in `InternalRaftRequest`.
 const TXN_TAG: u32 = 6;
@@ -43,26 +43,26 @@ const NUMBER_KEY: u8 = 1 << 3;
 
 /// The basis on which a command was allowed. The permission holds while no part has changed.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub(crate) struct Judgement {
+pub struct Judgement {
     /// The policy epoch. 0 if no policy was ever active, and for commands that no policy judges.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The keys that policies read, as they were then.
-    pub(crate) read_set: Vec<ReadSetEntry>,
+    pub read_set: Vec<ReadSetEntry>,
     /// Who asked.
-    pub(crate) author: Author,
+    pub author: Author,
 }
 
 #[cfg(test)]
 impl Judgement {
     /// A judgement by policies that read nothing.
-    pub(crate) fn under(epoch: u64) -> Judgement {
+    pub fn under(epoch: u64) -> Judgement {
         Judgement { epoch, ..Judgement::default() }
     }
 }
 
 /// A change to the replicated state.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Command {
+pub enum Command {
     Put(PutRequest),
     DeleteRange(DeleteRangeRequest),
     Txn(TxnRequest),
@@ -90,7 +90,7 @@ pub(crate) enum Command {
 /// The reason why an entry's bytes are no command. Every member gets the same error, so the entry counts as applied
 /// and changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum DecodeError {
+pub enum DecodeError {
     /// The bytes are no protobuf message of the expected shape.
     Malformed(String),
     /// This version does not know the command.
@@ -116,7 +116,7 @@ impl From<prost::DecodeError> for DecodeError {
 
 impl Command {
     /// Encodes the log entry. The proposer finds it again by `number`. 0 for no number.
-    pub(crate) fn encode(self, number: u64, judgement: Judgement) -> Bytes {
+    pub fn encode(self, number: u64, judgement: Judgement) -> Bytes {
         if let Command::Membership(change) = self {
             return change.encode(number);
         }
@@ -167,7 +167,7 @@ impl Command {
     }
 
     /// The kind of the command's log entry.
-    pub(crate) fn kind(&self) -> EntryKind {
+    pub fn kind(&self) -> EntryKind {
         match self {
             Command::Membership(_) => EntryKind::ConfChange,
             _ => EntryKind::Normal,
@@ -175,7 +175,7 @@ impl Command {
     }
 
     /// The name that etcd's metrics have for the command. Kuorum's own commands have names of their own.
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Command::Put(_) => "Put",
             Command::DeleteRange(_) => "DeleteRange",
@@ -197,7 +197,7 @@ impl Command {
     }
 
     /// Decodes a log entry. The keys and values are slices of `payload`.
-    pub(crate) fn decode(kind: EntryKind, payload: Bytes) -> Result<(RequestHeader, Command), DecodeError> {
+    pub fn decode(kind: EntryKind, payload: Bytes) -> Result<(RequestHeader, Command), DecodeError> {
         match kind {
             EntryKind::Normal => Command::decode_normal(payload),
             EntryKind::ConfChange => match Change::decode(&payload) {
@@ -278,7 +278,7 @@ fn sole_txn(payload: &Bytes) -> Result<Option<(RequestHeader, TxnRequest)>, Deco
 }
 
 /// The number that the payload was encoded with, if any.
-pub(crate) fn number(payload: &Bytes) -> Option<u64> {
+pub fn number(payload: &Bytes) -> Option<u64> {
     take_number(&mut payload.clone()).ok().flatten()
 }
 
@@ -298,7 +298,7 @@ fn take_number(payload: &mut Bytes) -> Result<Option<u64>, DecodeError> {
 ///
 /// # Errors
 /// Returns `Malformed` when the bytes are no transaction or nest deeper.
-pub(crate) fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
+pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
     decode_txn_at(bytes, 1)
 }
 

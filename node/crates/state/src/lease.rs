@@ -14,12 +14,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_store::mvcc::key_ranges::KeySet;
+use kuorum_wal::Term;
 use parking_lot::Mutex;
 
-use crate::log::Term;
-use crate::mvcc::key_ranges::KeySet;
 use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
 pub(crate) const TTL_SECONDS_MAX: i64 = 9_000_000_000;
@@ -28,7 +28,7 @@ const PROOF_FRESH_MS: u64 = 500;
 
 /// The seconds that a renewal promises less than its TTL, because the leader proved so long ago that it leads. Another may lead by
 /// now, and lets a lease live for its TTL from its own election on.
-pub(crate) fn seconds_lost(proof_age_ms: u64) -> i64 {
+pub fn seconds_lost(proof_age_ms: u64) -> i64 {
     let seconds = if proof_age_ms < PROOF_FRESH_MS { 0 } else { proof_age_ms.div_ceil(1_000) };
     i64::try_from(seconds).unwrap_or(i64::MAX)
 }
@@ -43,25 +43,25 @@ const REVOKE_RETRY_MS: u64 = 3_000;
 /// How many keys of a lease are listed under one hold of the lock. That takes a tenth of a millisecond.
 const KEYS_AT_ONCE: usize = 2_048;
 /// How many checkpoints one look at the clock makes (etcd: maxLeaseCheckpointBatchSize).
-pub(crate) const CHECKPOINTS_MAX: usize = 1_000;
+pub const CHECKPOINTS_MAX: usize = 1_000;
 /// The prefix of the leases' rows in the store's `sys` space. The id follows, big-endian.
 const ROW_PREFIX: &[u8] = b"lease/";
 
 /// The id of a lease. Never 0 for a real lease, because a key with lease 0 has none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct LeaseId(pub(crate) i64);
+pub struct LeaseId(pub i64);
 
 /// The facts of a lease that clients may ask for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct LeaseInfo {
-    pub(crate) granted_ttl_seconds: i64,
+pub struct LeaseInfo {
+    pub granted_ttl_seconds: i64,
     /// Negative for a lease that ran out and is not revoked yet.
-    pub(crate) remaining_ttl_seconds: i64,
+    pub remaining_ttl_seconds: i64,
 }
 
 /// The result of a renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Renewal {
+pub enum Renewal {
     /// The lease now runs for its TTL, in seconds.
     Renewed(i64),
     /// A checkpoint of 0 must be applied first.
@@ -75,17 +75,17 @@ pub(crate) enum Renewal {
 
 /// A changed row of the `sys` space.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct LeaseRow {
-    pub(crate) name: Vec<u8>,
+pub struct LeaseRow {
+    pub name: Vec<u8>,
     /// `None` removes the row.
-    pub(crate) value: Option<Vec<u8>>,
+    pub value: Option<Vec<u8>>,
 }
 
 /// The leases of this member. Cheap to clone.
 // A lock, because every shard renews leases while apply grants, revokes and attaches. It is held for map operations
 // only.
 #[derive(Clone)]
-pub(crate) struct Leases(Arc<Mutex<Lessor>>);
+pub struct Leases(Arc<Mutex<Lessor>>);
 
 struct Lessor {
     ttl_seconds_min: i64,
@@ -127,20 +127,20 @@ struct Lease {
 
 impl Leases {
     /// Makes an empty set of leases. `ttl_seconds_min` is the least TTL that it grants, see [`ttl_seconds_min`].
-    pub(crate) fn new(ttl_seconds_min: i64) -> Leases {
+    pub fn new(ttl_seconds_min: i64) -> Leases {
         Leases(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, None))))
     }
 
     /// Makes an empty set of leases with checkpoints at this interval. A new leader then need not start long leases
     /// from the beginning (etcd: the feature gate LeaseCheckpoint).
-    pub(crate) fn with_checkpoints(ttl_seconds_min: i64, interval_ms: u64) -> Leases {
+    pub fn with_checkpoints(ttl_seconds_min: i64, interval_ms: u64) -> Leases {
         Leases(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, Some(interval_ms)))))
     }
 
     // ---- applied commands
 
     /// Grants a lease. Returns the granted TTL and the row that keeps the lease.
-    pub(crate) fn grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<(i64, LeaseRow), Refusal> {
+    pub fn grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<(i64, LeaseRow), Refusal> {
         let mut lessor = self.0.lock();
         if lessor.leases.contains_key(&id) {
             return Err(Refusal::LeaseExists);
@@ -151,7 +151,7 @@ impl Leases {
     }
 
     /// Ends a lease. Returns the keys that die with it, in key order.
-    pub(crate) fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRow), Refusal> {
+    pub fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRow), Refusal> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         lessor.unstarted.remove(&lease.start);
@@ -165,19 +165,19 @@ impl Leases {
     }
 
     /// Notes the remaining time of a lease for the next leader.
-    pub(crate) fn checkpoint(&self, id: LeaseId, remaining_ttl_seconds: i64) -> Option<LeaseRow> {
+    pub fn checkpoint(&self, id: LeaseId, remaining_ttl_seconds: i64) -> Option<LeaseRow> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.get_mut(&id)?;
         lease.remaining_ttl_seconds = remaining_ttl_seconds;
         Some(row(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
     }
 
-    pub(crate) fn exists(&self, id: LeaseId) -> bool {
+    pub fn exists(&self, id: LeaseId) -> bool {
         self.0.lock().leases.contains_key(&id)
     }
 
     /// Whether any key is attached to a lease.
-    pub(crate) fn has_keys(&self, id: LeaseId) -> bool {
+    pub fn has_keys(&self, id: LeaseId) -> bool {
         self.0.lock().leases.get(&id).is_some_and(|lease| !lease.keys.is_empty())
     }
 
@@ -209,7 +209,7 @@ impl Leases {
     // ---- start
 
     /// Forgets every lease.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         let mut lessor = self.0.lock();
         let term = lessor.term;
         *lessor = Lessor { term, ..Lessor::new(lessor.ttl_seconds_min, lessor.checkpoint_interval_ms) };
@@ -223,7 +223,7 @@ impl Leases {
     }
 
     /// The prefix of the rows for [`Leases::recover_row`].
-    pub(crate) fn row_prefix() -> &'static [u8] {
+    pub fn row_prefix() -> &'static [u8] {
         ROW_PREFIX
     }
 
@@ -232,7 +232,7 @@ impl Leases {
     /// Starts the leases that do not run yet. Returns the leases that have run out and should be revoked, oldest
     /// first. `term` is the term in which this member leads. In a new term every lease starts anew, because another
     /// leader may have renewed it meanwhile.
-    pub(crate) fn expire(&self, now_ms: u64, term: Term) -> Vec<LeaseId> {
+    pub fn expire(&self, now_ms: u64, term: Term) -> Vec<LeaseId> {
         self.0.lock().lead(term);
         let mut expired = Vec::new();
         while self.0.lock().look(now_ms, term, &mut expired) {}
@@ -241,7 +241,7 @@ impl Leases {
 
     /// Gives every lease more time. A leader does this after it stood still, because no client could renew a lease
     /// meanwhile.
-    pub(crate) fn extend(&self, stood_still_ms: u64) {
+    pub fn extend(&self, stood_still_ms: u64) {
         let mut lessor = self.0.lock();
         for lease in lessor.leases.values_mut().filter(|lease| !lease.expired) {
             lease.expiry_ms = lease.expiry_ms.map(|expiry_ms| expiry_ms.saturating_add(stood_still_ms));
@@ -249,7 +249,7 @@ impl Leases {
     }
 
     /// Returns the leases whose checkpoint is due, with their remaining time in whole seconds, rounded up.
-    pub(crate) fn checkpoints_due(&self, now_ms: u64, term: Term) -> Vec<(LeaseId, i64)> {
+    pub fn checkpoints_due(&self, now_ms: u64, term: Term) -> Vec<(LeaseId, i64)> {
         let mut lessor = self.0.lock();
         lessor.lead(term);
         let due: Vec<(u64, LeaseId)> =
@@ -270,7 +270,7 @@ impl Leases {
 
     /// Renews leases. Returns the result for each, in order. A lease with a checkpoint must get a checkpoint of 0
     /// first, because the next leader would start the lease with that remaining time.
-    pub(crate) fn keep_alive(&self, ids: &[LeaseId], now_ms: u64, term: Term) -> Vec<Renewal> {
+    pub fn keep_alive(&self, ids: &[LeaseId], now_ms: u64, term: Term) -> Vec<Renewal> {
         let mut renewals = Vec::with_capacity(ids.len());
         for ids in ids.chunks(LOCKED_MAX) {
             let mut lessor = self.0.lock();
@@ -282,14 +282,14 @@ impl Leases {
         renewals
     }
 
-    pub(crate) fn time_to_live(&self, id: LeaseId, now_ms: u64, term: Term) -> Option<LeaseInfo> {
+    pub fn time_to_live(&self, id: LeaseId, now_ms: u64, term: Term) -> Option<LeaseInfo> {
         let mut lessor = self.0.lock();
         lessor.lead(term);
         lessor.leases.get(&id).map(|lease| lease.info(now_ms))
     }
 
     /// The keys that are attached to a lease, in order. There may be many.
-    pub(crate) fn keys(&self, id: LeaseId) -> Option<Vec<Bytes>> {
+    pub fn keys(&self, id: LeaseId) -> Option<Vec<Bytes>> {
         let mut keys: Vec<Bytes> = Vec::new();
         loop {
             let from = keys.last().cloned().map_or(Bound::Unbounded, Bound::Excluded);
@@ -305,12 +305,12 @@ impl Leases {
     }
 
     /// Whether `ranges` hold the keys of all leases.
-    pub(crate) fn have_keys_within(&self, ranges: &impl KeySet) -> bool {
+    pub fn have_keys_within(&self, ranges: &impl KeySet) -> bool {
         self.0.lock().leases.values().all(|lease| lease.is_within(ranges))
     }
 
     /// Returns every lease, in the order of their ends. Only the leader knows that order.
-    pub(crate) fn list(&self, now_ms: u64) -> Vec<LeaseId> {
+    pub fn list(&self, now_ms: u64) -> Vec<LeaseId> {
         let end = |lease: &Lease| lease.expiry_ms.unwrap_or_else(|| lease.end_from(now_ms));
         let mut leases: Vec<(u64, u64, LeaseId)> =
             self.0.lock().leases.iter().map(|(id, lease)| (end(lease), lease.start, *id)).collect();
@@ -497,15 +497,15 @@ fn row(id: LeaseId, value: Option<(i64, i64)>) -> LeaseRow {
 
 /// A lease as stored in its row.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Granted {
-    pub(crate) id: LeaseId,
-    pub(crate) ttl_seconds: i64,
+pub struct Granted {
+    pub id: LeaseId,
+    pub ttl_seconds: i64,
     /// The remaining time from the last checkpoint. 0 for none.
-    pub(crate) remaining_ttl_seconds: i64,
+    pub remaining_ttl_seconds: i64,
 }
 
 impl Granted {
-    pub(crate) fn from_row(name: &[u8], value: &[u8]) -> Option<Granted> {
+    pub fn from_row(name: &[u8], value: &[u8]) -> Option<Granted> {
         let id = name.strip_prefix(ROW_PREFIX)?.try_into().ok()?;
         let (ttl, remaining) = value.split_first_chunk::<8>()?;
         let number = |bytes: &[u8]| bytes.try_into().ok().map(i64::from_be_bytes);
@@ -513,22 +513,23 @@ impl Granted {
         Some(Granted { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
     }
 
-    pub(crate) fn to_row(self) -> LeaseRow {
+    pub fn to_row(self) -> LeaseRow {
         row(self.id, Some((self.ttl_seconds, self.remaining_ttl_seconds)))
     }
 }
 
 /// The least TTL that a lease may have. It is one and a half election timeouts, rounded up to seconds (etcd: minTTL).
-pub(crate) fn ttl_seconds_min(election_ticks: u64, tick_ms: u64) -> i64 {
+pub fn ttl_seconds_min(election_ticks: u64, tick_ms: u64) -> i64 {
     let ms = 3 * election_ticks / 2 * tick_ms;
     i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::key_range::KeyRange;
+    use kuorum_store::mvcc::key_ranges::KeyRanges;
+
     use super::*;
-    use crate::mvcc::key_range::KeyRange;
-    use crate::mvcc::key_ranges::KeyRanges;
 
     const TERM: Term = Term::new(1);
     const A: LeaseId = LeaseId(10);

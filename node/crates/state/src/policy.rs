@@ -2,10 +2,10 @@
 //!
 //! Where no plugin is enforced, every answer is the native default, which is etcd's own behaviour.
 
-pub(crate) mod backup;
-pub(crate) mod compaction;
-pub(crate) mod epoch;
-pub(crate) mod plan;
-pub(crate) mod plugins;
-pub(crate) mod quota;
-pub(crate) mod timeline;
+pub mod backup;
+pub mod compaction;
+pub mod epoch;
+pub mod plan;
+pub mod plugins;
+pub mod quota;
+pub mod timeline;

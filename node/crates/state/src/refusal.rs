@@ -5,12 +5,13 @@
 
 use std::fmt;
 
-use crate::mvcc::{OverLimit, query};
+use kuorum_store::mvcc::{OverLimit, query};
+
 use crate::policy::plugins;
 use crate::{auth, cluster};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     // The request itself.
     EmptyKey,
     KeyTooLarge,
@@ -124,7 +125,7 @@ pub(crate) enum Refusal {
 
 /// The reason why an election or a lock can't go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NoTurn {
+pub enum NoTurn {
     /// The request does not say as whom the caller leads.
     LeaderUnnamed,
     /// The candidate has given up its place, or its lease has ended.
@@ -136,17 +137,17 @@ pub(crate) enum NoTurn {
 
 /// The code and message of a policy that says no, as the client sees them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Denial {
-    pub(crate) plugin: String,
-    pub(crate) code: DenialCode,
-    pub(crate) message: String,
+pub struct Denial {
+    pub plugin: String,
+    pub code: DenialCode,
+    pub message: String,
     /// Whether it rests on keys that the policy read.
-    pub(crate) has_read: bool,
+    pub has_read: bool,
 }
 
 /// The codes that a policy may say no with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DenialCode {
+pub enum DenialCode {
     PermissionDenied,
     InvalidArgument,
     FailedPrecondition,
@@ -155,10 +156,10 @@ pub(crate) enum DenialCode {
 
 /// Why a policy could not be asked.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Unjudged {
-    pub(crate) plugin: String,
+pub struct Unjudged {
+    pub plugin: String,
     /// `None` while this member is still at preparing it.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
 }
 
 impl From<query::BadRevision> for Refusal {

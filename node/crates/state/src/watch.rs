@@ -14,8 +14,8 @@
 //! are kept. [`Options::stream_bytes_max`] limits the bytes that wait for one client, and [`Options::budget`] those
 //! that wait for all clients.
 
-#[cfg(feature = "bench")]
-pub(crate) mod bench;
+#[cfg(feature = "testing")]
+pub mod bench;
 mod core;
 mod encode;
 mod excerpt;
@@ -40,14 +40,15 @@ use kuorum_proto::etcdserverpb::WatchCreateRequest;
 use prost::Message as _;
 
 use self::core::{Core, Counts, Event};
-pub(crate) use self::encode::Response;
-use crate::budget::Budget;
-use crate::clock::now_ms;
+pub use self::encode::Response;
+use kuorum_base::budget::Budget;
+use kuorum_base::clock::now_ms;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::metrics;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{Committed, Store};
+
 use crate::cluster::Facts;
-use crate::inbox::Inbox;
-use crate::metrics;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{Committed, Store};
 use crate::watch::outbox::{Outbox, Taken};
 
 /// How long the watch thread sleeps without work. This is also the precision of progress notices.
@@ -59,22 +60,22 @@ const LOOK_MS: u64 = 1_000;
 
 /// How many requests one turn handles. They take a millisecond or two, and changes wait for them. Tests use 2, so
 /// that they reach the bound.
-const REQUESTS_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 1_024 };
+const REQUESTS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 1_024 };
 
 /// Bounds and intervals of the watch thread.
 #[derive(Clone)]
-pub(crate) struct Options {
+pub struct Options {
     /// The size at which a response is split, if the watcher asked for fragments.
-    pub(crate) fragment_bytes: usize,
-    pub(crate) progress_interval_ms: u64,
+    pub fragment_bytes: usize,
+    pub progress_interval_ms: u64,
     /// Bytes of changes that may wait for the watch thread.
-    pub(crate) feed_bytes_max: usize,
+    pub feed_bytes_max: usize,
     /// Bytes of recent changes that are kept for watchers a little behind.
-    pub(crate) recent_bytes_max: usize,
+    pub recent_bytes_max: usize,
     /// Bytes that may wait for one client. Past this its watchers are put behind, and its next requests stay unread.
-    pub(crate) stream_bytes_max: usize,
+    pub stream_bytes_max: usize,
     /// The memory for everything that waits for clients.
-    pub(crate) budget: Budget,
+    pub budget: Budget,
 }
 
 struct Queue {
@@ -114,33 +115,33 @@ impl Queue {
 
 /// Opens streams. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Hub {
+pub struct Hub {
     queue: Arc<Queue>,
     unread_bytes_max: usize,
 }
 
 /// The way from the apply thread into the watch thread, for committed changes.
-pub(crate) struct Feed {
+pub struct Feed {
     queue: Arc<Queue>,
     bytes_max: usize,
 }
 
 /// The running watch thread.
-pub(crate) struct Running {
+pub struct Running {
     queue: Arc<Queue>,
     thread: JoinHandle<()>,
 }
 
 impl Running {
     /// Closes every stream and ends the thread.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         self.queue.events.push(Message::Stop);
         self.thread.join().expect("the watch thread does not panic: it has no input that it trusts");
     }
 }
 
 /// Starts the watch thread.
-pub(crate) fn start(
+pub fn start(
     store: Store,
     facts: Arc<Facts>,
     options: Options,
@@ -164,8 +165,8 @@ pub(crate) fn start(
 }
 
 /// Makes the watch thread's work without the thread, for the simulation.
-#[cfg(any(test, feature = "sim"))]
-pub(crate) fn in_turns(store: Store, facts: Arc<Facts>, options: Options) -> (Hub, Feed, Turns) {
+#[cfg(any(test, feature = "testing"))]
+pub fn in_turns(store: Store, facts: Arc<Facts>, options: Options) -> (Hub, Feed, Turns) {
     let (hub, feed, queue) = ways_in(&options);
     (hub, feed, Turns::new(queue, Core::new(store, facts, options)))
 }
@@ -178,7 +179,7 @@ fn ways_in(options: &Options) -> (Hub, Feed, Arc<Queue>) {
 }
 
 /// The watch thread's work, turn by turn.
-pub(crate) struct Turns {
+pub struct Turns {
     queue: Arc<Queue>,
     core: Core,
     /// Requests that wait for a turn.
@@ -195,7 +196,7 @@ impl Turns {
 
     /// Takes one turn. Reads the messages that have arrived, and waits for them if there is no other work. Returns
     /// false after a stop.
-    pub(crate) fn take(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
+    pub fn take(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
         let mut messages = Vec::new();
         self.queue.events.take(&mut messages, if self.more { Duration::ZERO } else { wait });
         let mut answered = 0;
@@ -246,8 +247,8 @@ impl Turns {
     }
 
     /// Returns true when a turn would find work, whatever the time.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn is_due(&self) -> bool {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn is_due(&self) -> bool {
         self.more || !self.queue.events.is_empty()
     }
 }
@@ -262,8 +263,8 @@ fn show(counts: Counts) {
 
 impl Feed {
     /// Passes committed changes on to the watch thread. Never waits for a client.
-    pub(crate) fn publish(&mut self, committed: Committed) {
-        let size = |change: &crate::mvcc::query::Change| change.kv.key.len() + change.kv.value.len() + 64;
+    pub fn publish(&mut self, committed: Committed) {
+        let size = |change: &kuorum_store::mvcc::query::Change| change.kv.key.len() + change.kv.value.len() + 64;
         let bytes: usize = committed.changes.iter().map(size).sum();
         let waiting = self.queue.waiting_bytes.load(Ordering::Acquire);
         // A batch without changes takes no room, so it always passes. Above all, a compaction must not put every
@@ -280,7 +281,7 @@ impl Feed {
 
 impl Feed {
     /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
-    pub(crate) fn replace_store(&mut self, store: Store) {
+    pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
         self.queue.events.push(Message::Event(Event::Replaced { store, revision, compacted }));
     }
@@ -288,13 +289,13 @@ impl Feed {
 
 impl Hub {
     /// The lowest revision that a watcher behind still needs, up to a second old. `None` when no watcher is behind.
-    pub(crate) fn slowest_watcher(&self) -> Option<Revision> {
+    pub fn slowest_watcher(&self) -> Option<Revision> {
         let slowest = self.queue.slowest.load(Ordering::Relaxed);
         (slowest != 0).then_some(Revision(slowest))
     }
 
     /// Opens a stream for one client.
-    pub(crate) fn open(&self) -> (WatchRequests, WatchResponses) {
+    pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
         self.queue.events.push(Message::Event(Event::Open { stream, outbox: outbox.clone() }));
@@ -310,7 +311,7 @@ impl Hub {
 
 /// The client's side of a stream, which makes requests. Dropping it leaves the stream open, because a client without
 /// further requests still wants its events.
-pub(crate) struct WatchRequests {
+pub struct WatchRequests {
     queue: Arc<Queue>,
     stream: u64,
     outbox: Outbox,
@@ -320,31 +321,31 @@ pub(crate) struct WatchRequests {
 impl WatchRequests {
     /// Waits until the client may make another request. It may do so when few of its requests wait for the watch thread
     /// and it has read most of its responses.
-    pub(crate) async fn wait_ready(&self) {
+    pub async fn wait_ready(&self) {
         self.outbox.wait_ready(self.unread_bytes_max).await;
     }
 
-    pub(crate) fn create(&self, request: WatchCreateRequest) {
+    pub fn create(&self, request: WatchCreateRequest) {
         let bytes = request.encoded_len();
         self.ask(Event::Create { stream: self.stream, request }, bytes);
     }
 
     /// Answers a request for a watcher that the client may not have.
-    pub(crate) fn refuse(&self, reason: String) {
+    pub fn refuse(&self, reason: String) {
         let bytes = reason.len();
         self.ask(Event::Refuse { stream: self.stream, reason }, bytes);
     }
 
-    pub(crate) fn cancel(&self, id: i64) {
+    pub fn cancel(&self, id: i64) {
         self.ask(Event::Cancel { stream: self.stream, id }, 0);
     }
 
-    pub(crate) fn ask_progress(&self) {
+    pub fn ask_progress(&self) {
         self.ask(Event::Progress { stream: self.stream }, 0);
     }
 
     /// Says that the client makes no more requests. The stream ends with its last watcher.
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         self.ask(Event::AskedAll { stream: self.stream }, 0);
     }
 
@@ -356,7 +357,7 @@ impl WatchRequests {
 }
 
 /// The server's side of a stream, which yields the responses in order. Dropping it ends the stream's watchers.
-pub(crate) struct WatchResponses {
+pub struct WatchResponses {
     queue: Arc<Queue>,
     stream: u64,
     outbox: Outbox,
@@ -364,7 +365,7 @@ pub(crate) struct WatchResponses {
 
 impl WatchResponses {
     /// Waits for the next response. Returns `None` when the stream has ended or the node stops.
-    pub(crate) async fn next(&mut self) -> Option<Response> {
+    pub async fn next(&mut self) -> Option<Response> {
         loop {
             let taken = self.outbox.next().await?;
             if let Some(response) = self.unpack(taken) {
@@ -374,12 +375,12 @@ impl WatchResponses {
     }
 
     /// Returns true when nothing more can happen on the stream.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.outbox.has_ended()
     }
 
     /// Returns the next response if there is one already.
-    pub(crate) fn next_now(&mut self) -> Option<Response> {
+    pub fn next_now(&mut self) -> Option<Response> {
         let taken = self.outbox.take();
         self.unpack(taken)
     }
@@ -401,15 +402,16 @@ impl Drop for WatchResponses {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::query::{Change, ChangeKind, Previous};
+    use kuorum_store::mvcc::revision::ChangeId;
+    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::storage::Storage;
+    use kuorum_store::storage::memory::Memory;
+    use kuorum_wal::{Index, Term};
+
     use super::*;
     use crate::cluster::{ClusterId, MemberId};
-    use crate::log::{Index, Term};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::query::{Change, ChangeKind, Previous};
-    use crate::mvcc::revision::ChangeId;
-    use crate::mvcc::{self, AppliedMark, MvccOptions};
-    use crate::storage::Storage;
-    use crate::storage::memory::Memory;
     use futures::FutureExt as _;
     use futures::executor::block_on;
 

@@ -14,37 +14,37 @@
 //! writer keeps what a batch changes beside the key index until the batch is in the engine, and then puts index and
 //! revision in place together. Nothing here awaits, reads a clock or draws a random number.
 
-pub(crate) mod compaction;
+pub mod compaction;
 mod current;
 mod export;
-pub(crate) mod filter;
-pub(crate) mod found;
-pub(crate) mod hash;
-pub(crate) mod history;
-pub(crate) mod key_index;
-pub(crate) mod key_range;
-pub(crate) mod key_ranges;
-pub(crate) mod limits;
+pub mod filter;
+pub mod found;
+pub mod hash;
+pub mod history;
+pub mod key_index;
+pub mod key_range;
+pub mod key_ranges;
+pub mod limits;
 mod loader;
 mod long_scan;
-pub(crate) mod meter;
-pub(crate) mod moment;
+pub mod meter;
+pub mod moment;
 mod older;
 mod overlay;
 mod past;
 mod pin;
-pub(crate) mod query;
-pub(crate) mod range;
+pub mod query;
+pub mod range;
 mod replay;
-pub(crate) mod revision;
-pub(crate) mod row;
+pub mod revision;
+pub mod row;
 mod selection;
 pub(crate) mod startup;
-pub(crate) mod store;
-pub(crate) mod usage;
+pub mod store;
+pub mod usage;
 pub(crate) mod value_cache;
 pub(crate) mod write_txn;
-pub(crate) mod writer;
+pub mod writer;
 
 #[cfg(test)]
 mod model;
@@ -52,41 +52,42 @@ mod model;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-pub(crate) use current::CurrentStore;
-pub(crate) use export::{Export, import};
-pub(crate) use history::HistoryLimit;
-pub(crate) use limits::{Limits, OverLimit, PrefixLimit};
-pub(crate) use meter::Meter;
-pub(crate) use moment::Moment;
-pub(crate) use past::{InitialState, Past};
-pub(crate) use pin::Pin;
-#[cfg(any(test, feature = "sim", feature = "bench"))]
-pub(crate) use startup::open;
-pub(crate) use startup::{DumpedIndex, open_with};
-pub(crate) use store::{KvHash, Sizes, Store};
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use usage::Usage;
-pub(crate) use write_txn::WriteTxn;
-pub(crate) use writer::{Committed, Writer};
+pub use current::CurrentStore;
+pub use export::{Export, import};
+pub use history::HistoryLimit;
+pub use limits::{Limits, OverLimit, PrefixLimit};
+pub use meter::Meter;
+pub use moment::Moment;
+pub use past::{InitialState, Past};
+pub use pin::Pin;
+#[cfg(any(test, feature = "testing"))]
+pub use startup::open;
+pub use startup::{DumpedIndex, open_with};
+pub use store::{KvHash, Sizes, Store};
+#[cfg(any(test, feature = "testing"))]
+pub use usage::Usage;
+pub use write_txn::WriteTxn;
+pub use writer::{Committed, Writer};
 
-use crate::position::{Index, Term};
+use kuorum_base::position::{Index, Term};
+
 use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 
 /// How the store is run.
 #[derive(Clone, Debug)]
-pub(crate) struct MvccOptions {
+pub struct MvccOptions {
     /// Where the key index is dumped.
-    pub(crate) index_dump: PathBuf,
+    pub index_dump: PathBuf,
     /// Rows removed by a compaction between two pauses (etcd: --compaction-batch-limit).
-    pub(crate) compaction_rows_max: usize,
+    pub compaction_rows_max: usize,
     /// Memory for current values of hot keys.
-    pub(crate) value_cache_bytes: u64,
+    pub value_cache_bytes: u64,
     /// Memory for blocks read from disk, in a store that is made of given rows.
-    pub(crate) block_cache_bytes: u64,
+    pub block_cache_bytes: u64,
 }
 
 impl MvccOptions {
-    pub(crate) fn new(index_dump: PathBuf, compaction_rows_max: usize) -> MvccOptions {
+    pub fn new(index_dump: PathBuf, compaction_rows_max: usize) -> MvccOptions {
         MvccOptions {
             index_dump,
             compaction_rows_max,
@@ -103,14 +104,14 @@ impl MvccOptions {
 
 /// The last log entry whose effects the store holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct AppliedMark {
-    pub(crate) index: Index,
-    pub(crate) term: Term,
+pub struct AppliedMark {
+    pub index: Index,
+    pub term: Term,
 }
 
 /// Why a read was not served.
 #[derive(Debug)]
-pub(crate) enum ReadError {
+pub enum ReadError {
     /// Any member would refuse alike.
     Refused(query::BadRevision),
     /// It may look at more than the caller allowed.

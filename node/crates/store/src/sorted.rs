@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering as AtomicOrdering};
 
-use crate::clock::rest;
-use crate::files::unsynced::Unsynced;
-use crate::files::{removal, room};
+use kuorum_base::clock::rest;
+use kuorum_base::files::unsynced::Unsynced;
+use kuorum_base::files::{removal, room};
 
 /// Bytes of rows in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
-pub(crate) const RUN_BYTES_MAX: usize = 16 << 20;
+pub const RUN_BYTES_MAX: usize = 16 << 20;
 /// Bytes read from a run at a time. Fewer, down to the second number, where that would make more than the third for all runs.
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 16 << 10;
@@ -29,10 +29,10 @@ const ALL_READ_BYTES: usize = 16 << 20;
 /// The size of a row's head in a run. It has the lengths of key and value.
 const ROW_HEAD_BYTES: usize = 8;
 /// The start of the file's name, which the file has only for a moment.
-pub(crate) const FILE_PREFIX: &str = "sorting.";
+pub const FILE_PREFIX: &str = "sorting.";
 
 /// Takes rows in any order. No two rows may have the same key.
-pub(crate) struct Sorter {
+pub struct Sorter {
     dir: PathBuf,
     memory: Memory,
     run_bytes_max: usize,
@@ -57,7 +57,7 @@ struct Place {
 }
 
 /// All rows in the order of their keys.
-pub(crate) struct Sorted(Kept);
+pub struct Sorted(Kept);
 
 enum Kept {
     Memory(Memory),
@@ -65,11 +65,11 @@ enum Kept {
 }
 
 /// A row's key and value.
-pub(crate) type Pair<'a> = (&'a [u8], &'a [u8]);
+pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl Sorter {
     /// Makes a sorter. It creates its file in `dir` once it needs one.
-    pub(crate) fn new(dir: &Path) -> Sorter {
+    pub fn new(dir: &Path) -> Sorter {
         Sorter::with_runs_of(dir, RUN_BYTES_MAX)
     }
 
@@ -85,7 +85,7 @@ impl Sorter {
     }
 
     /// Adds a row. The parts of `value` together are one value.
-    pub(crate) fn push(&mut self, key: &[u8], value: &[&[u8]]) -> io::Result<()> {
+    pub fn push(&mut self, key: &[u8], value: &[&[u8]]) -> io::Result<()> {
         if self.memory.held_bytes() >= self.run_bytes_max {
             self.write_run()?;
         }
@@ -99,7 +99,7 @@ impl Sorter {
     }
 
     /// Ends the input and sorts the rest.
-    pub(crate) fn finish(mut self) -> io::Result<Sorted> {
+    pub fn finish(mut self) -> io::Result<Sorted> {
         if self.runs.is_empty() {
             self.memory.sort();
             return Ok(Sorted(Kept::Memory(self.memory)));
@@ -185,7 +185,7 @@ fn nameless(dir: &Path) -> io::Result<Nameless> {
 
 impl Sorted {
     /// Starts a new walk at the first row.
-    pub(crate) fn rows(&self) -> io::Result<Rows<'_>> {
+    pub fn rows(&self) -> io::Result<Rows<'_>> {
         match &self.0 {
             Kept::Memory(memory) => Ok(Rows(Walk::Memory(memory, 0))),
             Kept::Disk { file, runs } => {
@@ -204,7 +204,7 @@ impl Sorted {
 }
 
 /// A walk through the rows.
-pub(crate) struct Rows<'a>(Walk<'a>);
+pub struct Rows<'a>(Walk<'a>);
 
 enum Walk<'a> {
     /// The rows in memory, and the index of the next one.
@@ -214,7 +214,7 @@ enum Walk<'a> {
 
 impl Rows<'_> {
     /// Returns the next row. It is valid until the next call.
-    pub(crate) fn next(&mut self) -> io::Result<Option<Pair<'_>>> {
+    pub fn next(&mut self) -> io::Result<Option<Pair<'_>>> {
         match &mut self.0 {
             Walk::Memory(memory, next) => {
                 let place = memory.places.get(*next);

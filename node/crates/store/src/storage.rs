@@ -15,8 +15,8 @@ mod flusher;
 mod foreign;
 mod helper;
 mod journal;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod memory;
+#[cfg(any(test, feature = "testing"))]
+pub mod memory;
 mod memtables;
 mod merging;
 mod rewriting;
@@ -33,14 +33,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::files::{self, Shares};
+
 use self::helper::Helper;
 use self::memtables::Memtables;
 use self::merging::Merging;
 use self::rewriting::Rewriting;
 use self::tables::Tables;
 use self::write_back::WriteBack;
-use crate::clock::Stopwatch;
-use crate::files::{self, Shares};
 use bytes::Bytes;
 use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable as _, Snapshot};
@@ -68,7 +69,7 @@ const GAP_PAUSE: Duration = Duration::from_micros(50);
 
 /// The spaces of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Space {
+pub enum Space {
     /// Versions of keys, in key order, newest first.
     Kv,
     /// Changes, in revision order.
@@ -78,23 +79,23 @@ pub(crate) enum Space {
 }
 
 impl Space {
-    pub(crate) const ALL: [Space; 3] = [Space::Kv, Space::Rev, Space::Sys];
+    pub const ALL: [Space; 3] = [Space::Kv, Space::Rev, Space::Sys];
 }
 
 /// Decides which versions a compaction of the engine may drop. Made anew for each compaction and shown the rows of one
 /// run of tables in key order.
-pub(crate) trait RowFilter: Send {
+pub trait RowFilter: Send {
     /// Whether the row is to be dropped.
     fn drops(&mut self, key: &[u8], value: &[u8]) -> bool;
 }
 
 /// Makes a [`RowFilter`] for the space [`Space::Kv`].
 // A seam, since the engine calls into the rules of `mvcc`, which stands above this module.
-pub(crate) type MakeRowFilter = Arc<dyn Fn() -> Box<dyn RowFilter> + Send + Sync + std::panic::RefUnwindSafe>;
+pub type MakeRowFilter = Arc<dyn Fn() -> Box<dyn RowFilter> + Send + Sync + std::panic::RefUnwindSafe>;
 
 /// A failure of the store. Fatal for a write; a read may be tried again.
 #[derive(Debug)]
-pub(crate) enum StorageError {
+pub enum StorageError {
     Open {
         path: PathBuf,
         source: Box<fjall::Error>,
@@ -174,7 +175,7 @@ impl std::error::Error for StorageError {}
 
 impl StorageError {
     /// Whether the disk can't read what was written. It may pass.
-    pub(crate) fn is_unreadable(&self) -> bool {
+    pub fn is_unreadable(&self) -> bool {
         match self {
             StorageError::Io { source, .. } => files::is_unreadable(source),
             StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
@@ -188,7 +189,7 @@ impl StorageError {
     }
 
     /// Whether what is on disk is not what was written, so that trying again does not help.
-    pub(crate) fn is_damage(&self) -> bool {
+    pub fn is_damage(&self) -> bool {
         match self {
             StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
@@ -207,7 +208,7 @@ impl StorageError {
 }
 
 /// Whether there is a directory with something in it.
-pub(crate) fn has_entries(path: &Path) -> io::Result<bool> {
+pub fn has_entries(path: &Path) -> io::Result<bool> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -235,13 +236,13 @@ fn engine(what: &'static str) -> impl FnOnce(fjall::Error) -> StorageError {
 
 /// The open store. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Storage(Engine);
+pub struct Storage(Engine);
 
 /// The keeper of the rows. A closed choice and not a trait: a release build has one, and no call through it.
 #[derive(Clone)]
 enum Engine {
     Fjall(Arc<Inner>),
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "testing"))]
     Memory(memory::Memory),
 }
 
@@ -270,7 +271,7 @@ impl Storage {
     ///
     /// # Errors
     /// What hinders it, with the path and what to do.
-    pub(crate) fn open(path: &Path, make_filter: MakeRowFilter) -> Result<Storage, StorageError> {
+    pub fn open(path: &Path, make_filter: MakeRowFilter) -> Result<Storage, StorageError> {
         if !has_entries(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })? {
             Storage::make(path, &make_filter)?;
         }
@@ -287,7 +288,7 @@ impl Storage {
     ///
     /// # Errors
     /// What the source or the disk reports, and `Damaged` when rows are out of order.
-    pub(crate) fn fill(
+    pub fn fill(
         path: &Path,
         make_filter: MakeRowFilter,
         block_cache_bytes: u64,
@@ -387,25 +388,25 @@ impl Storage {
     }
 
     /// The store of a simulated member.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn in_memory(rows: &memory::Memory, make_filter: MakeRowFilter) -> Storage {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn in_memory(rows: &memory::Memory, make_filter: MakeRowFilter) -> Storage {
         rows.open(make_filter);
         Storage(Engine::Memory(rows.clone()))
     }
 
-    pub(crate) fn batch(&self) -> Batch {
+    pub fn batch(&self) -> Batch {
         match &self.0 {
             Engine::Fjall(inner) => Batch(Rows::Fjall(Arc::clone(inner), inner.database.batch())),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => Batch(Rows::Memory(memory.clone(), memory::Batch::default())),
         }
     }
 
     /// A view of all spaces as of the last commit. To be dropped soon: it keeps old tables alive.
-    pub(crate) fn view(&self) -> View {
+    pub fn view(&self) -> View {
         match &self.0 {
             Engine::Fjall(inner) => View(Seen::Fjall(Arc::clone(inner), inner.database.snapshot())),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => View(Seen::Memory(memory.view())),
         }
     }
@@ -415,7 +416,7 @@ impl Storage {
     pub(crate) fn settled_view(&self) -> View {
         let inner = match &self.0 {
             Engine::Fjall(inner) => inner,
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => return self.view(),
         };
         let waiting = Stopwatch::start();
@@ -437,7 +438,7 @@ impl Storage {
     }
 
     /// The newest row under this key.
-    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > ROW_KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -446,28 +447,28 @@ impl Storage {
                 let row = inner.space(space).get(key).map_err(|error| inner.unreadable(error))?;
                 Ok(row.map(Bytes::from))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => Ok(memory.get(space, key)),
         }
     }
 
     /// Makes every commit so far durable.
-    pub(crate) fn persist(&self) -> Result<(), StorageError> {
+    pub fn persist(&self) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => {
                 inner.merging.check()?;
                 inner.database.persist(PersistMode::SyncAll).map_err(engine("the store can't be synced"))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => memory.persist(),
         }
     }
 
     /// Refuses work for which the disk has no room. The engine takes no write any more once one fails for want of it.
-    pub(crate) fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
+    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => inner.check_room(needed_bytes),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => Ok(()),
         }
     }
@@ -477,17 +478,17 @@ impl Storage {
     pub(crate) fn nudge(&self) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => inner.nudge(),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => memory.nudge(),
         }
     }
 
     /// Rewrites all tables without what is dropped in them, which leaves so many bytes of rows at most. Reads and writes go on
     /// meanwhile.
-    pub(crate) fn rewrite(&self, left_bytes: u64) -> Result<(), StorageError> {
+    pub fn rewrite(&self, left_bytes: u64) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => inner.rewrite(left_bytes),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => memory.rewrite(),
         }
     }
@@ -500,21 +501,21 @@ impl Storage {
                 .tree
                 .drop_range::<&[u8], _>((Bound::Unbounded, Bound::Excluded(below)))
                 .map_err(|error| engine("old tables can't be dropped")(fjall::Error::Storage(error))),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => memory.drop_rev_tables(below),
         }
     }
 
     /// Bytes that the spaces take: of tables on disk, and of rows in memory that will be in tables. The journal holds
     /// those rows a second time and many that are gone; it has bounds of its own, and nobody can make it smaller.
-    pub(crate) fn allocated_bytes(&self) -> u64 {
+    pub fn allocated_bytes(&self) -> u64 {
         match &self.0 {
             Engine::Fjall(inner) => {
                 // Tables first: rows that become one meanwhile are missed until the next look, not counted twice.
                 let tables: u64 = inner.spaces().into_iter().map(Keyspace::disk_space).sum();
                 tables + inner.memtables.unflushed_bytes(inner.trees())
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(memory) => memory.allocated_bytes(),
         }
     }
@@ -523,41 +524,41 @@ impl Storage {
     ///
     /// # Errors
     /// `Rotten` when one is not as it was written.
-    pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+    pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         match &self.0 {
             Engine::Fjall(inner) => {
                 let mut check = |table: &Table| damage::check_table(&table.path, table.checksum().into_u128(), pause);
                 inner.trees().try_for_each(|tree| tables::read_each(tree, &mut check))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => Ok(()),
         }
     }
 
     /// Whether a read met damage since this was asked last.
-    pub(crate) fn take_suspicion(&self) -> bool {
+    pub fn take_suspicion(&self) -> bool {
         match &self.0 {
             Engine::Fjall(inner) => inner.is_suspect.swap(false, Ordering::Relaxed),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => false,
         }
     }
 
     /// The number of the commit under way, if there is one.
-    pub(crate) fn commit_under_way(&self) -> Option<u64> {
+    pub fn commit_under_way(&self) -> Option<u64> {
         match &self.0 {
             Engine::Fjall(inner) => {
                 let begun = inner.begun.load(Ordering::Acquire);
                 (inner.ended.load(Ordering::Acquire) != begun).then_some(begun)
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => None,
         }
     }
 
     /// Frees rows that were written to tables and tables that were written anew, and says how many memtables that were. From
     /// a thread that has time, ten times a second.
-    pub(crate) fn free_memtables(&self) -> usize {
+    pub fn free_memtables(&self) -> usize {
         match &self.0 {
             Engine::Fjall(inner) => {
                 // Writes are refused before the disk is full, and tables that nobody needs must not bring that about.
@@ -565,7 +566,7 @@ impl Storage {
                 inner.tables.look(inner.trees(), is_short);
                 inner.memtables.free()
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => 0,
         }
     }
@@ -617,29 +618,29 @@ impl Inner {
 }
 
 /// Rows to be written together or not at all.
-pub(crate) struct Batch(Rows);
+pub struct Batch(Rows);
 
 enum Rows {
     Fjall(Arc<Inner>, fjall::OwnedWriteBatch),
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "testing"))]
     Memory(memory::Memory, memory::Batch),
 }
 
 impl Batch {
-    pub(crate) fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         match &mut self.0 {
             Rows::Fjall(inner, rows) => {
                 rows.insert(inner.space(space), fjall::Slice::from(key.into()), fjall::Slice::from(value.into()));
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Rows::Memory(_, rows) => rows.put(space, key.into(), Some(value.into())),
         }
     }
 
-    pub(crate) fn remove(&mut self, space: Space, key: impl Into<Bytes>) {
+    pub fn remove(&mut self, space: Space, key: impl Into<Bytes>) {
         match &mut self.0 {
             Rows::Fjall(inner, rows) => rows.remove(inner.space(space), fjall::Slice::from(key.into())),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Rows::Memory(_, rows) => rows.put(space, key.into(), None),
         }
     }
@@ -648,36 +649,36 @@ impl Batch {
     ///
     /// # Errors
     /// Fatal: whether the rows are in the store is not known.
-    pub(crate) fn commit(self) -> Result<(), StorageError> {
+    pub fn commit(self) -> Result<(), StorageError> {
         match self.0 {
             Rows::Fjall(inner, rows) => inner.commit(rows),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Rows::Memory(memory, rows) => memory.commit(rows),
         }
     }
 }
 
 /// All spaces as of one commit.
-pub(crate) struct View(Seen);
+pub struct View(Seen);
 
 enum Seen {
     Fjall(Arc<Inner>, Snapshot),
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "testing"))]
     Memory(memory::View),
 }
 
 /// One row: key and value.
-pub(crate) type Row = (Bytes, Bytes);
+pub type Row = (Bytes, Bytes);
 
 /// The rows of a scan, by either engine.
 enum Scan<I> {
     Fjall(I),
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "testing"))]
     Memory(memory::Scan),
 }
 
 impl View {
-    pub(crate) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > ROW_KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -686,14 +687,14 @@ impl View {
                 let row = snapshot.get(inner.space(space), key).map_err(|error| inner.unreadable(error))?;
                 Ok(row.map(Bytes::from))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Seen::Memory(view) => Ok(view.get(space, key)),
         }
     }
 
     /// All rows of a space, in key order. They outlive the view, and hold on only to what is stored now: a view holds on to all
     /// that is written later, too.
-    pub(crate) fn all(&self, space: Space) -> Box<dyn Iterator<Item = Result<Row, StorageError>> + Send> {
+    pub fn all(&self, space: Space) -> Box<dyn Iterator<Item = Result<Row, StorageError>> + Send> {
         match &self.0 {
             Seen::Fjall(inner, snapshot) => {
                 let (read_from, tree) = (Arc::clone(inner), &inner.space(space).tree);
@@ -703,13 +704,13 @@ impl View {
                     Ok((Bytes::from(key), Bytes::from(value)))
                 }))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Seen::Memory(view) => Box::new(view.scan(space, (Bound::Unbounded, Bound::Unbounded)).map(Ok)),
         }
     }
 
     /// The rows between the bounds, in key order. Bounds may be longer than any row's key.
-    pub(crate) fn scan(
+    pub fn scan(
         &self,
         space: Space,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
@@ -723,7 +724,7 @@ impl View {
                     Ok((Bytes::from(key), Bytes::from(value)))
                 }))
             }
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Seen::Memory(view) => Scan::Memory(view.scan(space, bounds)),
         }
     }
@@ -747,7 +748,7 @@ impl<I: Iterator<Item = Result<Row, StorageError>>> Iterator for Scan<I> {
     fn next(&mut self) -> Option<Self::Item> {
         match self {
             Scan::Fjall(rows) => rows.next(),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Scan::Memory(rows) => rows.next().map(Ok),
         }
     }
@@ -757,24 +758,24 @@ impl<I: DoubleEndedIterator<Item = Result<Row, StorageError>>> DoubleEndedIterat
     fn next_back(&mut self) -> Option<Self::Item> {
         match self {
             Scan::Fjall(rows) => rows.next_back(),
-            #[cfg(any(test, feature = "sim"))]
+            #[cfg(any(test, feature = "testing"))]
             Scan::Memory(rows) => rows.next_back().map(Ok),
         }
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+pub mod tests {
     use std::ops::RangeBounds;
 
     use super::*;
     use crate::mvcc::filter::Floor;
 
     /// Bytes that can't be compressed.
-    pub(crate) struct Noise(pub(crate) u32);
+    pub struct Noise(pub u32);
 
     impl Noise {
-        pub(crate) fn bytes(&mut self, count: usize) -> Bytes {
+        pub fn bytes(&mut self, count: usize) -> Bytes {
             let next = || {
                 self.0 = self.0.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                 self.0.to_be_bytes()[0]

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::files::{removal, room};
+use kuorum_base::files::{removal, room};
 
 /// One directory. `sync_dir` makes a name durable. A file's own sync does not.
 pub trait Disk: Send + Sync {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 
-use crate::files;
+use kuorum_base::files;
 
 /// The reason why the log refused a call or failed.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl LogError {
     }
 
     /// Whether the disk can't read what was written. It may pass.
-    pub(crate) fn is_unreadable(&self) -> bool {
+    pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Io { op: "read", source, .. } if files::is_unreadable(source))
     }
 

@@ -8,7 +8,7 @@ use super::*;
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 1_024, unsafe_no_fsync: false };
 const SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let disk = MemDisk::new();
     let metadata = Metadata { node_id: 1, cluster_id: 2, data_dir: 3 };
     let mut log = Log::create(Arc::new(disk.clone()), metadata, OPTIONS).expect("memory takes a log");
@@ -26,7 +26,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     check_segment(with_checksums(input));
     check_segment(input.to_vec())
 }

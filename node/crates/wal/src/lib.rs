@@ -19,7 +19,7 @@
 mod disk;
 mod error;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod mem_disk;
 mod reader;
 mod record;
@@ -37,22 +37,22 @@ use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
 use prost::Message as _;
 
-pub use crate::position::{Index, Term};
 pub use disk::{Disk, DiskFile, FileDisk};
 pub use error::LogError;
+pub use kuorum_base::position::{Index, Term};
 pub use mem_disk::MemDisk;
 pub use reader::{Position, Reader};
 use record::Encoder;
-pub(crate) use recovery::Passed;
+pub use recovery::Passed;
 use recovery::Recent;
 pub use recovery::{Recovered, TornTail};
-pub(crate) use refused::{Opening, Refused};
+pub use refused::{Opening, Refused};
 use segment::SegmentName;
 
 /// etcd's segments have 64 MB too.
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// The name of a segment until its head is synced. The next segment overwrites one that a crash left behind.
-pub(crate) const TMP_NAME: &str = "0.tmp";
+pub const TMP_NAME: &str = "0.tmp";
 /// Bytes behind the last record that are filled with zeros at a time, for batches up to a certain size. Larger ones take so long to
 /// write that their sync gains little.
 const FILLED_AHEAD_BYTES: u64 = 192 << 10;
@@ -104,7 +104,7 @@ pub struct SnapshotMark {
 
 impl SnapshotMark {
     /// Takes in a change of the members that follows. Does nothing where the mark says nothing of them, as those of etcd before 3.5.
-    pub(crate) fn follow(&mut self, entry: &LogEntry) {
+    pub fn follow(&mut self, entry: &LogEntry) {
         let is_known = self.index == Index::new(0) || !self.voters.is_empty();
         if entry.kind != EntryKind::ConfChange || !is_known {
             return;
@@ -245,7 +245,7 @@ impl Log {
     }
 
     /// Does the same as [`Log::read_behind`], and shows `visit` all that the result leaves out.
-    pub(crate) fn read_passing(
+    pub fn read_passing(
         disk: &dyn Disk,
         applied: Index,
         bytes_max: u64,
@@ -412,7 +412,7 @@ impl Log {
     }
 
     /// Whether the log is longer than [`KEPT_BYTES_MAX`], or takes more than is left on its disk.
-    pub(crate) fn is_too_long(&self) -> bool {
+    pub fn is_too_long(&self) -> bool {
         let bytes = self.names.len() as u64 * self.options.segment_bytes;
         bytes > KEPT_BYTES_MAX.min(self.disk.left_bytes())
     }

@@ -51,7 +51,7 @@ impl Reader {
     }
 
     /// Asks the log to keep the entries behind this one, in place of those asked for before. `None` asks for none.
-    pub(crate) fn keep_behind(&self, index: Option<Index>) {
+    pub fn keep_behind(&self, index: Option<Index>) {
         *self.kept.lock() = index;
     }
 
@@ -64,7 +64,7 @@ impl Reader {
     ///
     /// # Errors
     /// `Released` when the log no longer has the first entry.
-    pub(crate) fn locate(&self, first: Index, last: Index) -> Result<Vec<Position>, LogError> {
+    pub fn locate(&self, first: Index, last: Index) -> Result<Vec<Position>, LogError> {
         let mut segment = self.segment_of(first)?;
         let (mut scanner, mut found) = (self.scan(segment, None)?, Vec::new());
         loop {
@@ -125,7 +125,7 @@ impl Reader {
     ///
     /// # Errors
     /// `Released` when the log no longer has the first entry.
-    pub(crate) fn read_from(
+    pub fn read_from(
         &mut self,
         first: Index,
         last: Index,

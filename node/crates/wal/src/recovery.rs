@@ -73,7 +73,7 @@ pub(super) struct Recent<'a> {
 
 /// A part of the log that the reader has passed.
 #[derive(Clone, Copy)]
-pub(crate) enum Passed<'a> {
+pub enum Passed<'a> {
     /// An entry that [`Recovered`] does not hold. Entries come in their order.
     Entry(&'a LogEntry),
     /// A confirmed mark. It follows the entries up to it.

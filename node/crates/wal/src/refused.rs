@@ -17,6 +17,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use kuorum_base::warn;
 use parking_lot::Mutex;
 
 use super::Index;
@@ -31,7 +32,7 @@ const STALE_RECORDS_MAX: usize = 4_096;
 /// The list. Cheap to clone. The default one is in memory alone.
 // A lock, since apply adds and the collect thread reads. Apply takes it only for an entry that it refused.
 #[derive(Clone, Default)]
-pub(crate) struct Refused(Arc<Mutex<List>>);
+pub struct Refused(Arc<Mutex<List>>);
 
 #[derive(Default)]
 struct List {
@@ -49,16 +50,16 @@ struct List {
 
 /// The state of a member when it opens the list.
 #[derive(Clone, Copy)]
-pub(crate) struct Opening {
+pub struct Opening {
     /// The last entry in the store.
-    pub(crate) applied: Index,
+    pub applied: Index,
     /// False under `--unsafe-no-fsync`.
-    pub(crate) syncs: bool,
+    pub syncs: bool,
 }
 
 impl Refused {
     /// Reads the list of the process before. Without one, or with a damaged one, the list begins behind the applied entry.
-    pub(crate) fn open(path: PathBuf, Opening { applied, syncs }: Opening) -> Refused {
+    pub fn open(path: PathBuf, Opening { applied, syncs }: Opening) -> Refused {
         let read = fs::read(&path).ok().and_then(|bytes| decode(&bytes));
         let mut list = List { path: Some(path), syncs, after: applied, ..List::default() };
         match read {
@@ -76,12 +77,12 @@ impl Refused {
     }
 
     /// The entry behind which the list is complete.
-    pub(crate) fn after(&self) -> Index {
+    pub fn after(&self) -> Index {
         self.0.lock().after
     }
 
     /// Adds an entry. It outlives the process at once, and a power cut after [`Refused::sync`].
-    pub(crate) fn add(&self, index: Index) {
+    pub fn add(&self, index: Index) {
         let mut list = self.0.lock();
         list.indexes.insert(index);
         list.records += 1;
@@ -94,7 +95,7 @@ impl Refused {
         }
     }
 
-    pub(crate) fn sync(&self) {
+    pub fn sync(&self) {
         let mut list = self.0.lock();
         if list.syncs && list.file.as_ref().is_some_and(|file| file.sync_data().is_err()) {
             list.remove_file();
@@ -102,14 +103,14 @@ impl Refused {
     }
 
     /// The refused entries behind `after`, up to `through`. `None` if the list does not reach back so far.
-    pub(crate) fn between(&self, after: Index, through: Index) -> Option<BTreeSet<Index>> {
+    pub fn between(&self, after: Index, through: Index) -> Option<BTreeSet<Index>> {
         let list = self.0.lock();
         let behind = list.indexes.range(after.next()..).take_while(|index| **index <= through);
         (list.after <= after).then(|| behind.copied().collect())
     }
 
     /// Forgets the entries up to this one. Makes the file if there is none.
-    pub(crate) fn forget_through(&self, index: Index) -> io::Result<()> {
+    pub fn forget_through(&self, index: Index) -> io::Result<()> {
         let mut list = self.0.lock();
         list.indexes = list.indexes.split_off(&index.next());
         list.after = list.after.max(index);
@@ -120,7 +121,7 @@ impl Refused {
     }
 
     /// Forgets everything. To be called when apply adds no more.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         let mut list = self.0.lock();
         list.indexes.clear();
         if list.file.is_some() {
@@ -151,7 +152,7 @@ impl List {
         self.file = None;
         let removed = self.path.as_ref().map_or(Ok(()), fs::remove_file);
         if let Some(error) = removed.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-            crate::warn!("an outdated list of refused entries can't be removed", error = error.to_string());
+            warn!("an outdated list of refused entries can't be removed", error = error.to_string());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the log. Scripts (`testscripts/log`) show behaviour, properties cover crash points and damage, and a
+//! Tests of the log. Scripts (`testscripts`) show behaviour, properties cover crash points and damage, and a
 //! seeded fuzzer mutates segments.
 
 use std::error::Error;
@@ -551,7 +551,7 @@ struct Script {
 
 #[test]
 fn scripts() {
-    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts/log");
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testscripts");
     let mut paths: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     assert!(!paths.is_empty());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kuorum_net::channel::{Channel, Endpoint, Login};
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
@@ -10,7 +11,6 @@ use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTake
 use tonic::Status;
 
 use super::arguments::Member;
-use crate::channel::{Channel, Endpoint, Login};
 use crate::cli::access::Access;
 use crate::cli::plugin::output;
 use crate::cli::{block_on, login};

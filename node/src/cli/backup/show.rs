@@ -1,15 +1,15 @@
 //! Backups as a table or as JSON.
 
+use kuorum_base::clock::date;
+use kuorum_maintenance::backup::{Gap, Inventory, Item, Name};
+use kuorum_maintenance::snapshot::Restored;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
+use kuorum_state::policy::backup::Existing;
 use serde_json::{Value, json};
 
 use super::arguments::Output;
 use super::member::Lists;
-use crate::backup::{Gap, Inventory, Item, Name};
 use crate::cli::plugin::output;
-use crate::clock::date;
-use crate::policy::backup::Existing;
-use crate::snapshot::Restored;
 
 /// The trouble that members report.
 #[derive(Default)]

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kuorum_plugin_host::{Key, Kind};
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginMode, PluginOutside};
 
 use super::outside::{self, Lent};
 use super::registry::Reference;
 use crate::cli::access::{self, Access};
-use crate::plugin::{Key, Kind};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The variable that names the members for all commands of a shell, as in etcdctl.
@@ -594,7 +594,8 @@ impl Flags {
     /// Takes a number of seconds, or a time with its unit.
     fn seconds(&mut self, name: &str) -> Result<Option<Duration>, String> {
         let Some(text) = self.take(name)? else { return Ok(None) };
-        let with_unit = || u64::try_from(crate::clock::duration::parse(&text).ok()?).ok().map(Duration::from_nanos);
+        let with_unit =
+            || u64::try_from(kuorum_base::clock::duration::parse(&text).ok()?).ok().map(Duration::from_nanos);
         match text.parse().ok().map(Duration::from_secs).or_else(with_unit) {
             Some(time) if time.as_secs() == 0 => Err(format!("--{name} is a second at least")),
             Some(time) => Ok(Some(time)),
@@ -605,7 +606,7 @@ impl Flags {
     /// Takes a time with its unit.
     fn duration(&mut self, name: &str) -> Result<Option<Duration>, String> {
         let Some(text) = self.take(name)? else { return Ok(None) };
-        let nanoseconds = crate::clock::duration::parse(&text).ok().and_then(|time| u64::try_from(time).ok());
+        let nanoseconds = kuorum_base::clock::duration::parse(&text).ok().and_then(|time| u64::try_from(time).ok());
         match nanoseconds {
             Some(time @ 1..) => Ok(Some(Duration::from_nanos(time))),
             Some(0) | None => Err(format!("--{name} is a time such as 90s, 10m or 1h, not {text:?}")),

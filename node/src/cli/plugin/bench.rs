@@ -6,6 +6,8 @@
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
+use kuorum_maintenance::roster::recorded;
+use kuorum_plugin_host::{Failure, Keys, Kind, Prepared, Spent, Trial};
 use kuorum_proto::kuorum::v1::PluginRecordedRequest;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};
@@ -16,8 +18,6 @@ use super::output;
 use super::questions::{AdmissionCase, CompactionCase, Questions};
 use super::recording::{self, Reader};
 use super::trial::micros;
-use crate::plugin::{Failure, Keys, Kind, Prepared, Spent, Trial};
-use crate::roster::recorded;
 
 /// Calls of one series.
 const CALLS_MAX: usize = 20_000;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, anyhow, bail};
+use kuorum_plugin_host::{self as plugin_host, Kind};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -18,7 +19,6 @@ use super::arguments::{Build, Output};
 use super::load::read;
 use super::output::{self, hex};
 use super::toolchain::{self, TARGET, Toolchain};
-use crate::plugin::{self, Kind};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
 
@@ -36,10 +36,10 @@ const PROFILE: [(&str, &str); 6] = [
 pub(super) fn build(output: Output, build: &Build) -> anyhow::Result<bool> {
     let project = &build.path;
     let toml = project.join(MANIFEST);
-    let text = crate::files::text::read(&toml)
+    let text = kuorum_base::files::text::read(&toml)
         .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
     let (manifest, section) =
-        plugin::Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
+        plugin_host::Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
     super::wildcard::check_manifest(&manifest);
 
     let module = match &build.module {
@@ -48,9 +48,9 @@ pub(super) fn build(output: Output, build: &Build) -> anyhow::Result<bool> {
     };
     let bytes = read(&module)?;
     let component =
-        plugin::make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
+        plugin_host::make_component(&bytes, &section).map_err(|problem| anyhow!("{}: {problem}", module.display()))?;
     let (_, kinds) =
-        plugin::describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
+        plugin_host::describe_component(&component).map_err(|problem| anyhow!("{}: {problem}", project.display()))?;
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
 

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
+use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_maintenance::backup::{self, Inventory, PluginTarget, Target as _, Wanted};
+use kuorum_plugin_host::{Compiler, Host, Keys, describe_component};
 
 use super::arguments::{self, Action, Authoring, Parsed, Test};
 use super::load::read;
 use super::trial::{Scratch, source};
-use crate::backup::{self, Inventory, PluginTarget, Target as _, Wanted};
-use crate::plugin::{Compiler, Host, Keys, describe_component};
-use crate::trace::{self, Level, LogConfig, LogFormat, LogOutput};
 
 /// Flags that say how the plugin is set up, as for `kuorum plugin fetch`.
 pub(in crate::cli) const FLAGS: [&str; 9] = [

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use kuorum_base::trace::{self, Level};
+use kuorum_plugin_host::{BackupMeta, Failure, Manifest, Prepared};
 use kuorum_proto::kuorum::v1::PluginFilesGrant;
 use sha2::{Digest as _, Sha256};
 
 use super::outside::Lent;
-use crate::plugin::{BackupMeta, Failure, Manifest, Prepared};
-use crate::trace::{self, Level};
 
 /// The beginning of the backup's id. The rest is new each time, because a place may keep the backup for long.
 const ID: &str = "kuorum-plugin-test";

@@ -8,10 +8,13 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
+use kuorum_base::files;
+use kuorum_plugin_host::{AskedLimits, Manifest, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{
     PluginLoadProgress, PluginLoadRequest, PluginOutside, PluginPreparation, PluginUploadBegin, PluginUploadRequest,
     plugin_upload_request,
 };
+use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, check_json};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -19,9 +22,6 @@ use super::arguments::{Configuration, Load, Output, Place, Push};
 use super::connection::Connection;
 use super::output::{self, hex, member_label};
 use super::{registry, wildcard};
-use crate::files;
-use crate::plugin::{AskedLimits, Manifest, describe_component, read_interfaces};
-use crate::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, check_json};
 
 /// Bytes of a message, as many as a member puts into one entry of the log.
 const MESSAGE_BYTES: usize = 256 << 10;

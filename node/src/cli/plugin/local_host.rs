@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use anyhow::anyhow;
+use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_plugin_host::{Compiler, Host, Keys, Prepared, describe_component};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::Tried;
 use super::load::read;
 use super::trial::{Scratch, source};
-use crate::plugin::{Compiler, Host, Keys, Prepared, describe_component};
-use crate::trace::{self, Level, LogConfig, LogFormat, LogOutput};
 
 pub(super) struct LocalHost {
     host: Host,

@@ -6,12 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
+use kuorum_plugin_host::{Kind, check_name};
 use serde_json::json;
 
 use super::arguments::{New, Output};
 use super::build::MANIFEST;
 use super::output;
-use crate::plugin::{Kind, check_name};
 
 const SDK: &str = "kuorum-plugin-sdk";
 /// The name of the SDK's directory in Kuorum's source.
@@ -145,7 +145,7 @@ fn refuse_what_is_there(path: &Path) -> anyhow::Result<()> {
 /// Checks that the directory has the SDK. Returns its full path.
 fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
     let package = directory.join("Cargo.toml");
-    let text = crate::files::text::read(&package).with_context(|| format!("--sdk: {}", package.display()))?;
+    let text = kuorum_base::files::text::read(&package).with_context(|| format!("--sdk: {}", package.display()))?;
     if !text.contains(&format!("name = \"{SDK}\"")) {
         bail!("--sdk: {} is not the package {SDK}", package.display());
     }
@@ -220,7 +220,7 @@ mod tests {
             let path = directory.path().join(kind.as_str());
             create(Output::Json, &new("a-plugin", kind, &path)).unwrap();
             let text = fs::read_to_string(path.join(MANIFEST)).unwrap();
-            let (manifest, _) = crate::plugin::Manifest::parse_toml(&text).unwrap();
+            let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(&text).unwrap();
             assert_eq!((manifest.name.as_str(), manifest.admission.is_some()), ("a-plugin", kind == Kind::Admission));
             assert!(manifest.description.len() > 10, "{}", manifest.description);
             let package: toml::Table = fs::read_to_string(path.join("Cargo.toml")).unwrap().parse().unwrap();

@@ -3,6 +3,7 @@
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
+use kuorum_base::trace::escaped;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginChange, PluginHealth, PluginLimits, PluginMode, PluginOutside, PluginRevision,
     PluginStanding,
@@ -11,7 +12,6 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::outside;
-use crate::trace::escaped;
 
 /// Columns stand this far apart.
 const GAP: usize = 2;

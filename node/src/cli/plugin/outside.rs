@@ -2,10 +2,9 @@
 
 use std::path::PathBuf;
 
+use kuorum_plugin_host::Outside;
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 use serde_json::{Value, json};
-
-use crate::plugin::Outside;
 
 /// Reads `--http NAME=URL`, `--credentials NAME=ENTRY` and `--files NAME=DIRECTORY`. `take_one` takes the next value of a
 /// flag that may be given several times.

@@ -20,11 +20,12 @@ use bytes::Bytes;
 use serde::Deserialize;
 
 pub(super) use self::quota::QuotaCase;
-use super::output::key_text;
-use crate::mvcc::key_range::prefix_end;
-use crate::plugin::{
+use kuorum_plugin_host::{
     Ctx, Input, Key, Keys, Kind, LastRun, Manifest, Mark, MemberSpace, Op, OpKind, Question, Space, backups,
 };
+use kuorum_store::mvcc::key_range::prefix_end;
+
+use super::output::key_text;
 
 const QUOTA_BYTES: u64 = 2 << 30;
 const MINUTE_MS: u64 = 60_000;
@@ -559,9 +560,10 @@ impl CompactionCase {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_plugin_host::KvReader as _;
+    use kuorum_plugin_host::quota::{Alarm, Input};
+
     use super::*;
-    use crate::plugin::KvReader as _;
-    use crate::plugin::quota::{Alarm, Input};
 
     #[test]
     fn a_file_of_questions_is_read() {
@@ -613,7 +615,7 @@ mod tests {
     fn rules_suggest_questions_that_they_match() {
         let toml = "name = \"a\"\nversion = \"1\"\n[admission]\n\
             match = [{ ops = [\"put\", \"delete\"], prefix = \"/a/\" }, { ops = [\"lease-grant\"] }]\n";
-        let (manifest, _) = crate::plugin::Manifest::parse_toml(toml).unwrap();
+        let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(toml).unwrap();
         let questions = Questions::suggested(&manifest, &[Kind::Admission]);
         let titles: Vec<String> = questions.admission.iter().map(AdmissionCase::title).collect();
         let expected = [

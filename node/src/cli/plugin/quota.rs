@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use kuorum_plugin_host::Key;
 use kuorum_proto::kuorum::v1::{
     PrefixLimit, PrefixUsage, QuotaAlarm, QuotaDecision, QuotaMember, QuotaSetRequest, QuotaShowRequest,
     QuotaShowResponse,
@@ -14,7 +15,6 @@ use super::arguments::{self, Flags, Members, Output};
 use super::connection::{self, Connection};
 use super::output::{self, key_text, member_label};
 use crate::cli::access;
-use crate::plugin::Key;
 
 const USAGE: &str = "Usage: kuorum quota COMMAND [flags]
 

@@ -12,6 +12,7 @@ use kuorum_proto::etcdserverpb::RangeRequest;
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{PluginRecord, PluginRecordRequest, PluginRecordedKey, PluginRecords};
+use kuorum_store::mvcc::key_range::prefix_end;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -21,7 +22,6 @@ use super::arguments::{Members, Output, Record};
 use super::connection::{Connection, is_about_rights};
 use super::output;
 use super::recording::Writer;
-use crate::mvcc::key_range::prefix_end;
 
 /// Bytes that are kept of each value. Plugins are handed no more with a request.
 const VALUE_BYTES_MAX: u32 = 8 << 10;

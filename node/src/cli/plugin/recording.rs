@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use crc32c::{crc32c, crc32c_append};
+use kuorum_plugin_host::Keys;
 use kuorum_proto::kuorum::v1::PluginRecords;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use prost::Message as _;
-
-use crate::plugin::Keys;
 
 const NAME: &str = "kuorum recording ";
 const VERSION: &str = "1\n";
@@ -188,10 +187,10 @@ pub(super) fn survey(path: &Path) -> anyhow::Result<Survey> {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use kuorum_plugin_host::KvReader as _;
     use kuorum_proto::kuorum::v1::{PluginRecord, PluginRecordedKey, PluginRecordedRequest};
 
     use super::*;
-    use crate::plugin::KvReader as _;
 
     fn records(what: What) -> PluginRecords {
         PluginRecords { records: vec![PluginRecord { what: Some(what) }], left_out: 1 }

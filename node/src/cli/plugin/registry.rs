@@ -17,14 +17,14 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, StatusCode, Uri};
+use kuorum_plugin_host::{Interfaces, Manifest};
+use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use self::http::Answer;
 use super::output::hex;
-use crate::plugin::{Interfaces, Manifest};
-use crate::policy::plugins::COMPONENT_BYTES_MAX;
 
 const SCHEME: &str = "oci://";
 const DEFAULT_TAG: &str = "latest";

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anyhow::{Context as _, anyhow};
+use kuorum_maintenance::roster::recorded;
+use kuorum_plugin_host::{Code, Kind, Manifest, OnFailure, Prepared, Question, Trial, Verdict};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
@@ -23,8 +25,6 @@ use super::questions::{BackupCase, CompactionCase, QuotaCase, op_text};
 use super::recording::{self, Reader};
 use super::tail::time_of_day;
 use super::trial::verdict_text;
-use crate::plugin::{Code, Kind, Manifest, OnFailure, Prepared, Question, Trial, Verdict};
-use crate::roster::recorded;
 
 /// Instances of a plugin. More members than this in one recording share them.
 const INSTANCES_MAX: usize = 16;

@@ -1,6 +1,7 @@
 //! `list`, `inspect`: show the state of plugins.
 
 use anyhow::Context as _;
+use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginInspectRequest, PluginInspectResponse, PluginLimits, PluginListRequest, PluginMember,
     PluginRevision, PluginStanding, QuotaAlarm,
@@ -12,7 +13,6 @@ use super::connection::Connection;
 use super::output::{self, hex, member_label, mode_text};
 use super::outside;
 use super::quota::{decision_json, decision_text};
-use crate::clock::date;
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;

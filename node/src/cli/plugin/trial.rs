@@ -13,6 +13,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
+use kuorum_base::files;
+use kuorum_base::files::removal;
+use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_maintenance::backup::{Moment, Wanted};
+use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
+use kuorum_plugin_host::{
+    AskedLimits, Compiler, Failure, FieldProblem, Host, Judged, Kind, Manifest, Plan, PluginSource, PrepareError,
+    Prepared, Spent, Trial, Urgency, Verdict, backups, describe_component,
+};
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use serde_json::{Value, json};
 
@@ -22,15 +31,6 @@ use super::keeping;
 use super::load::read;
 use super::output::{self, key_text};
 use super::questions::{AdmissionCase, BackupCase, CompactionCase, Questions, QuotaCase};
-use crate::backup::{Moment, Wanted};
-use crate::files;
-use crate::files::removal;
-use crate::plugin::quota::{Alarm, Decision, PrefixLimit};
-use crate::plugin::{
-    AskedLimits, Compiler, Failure, FieldProblem, Host, Judged, Kind, Manifest, Plan, PluginSource, PrepareError,
-    Prepared, Spent, Trial, Urgency, Verdict, backups, describe_component,
-};
-use crate::trace::{self, Level, LogConfig, LogFormat, LogOutput};
 
 /// Letters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;

@@ -1,9 +1,9 @@
 //! Warnings of prefixes such as `/config/*`. A `*` is a character like any other, so such a prefix matches next to nothing.
 
+use kuorum_plugin_host::Manifest;
 use serde_json::Value;
 
 use super::output;
-use crate::plugin::Manifest;
 
 pub(super) fn check(place: &str, prefix: &[u8]) {
     if prefix.contains(&b'*') {

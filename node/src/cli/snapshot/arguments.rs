@@ -3,9 +3,10 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use kuorum_config::switch;
+
 use crate::cli::access::{self, Access};
 use crate::cli::plugin::keeper;
-use crate::config::switch;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// The same variable as for `kuorum plugin`.

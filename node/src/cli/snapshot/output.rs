@@ -1,10 +1,10 @@
 //! The output of the commands, in the forms of etcdutl.
 
+use kuorum_base::clock::date;
+use kuorum_maintenance::snapshot::{Contents, Restored};
 use serde_json::json;
 
 use super::arguments::Format;
-use crate::clock::date;
-use crate::snapshot::{Contents, Restored};
 
 /// One figure: its heading in a table, its name among fields, and how it is shown.
 struct Figure {
@@ -112,8 +112,9 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::revision::Revision;
+
     use super::*;
-    use crate::mvcc::revision::Revision;
 
     #[test]
     fn a_file_is_shown_as_etcdutl_shows_it() {

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use kuorum_net::channel::Endpoint;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 
-use crate::channel::Endpoint;
 use crate::cli::access::Access;
 use crate::cli::login;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 
 use anyhow::bail;
-
-use crate::config::{DnsConfig, Scheme, Url};
-use crate::dns;
+use kuorum_base::warn;
+use kuorum_config::{DnsConfig, Scheme, Url};
+use kuorum_net::dns;
 
 /// Names of services, and the scheme of the URLs that their records stand for.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
@@ -50,7 +50,7 @@ impl Found {
     fn new(scheme: &'static str, host: &str, port: u16) -> Option<Found> {
         let (place, addresses) = (format!("{host}:{port}"), lookup(host, port));
         if addresses.is_empty() {
-            crate::warn!("an SRV record names a host without an address", record = place);
+            warn!("an SRV record names a host without an address", record = place);
             return None;
         }
         Some(Found { scheme, place, addresses })
@@ -76,7 +76,7 @@ fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::
             }
             // The other service may have the right one.
             Some(_) => {
-                crate::warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = place)
+                warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = place)
             }
         }
     }

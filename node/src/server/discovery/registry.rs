@@ -8,15 +8,15 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
+use kuorum_base::{info, warn};
+use kuorum_config::RegistryConfig;
+use kuorum_net::channel::{self, Endpoint, Login};
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::cluster::MemberId;
 use tokio::time::{sleep, timeout};
-
-use crate::channel::{self, Endpoint, Login};
-use crate::cluster::MemberId;
-use crate::config::RegistryConfig;
 
 /// The pause before others are looked for again.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -53,7 +53,7 @@ pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str)
                 Err(Failure::Passing(error)) => last = error.context(endpoint.clone()),
             }
         }
-        crate::warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = pause);
+        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = pause);
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
@@ -76,7 +76,7 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
         return Err(full());
     }
     client.put(&own_key, own).await?;
-    crate::info!("register member itself successfully", "member-key" = own_key, "member-info" = own);
+    info!("register member itself successfully", "member-key" = own_key, "member-info" = own);
     let mut known = 0;
     loop {
         let members = client.get(&members_key, true).await?.kvs;
@@ -96,7 +96,7 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
         }
         if known != members.len() {
             known = members.len();
-            crate::info!("waiting for peers from discovery service", "cluster-size" = size, "found-peers" = known);
+            info!("waiting for peers from discovery service", "cluster-size" = size, "found-peers" = known);
         }
         sleep(LOOK_EVERY).await;
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::server::tests::config;
+
 use super::*;
-use crate::config::tests::config;
 
 const FIRST: &str = "0000000000000000-0000000000000000.wal";
 const SECOND: &str = "0000000000000001-0000000000000009.wal";

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use kuorum_base::method::Method;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{Kind, MessageDescriptor};
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::http::gateway::request_of;
-use crate::method::Method;
 
 /// Fields that are shown. A new one is not shown before it is named here, since it may hold a secret.
 const SHOWN: [&str; 25] = [

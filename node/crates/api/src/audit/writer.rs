@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{error, trace};
 
 use super::Counts;
-use crate::clock::unix_ms;
-use crate::trace;
 
 /// Bytes that are written at a time.
 const WRITTEN_BYTES_MAX: usize = 256 << 10;
@@ -125,7 +125,7 @@ impl Writer {
 
     fn tell(&mut self, words: &str, error: &io::Error) {
         if !std::mem::replace(&mut self.is_broken, true) {
-            crate::error!(words, error = error.to_string());
+            error!(words, error = error.to_string());
         }
     }
 }

@@ -9,33 +9,33 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode};
 use axum::middleware;
 use axum::routing::{any, post};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::ReadError;
+use kuorum_store::mvcc::query::BadRevision;
 use serde::{Deserialize, Serialize};
 
 use super::{CLUSTER_ID, JSON, error, only_get, page};
-use crate::mvcc::ReadError;
-use crate::mvcc::query::BadRevision;
-use crate::refusal::Refusal;
 use crate::service::{self, Node, Unreplaced, status};
 
 /// Where a member tells the hash of its data.
-pub(crate) const HASH_KV: &str = "/members/hashkv";
+pub const HASH_KV: &str = "/members/hashkv";
 /// Where a member whose data is of no use asks to be taken in anew.
-pub(crate) const REPLACE: &str = "/members/replace";
+pub const REPLACE: &str = "/members/replace";
 
 /// Bytes of a request: a member's peer URLs, or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// The request to [`REPLACE`]. The answer is the new id as a number.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Replacement {
+pub struct Replacement {
     /// The name of the member. Empty from earlier builds, which do not tell it.
     #[serde(default)]
-    pub(crate) name: String,
+    pub name: String,
     #[serde(rename = "peerURLs")]
-    pub(crate) peer_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
     /// Whether the member may have asked before.
     #[serde(rename = "again")]
-    pub(crate) is_again: bool,
+    pub is_again: bool,
 }
 
 pub(super) fn pages() -> Router<Arc<Node>> {

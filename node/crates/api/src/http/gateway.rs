@@ -9,20 +9,20 @@
 //! answer comes back the same way ([`crate::rpc`] does both). Paths, codes and the shape of the JSON are those of etcd 3.7.3.
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
-pub(crate) mod read;
-pub(crate) mod write;
+pub mod fuzz;
+pub mod read;
+pub mod write;
 
 use std::sync::LazyLock;
 
 use axum::body::Body;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderValue, Response, StatusCode};
+use kuorum_base::method::Method;
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use serde::Serialize;
 
 use super::{CONTENT_TYPE, JSON, error};
-use crate::method::Method;
 
 /// The method behind each path, without `/v3/`.
 const ROUTES: [(&str, Method); 51] = [
@@ -106,12 +106,12 @@ fn described(method: Method) -> Option<MethodDescriptor> {
 
 /// A refusal as clients see it.
 #[derive(Serialize)]
-pub(crate) struct Problem<'a> {
+pub struct Problem<'a> {
     /// A code of gRPC.
     #[serde(skip_serializing_if = "is_ok")]
-    pub(crate) code: i32,
+    pub code: i32,
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub(crate) message: &'a str,
+    pub message: &'a str,
 }
 
 fn is_ok(code: &i32) -> bool {
@@ -120,7 +120,7 @@ fn is_ok(code: &i32) -> bool {
 
 impl Problem<'_> {
     /// The text for the end of a stream. It stands where a result would.
-    pub(crate) fn line(&self) -> String {
+    pub fn line(&self) -> String {
         format!("{{\"error\":{}}}\n", self.text())
     }
 
@@ -128,7 +128,7 @@ impl Problem<'_> {
         serde_json::to_string(self).expect("a number and a text are always JSON")
     }
 
-    pub(crate) fn response(&self) -> Response<Body> {
+    pub fn response(&self) -> Response<Body> {
         let mut response = answer(self.status(), self.text());
         if self.status() == StatusCode::UNAUTHORIZED
             && let Ok(message) = HeaderValue::from_str(self.message)
@@ -139,7 +139,7 @@ impl Problem<'_> {
     }
 
     /// The HTTP status for a code of gRPC.
-    pub(crate) fn status(&self) -> StatusCode {
+    pub fn status(&self) -> StatusCode {
         let status = match self.code {
             0 => 200,
             1 => 499,
@@ -166,7 +166,7 @@ pub(crate) fn refuse_certificate() -> Response<Body> {
 }
 
 /// A response with a JSON body.
-pub(crate) fn answer(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+pub fn answer(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, JSON);

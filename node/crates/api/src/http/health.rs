@@ -9,12 +9,12 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{Response, StatusCode, header::CONTENT_TYPE};
 use axum::routing::any;
 use bytes::Bytes;
+use kuorum_base::{error, metrics, warn};
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::query::RangeQuery;
 
 use super::{TEXT, error, not_found, page, query_values};
-use crate::metrics;
-use crate::mvcc::query::RangeQuery;
-use crate::refusal::Refusal;
 use crate::service::{Node, status};
 
 /// Any key: what counts is that a read is served.
@@ -116,7 +116,7 @@ fn describe(name: &str, outcomes: &[Outcome], verbose: bool) -> Response<Body> {
         .expect("a String takes any text");
     }
     if outcomes.iter().any(|outcome| outcome.failure.is_some()) {
-        crate::error!("Health check error", path = format!("/{name}"), reason = details);
+        error!("Health check error", path = format!("/{name}"), reason = details);
         return error(StatusCode::SERVICE_UNAVAILABLE, &details);
     }
     page(if verbose { details + "ok\n" } else { "ok\n".to_owned() })
@@ -151,7 +151,7 @@ fn describe_health(failure: Option<&str>) -> Response<Body> {
     let body = format!(r#"{{"health":"{}","reason":{reason}}}"#, failure.is_none());
     if failure.is_some() {
         health.failures.increment(1);
-        crate::warn!("/health error", output = body, "status-code" = 503);
+        warn!("/health error", output = body, "status-code" = 503);
         return error(StatusCode::SERVICE_UNAVAILABLE, &body);
     }
     health.successes.increment(1);

@@ -25,7 +25,7 @@ pub(super) struct Origins(BTreeSet<String>);
 
 /// A request from a page that may not send it.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct ForeignOrigin {
+pub struct ForeignOrigin {
     origin: String,
     is_own_service: bool,
 }
@@ -78,8 +78,9 @@ fn canonical(origin: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_base::method::Method;
+
     use super::*;
-    use crate::method::Method;
 
     fn is_served(named: &[&str], path: &str, origins: &[&[u8]]) -> bool {
         let headers = origins.iter().map(|origin| (ORIGIN, HeaderValue::from_bytes(origin).unwrap())).collect();

@@ -11,10 +11,10 @@ use axum::extract::State;
 use axum::http::{Response, StatusCode, Uri};
 use axum::routing::any;
 use axum::{Extension, Router};
+use kuorum_base::metrics::Threads;
 use tokio::sync::Semaphore;
 
 use super::{busy, error, page, query_values};
-use crate::metrics::Threads;
 use crate::service::Node;
 use crate::service::caller::Caller;
 

@@ -7,12 +7,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Response, StatusCode};
+use kuorum_base::budget::Use;
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::AlarmType;
+use kuorum_state::cluster::MemberId;
 
 use super::error;
-use crate::budget::Use;
-use crate::cluster::MemberId;
-use crate::metrics;
 use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::encoded::counted;

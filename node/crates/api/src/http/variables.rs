@@ -7,10 +7,10 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::Response;
 use axum::http::header::CONTENT_TYPE;
+use kuorum_base::files;
 use serde_json::json;
 
 use super::JSON;
-use crate::files;
 use crate::service::Node;
 
 pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {

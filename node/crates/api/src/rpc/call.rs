@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use ::metrics::Counter;
 use hyper::header::{AUTHORIZATION, HeaderMap};
+use kuorum_base::method::{Kind, Method};
+use kuorum_base::metrics;
+use kuorum_state::refusal::Refusal;
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -14,9 +17,6 @@ use super::fault::Fault;
 use super::frame::{Encoding, Inflater};
 use super::noted::Noted;
 use super::shards::{Front, becomes_true};
-use crate::method::{Kind, Method};
-use crate::metrics;
-use crate::refusal::Refusal;
 use crate::service;
 use crate::service::caller::Caller;
 

@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use kuorum_base::budget::{Budget, Held};
+use kuorum_base::warn;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id};
 
 use super::connection::CONNECTION_WINDOW_BYTES;
 use super::listen::Role;
-use crate::budget::{Budget, Held};
 use crate::service::caller::Caller;
 
 /// The part of the budget's size for each call that may be under way.
@@ -154,7 +155,7 @@ impl Client {
     }
 
     pub(super) fn warn_of_vain(&self) {
-        crate::warn!(
+        warn!(
             "a client sends what its calls don't take, and others need the memory; its connection is closed",
             client = self.address.to_string()
         );
@@ -283,7 +284,7 @@ impl Connections {
                 connection.task.abort();
             }
             if connection.is_stuck() && is_short {
-                crate::warn!(
+                warn!(
                     "a client does not read its answers and others need the room; its connection is closed",
                     client = connection.client.address.to_string(),
                     "waiting-bytes" = connection.client.waiting_bytes.load(Ordering::Relaxed)
@@ -358,7 +359,7 @@ mod tests {
         let [stuck, slow, _idle] = &clients[..] else { unreachable!() };
         stuck.awaited(500_000);
         slow.awaited(500_000);
-        let is_short = || drop(budget.try_hold(crate::budget::Use::SmallAnswer, 20_000_000));
+        let is_short = || drop(budget.try_hold(kuorum_base::budget::Use::SmallAnswer, 20_000_000));
         let mut look = || {
             slow.took(4_000);
             connections.look(&budget);

@@ -24,6 +24,8 @@ use hyper::{Request, Response, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulConnection;
+use kuorum_base::{debug, warn};
+use kuorum_state::refusal::Refusal;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tower::Service as _;
@@ -39,7 +41,6 @@ use super::reply::{self, Open, Reply};
 use super::shards::{Front, becomes_true};
 use super::{gateway, grpc};
 use crate::http::{self, ForeignOrigin};
-use crate::refusal::Refusal;
 
 /// Bytes that a connection of HTTP/1.1 may have in memory, which bounds the head of a request.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -183,7 +184,7 @@ where
         };
         if let Err(error) = closed {
             // A client that goes away or talks nonsense is no fault of this process.
-            crate::debug!("a client connection ended in disorder", error = error.to_string());
+            debug!("a client connection ended in disorder", error = error.to_string());
         }
     })
 }
@@ -199,7 +200,7 @@ fn refuse(request: &Request<Body>, client: &Arc<Client>) -> Response<Reply> {
 fn refuse_origin(request: &Request<Body>, client: &Arc<Client>, foreign: ForeignOrigin) -> Response<Reply> {
     if FOREIGN_LOGGED.get().is_none_or(|logged| logged.elapsed() >= FOREIGN_LOGGED_EVERY) {
         FOREIGN_LOGGED.set(Some(Instant::now()));
-        crate::warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());
+        warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());
     }
     if request.version() == Version::HTTP_2 && is_grpc(request) {
         return reply::refused(&Fault::ForeignOrigin(foreign).status());

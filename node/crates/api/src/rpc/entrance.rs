@@ -15,6 +15,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use kuorum_base::{debug, warn};
+use kuorum_net::tls::{Credentials, Shown, address};
+use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -25,8 +28,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::client::Client;
 use super::listen::{Entrance, Role};
-use crate::tls::{Credentials, Shown, address};
-use crate::transport::{self, MAGIC};
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -147,7 +148,7 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
         Ok(Ok(stream)) => Some(Entered::Http(Socket::Secure(Box::new(stream)))),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             // As often as somebody looks whether the port is open.
-            crate::debug!("a connection ended before it was secured", "remote-addr" = client.address.to_string());
+            debug!("a connection ended before it was secured", "remote-addr" = client.address.to_string());
             None
         }
         Ok(Err(error)) => {
@@ -224,8 +225,8 @@ fn refuse(client: &Client, known: &Known, error: &str) {
     };
     let address = client.address.to_string();
     match known.shown.certificate() {
-        None => crate::warn!(words, "remote-addr" = address, "server-name" = known.server_name, error = error),
-        Some(certificate) => crate::warn!(
+        None => warn!(words, "remote-addr" = address, "server-name" = known.server_name, error = error),
+        Some(certificate) => warn!(
             words,
             "remote-addr" = address,
             "server-name" = known.server_name,

@@ -7,15 +7,15 @@ use std::borrow::Cow;
 use std::fmt;
 use std::io;
 
+use kuorum_base::method::NoMethod;
+use kuorum_state::refusal::Refusal;
 use tonic::{Code, Status};
 
 use crate::http::ForeignOrigin;
-use crate::method::NoMethod;
-use crate::refusal::Refusal;
 use crate::service::status;
 
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub enum Fault {
     ForeignOrigin(ForeignOrigin),
     NoMethod(NoMethod),
     NotGrpc {
@@ -63,7 +63,7 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         let (code, text) = self.describe();
         Status::new(code, text)
     }

@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 5;
 const INFLATED_HERE_MAX: usize = 32 << 10;
 
 /// The framed messages that a client sends in one call.
-pub(crate) enum Asked {
+pub enum Asked {
     Grpc(inflow::Body),
     /// From the JSON gateway, which frames them.
     Json(BoxStream<'static, Bytes>),
@@ -55,13 +55,13 @@ impl Body for Asked {
 
 /// How the client compresses the messages that it flags as compressed.
 #[derive(Clone)]
-pub(crate) enum Encoding {
+pub enum Encoding {
     Identity,
     Gzip(Inflater),
 }
 
 /// The messages of one request body, in order.
-pub(crate) struct Messages<B> {
+pub struct Messages<B> {
     body: B,
     encoding: Encoding,
     message_bytes_max: usize,
@@ -77,14 +77,14 @@ impl<B> Messages<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, unfinished: Unfinished) -> Messages<B> {
+    pub fn new(body: B, encoding: Encoding, message_bytes_max: usize, unfinished: Unfinished) -> Messages<B> {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
         Messages { body, encoding, message_bytes_max, slice, joined, unfinished, part: None }
     }
 
     /// The next message, or nothing when the client has sent its last. May be dropped while it waits; what was received
     /// stays.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         if self.held().is_empty() && !self.receive().await? {
             return Ok(None);
         }
@@ -156,7 +156,7 @@ where
     }
 
     /// The next message, if all of it came with the one before and is as it was.
-    pub(crate) fn received(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub fn received(&mut self) -> Result<Option<Bytes>, Fault> {
         let is_here = self.length()?.is_some_and(|length| self.held().len() >= HEADER_BYTES + length);
         if !is_here || self.held()[0] != 0 {
             return Ok(None);
@@ -201,7 +201,7 @@ where
 
 /// Inflates the messages of one client.
 #[derive(Clone)]
-pub(crate) struct Inflater {
+pub struct Inflater {
     pub(super) client: SocketAddr,
     pub(super) lane: Lane,
 }
@@ -236,9 +236,9 @@ mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
     use futures::FutureExt as _;
+    use kuorum_base::budget::Budget;
 
     use super::*;
-    use crate::budget::Budget;
 
     struct Frames(VecDeque<Bytes>);
 

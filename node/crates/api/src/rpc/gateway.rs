@@ -25,6 +25,9 @@ use tonic::Status;
 
 use self::given::Given;
 pub(super) use self::socket::Later;
+use kuorum_base::method::{Kind, Method};
+use kuorum_state::refusal::Refusal;
+
 use super::call::Call;
 use super::client::Client;
 use super::fault::Fault;
@@ -32,8 +35,6 @@ use super::frame::Asked;
 use super::shards::Front;
 use super::{Options, grpc};
 use crate::http::gateway::{self, Problem};
-use crate::method::{Kind, Method};
-use crate::refusal::Refusal;
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The prefix of HTTP headers that are meant for the call.

@@ -14,7 +14,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
+use kuorum_base::budget::Use;
+use kuorum_base::method::Method;
+use kuorum_base::{metrics, warn};
 use kuorum_proto::etcdserverpb::TxnRequest;
+use kuorum_state::refusal::Refusal;
 use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -26,10 +30,6 @@ use super::frame::{Asked, Messages};
 use super::inflow;
 use super::reply::{self, Reply};
 use super::shards::{Front, becomes_true};
-use crate::budget::Use;
-use crate::method::Method;
-use crate::metrics;
-use crate::refusal::Refusal;
 use crate::service::caller::Caller;
 use crate::service::election::Observing;
 use crate::service::encoded::Encoded;
@@ -222,7 +222,7 @@ where
         let took = begun.elapsed();
         if took > call.front.options.slow_unary {
             let method = format!("/{}/{}", call.method.service(), call.method.name());
-            crate::warn!("request stats", "response type" = method, took = took, code = code.to_string());
+            warn!("request stats", "response type" = method, took = took, code = code.to_string());
         }
         response
     })

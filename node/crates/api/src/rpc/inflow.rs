@@ -6,7 +6,7 @@
 //! some bytes the calls get their turn before more is read. Blocks of headers go through [`HeaderBlock`].
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -59,7 +59,7 @@ impl Turns {
 }
 
 /// The body of a request, which tells the client's account what of it is taken.
-pub(crate) struct Body {
+pub struct Body {
     /// `None` once the end has come.
     body: Option<Incoming>,
     client: Arc<Client>,
@@ -362,11 +362,11 @@ fn join_heads(bytes: &mut [u8], last: usize, next: usize, more_bytes: usize) -> 
 mod tests {
     use std::collections::BTreeMap;
 
+    use kuorum_base::budget::Budget;
     use tokio::io::AsyncReadExt as _;
 
     use super::super::listen::Role;
     use super::*;
-    use crate::budget::Budget;
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
         let [.., a, b, c] = payload.len().to_be_bytes();

@@ -6,13 +6,13 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use kuorum_config::{ListenConfig, Scheme, Url};
+use kuorum_net::tls::{Credentials, Security};
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
 
 use super::listener::Listener;
-use crate::config::{ListenConfig, Scheme, Url};
-use crate::tls::{Credentials, Security};
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
@@ -23,7 +23,7 @@ const BIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub enum Role {
     /// gRPC and pages on one port, told apart by the protocol.
     Client,
     /// gRPC alone, when pages have their own port.
@@ -47,7 +47,7 @@ pub(super) struct Entrance {
 }
 
 /// Listeners that hold their ports and accept nobody yet.
-pub(crate) struct Bound {
+pub struct Bound {
     /// The runtime that the listeners are registered with; it accepts for all of them.
     pub(super) runtime: Runtime,
     pub(super) listeners: Vec<(Listener, Entrance)>,
@@ -55,7 +55,7 @@ pub(crate) struct Bound {
 
 /// Why a listener can't be had; in the words that Go uses, which operators search for.
 #[derive(Debug)]
-pub(crate) struct BindError {
+pub struct BindError {
     url: String,
     address: Option<SocketAddr>,
     source: io::Error,
@@ -84,7 +84,7 @@ impl std::error::Error for BindError {}
 ///
 /// # Errors
 /// The first that can't be bound; those bound before are let go.
-pub(crate) fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindError> {
+pub fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindError> {
     let no_runtime = |source| BindError { url: "anywhere".into(), address: None, source };
     let runtime = Builder::new_current_thread().enable_all().thread_name("accept").build().map_err(no_runtime)?;
     let client = if listen.client_http.is_empty() { Role::Client } else { Role::Grpc };

@@ -3,14 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use kuorum_base::method::{Kind, Method};
+use kuorum_base::metrics::CODES;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::call::Call;
 use super::shards::Front;
 use crate::audit::{Audit, Entry};
-use crate::method::{Kind, Method};
-use crate::metrics::CODES;
 use crate::service::caller::Caller;
 use crate::service::users::name_of;
 

@@ -14,13 +14,13 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
+use kuorum_base::budget::Budget;
 use prost::Message;
 use tonic::Status;
 
 use super::call::Call;
 use super::client::{Client, OpenCall};
 use super::fault::Fault;
-use crate::budget::Budget;
 use crate::service::encoded::{COUNTED_BYTES_MIN, Encoded, PIECE_BYTES, cut};
 
 const CONTENT_TYPE_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -35,7 +35,7 @@ const ENCODED_HERE_MAX: usize = 128 << 10;
 const JOINED_BYTES_MAX: usize = 1 << 10;
 
 /// The answer to one request, on either protocol.
-pub(crate) enum Reply {
+pub enum Reply {
     /// The one message of a unary call, perhaps in several pieces, then the trailers of success.
     Unary { first: Option<Chunk>, rest: std::vec::IntoIter<Bytes> },
     /// Messages or parts of them as they come; the first error, or the end, becomes the trailers.
@@ -47,7 +47,7 @@ pub(crate) enum Reply {
 }
 
 /// An answer to a unary call.
-pub(crate) trait UnaryAnswer {
+pub trait UnaryAnswer {
     /// Whether whoever made it has seen to it that there is room.
     const HAS_ROOM: bool;
 
@@ -157,12 +157,12 @@ pub(super) fn unary(answer: Encoded, client: &Arc<Client>) -> (Response<Reply>, 
 }
 
 /// Answers with a stream of messages, or of parts of one.
-pub(crate) fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
+pub fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
     with_headers(Reply::Stream(chunks))
 }
 
 /// Refuses before the first message: the status goes in the headers and nothing follows.
-pub(crate) fn refused(status: &Status) -> Response<Reply> {
+pub fn refused(status: &Status) -> Response<Reply> {
     let mut response = with_headers(Reply::Done);
     put_status(status, response.headers_mut());
     response
@@ -279,7 +279,7 @@ impl Body for Open {
 
 /// Bytes to write: a piece of a message, a header before a message or its first piece, or several messages with parts that others
 /// share.
-pub(crate) enum Chunk {
+pub enum Chunk {
     Whole(Bytes),
     Framed {
         header: [u8; HEADER_BYTES],
@@ -357,7 +357,7 @@ impl Account {
 
 /// Messages on their way into one chunk. Small parts are copied into one piece; large ones stay where they are.
 #[derive(Default)]
-pub(crate) struct Messages {
+pub struct Messages {
     pieces: VecDeque<Bytes>,
     /// The bytes that follow the pieces.
     last: Vec<u8>,
@@ -367,7 +367,7 @@ pub(crate) struct Messages {
 
 impl Messages {
     /// Adds a message of two parts, of which others may share the second.
-    pub(crate) fn add(&mut self, first: &[u8], second: &Bytes) {
+    pub fn add(&mut self, first: &[u8], second: &Bytes) {
         let bytes = first.len() + second.len();
         let joined: &[u8] = if second.len() <= JOINED_BYTES_MAX { second } else { &[] };
         self.last.reserve(HEADER_BYTES + first.len() + joined.len());
@@ -381,11 +381,11 @@ impl Messages {
         self.bytes += bytes;
     }
 
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.count
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 

@@ -14,6 +14,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use kuorum_base::metrics;
+use kuorum_base::{files, info, warn};
+use kuorum_raft::consensus::answers::PostOffice;
+use kuorum_state::command::TXN_STACK_BYTES;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -28,10 +32,6 @@ use super::places::{Place, Places};
 use super::unfinished::Unfinished;
 use super::{connection, gateway};
 use crate::audit::Audit;
-use crate::command::TXN_STACK_BYTES;
-use crate::consensus::answers::PostOffice;
-use crate::files;
-use crate::metrics;
 use crate::service::{self, Node};
 
 /// Accepted sockets that may wait for one shard; past it the acceptor waits.
@@ -71,13 +71,13 @@ struct Accepted {
 }
 
 /// How many shards there are: one a core.
-pub(crate) fn shards() -> u16 {
+pub fn shards() -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     u16::try_from(cores).unwrap_or(u16::MAX)
 }
 
 /// The front door while it serves.
-pub(crate) struct Serving {
+pub struct Serving {
     stopping: watch::Sender<bool>,
     acceptor: JoinHandle<()>,
     shards: Vec<JoinHandle<()>>,
@@ -88,12 +88,7 @@ pub(crate) struct Serving {
 ///
 /// # Errors
 /// When the system gives no thread or runtime.
-pub(crate) fn serve(
-    node: Arc<Node>,
-    bound: Bound,
-    office: PostOffice,
-    options: &Options,
-) -> io::Result<(Serving, Opener)> {
+pub fn serve(node: Arc<Node>, bound: Bound, office: PostOffice, options: &Options) -> io::Result<(Serving, Opener)> {
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
     let (leaderless_sender, leaderless) = watch::channel(false);
@@ -123,29 +118,29 @@ pub(crate) fn serve(
 }
 
 /// Lets clients in.
-pub(crate) struct Opener {
+pub struct Opener {
     open: watch::Sender<bool>,
     /// Where gRPC clients are served, and whether they have to speak TLS there.
     addresses: Vec<(String, bool)>,
 }
 
 impl Opener {
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.open.send_replace(true);
-        crate::info!("ready to serve client requests");
+        info!("ready to serve client requests");
         for (address, is_secure) in &self.addresses {
             let words = match is_secure {
                 true => "serving client traffic securely",
                 false => "serving client traffic insecurely; this is strongly discouraged!",
             };
-            crate::info!(words, traffic = "grpc+http", address = address.as_str());
+            info!(words, traffic = "grpc+http", address = address.as_str());
         }
     }
 }
 
 impl Serving {
     /// Ends open streams, gives calls under way a moment, and closes every connection.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         self.stopping.send_replace(true);
         for thread in std::iter::once(self.acceptor).chain(self.shards) {
             thread.join().expect("a thread of the front door ends the process rather than panic");
@@ -193,7 +188,7 @@ async fn accept(listener: Listener, entrance: Entrance, doors: Vec<mpsc::Sender<
             match listener.accept().await {
                 Ok(accepted) => break accepted,
                 Err(error) => {
-                    crate::warn!("a connection could not be accepted", error = error.to_string());
+                    warn!("a connection could not be accepted", error = error.to_string());
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }

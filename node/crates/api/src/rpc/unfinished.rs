@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::budget::{Budget, Held};
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::fault::Fault;
-use crate::budget::{Budget, Held};
-use crate::refusal::Refusal;
 
 /// The share of the budget that unfinished requests may take, as a divisor.
 const SHARE: usize = 8;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use kuorum_base::clock::unix_ms;
 use kuorum_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
     AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -17,16 +18,15 @@ use kuorum_proto::etcdserverpb::{
     AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, InternalAuthenticateRequest,
 };
+use kuorum_state::apply::Reply;
+use kuorum_state::auth::change::Change;
+use kuorum_state::auth::{Author, NAME_BYTES_MAX, Refused, Seen, State, password, token};
+use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::users::Logins;
 use super::users::permit;
 use super::{Node, unexpected};
-use crate::apply::Reply;
-use crate::auth::change::Change;
-use crate::auth::{Author, NAME_BYTES_MAX, Refused, Seen, State, password, token};
-use crate::clock::unix_ms;
-use crate::refusal::Refusal;
 
 /// How often a login begins anew because users or roles changed while its password was compared.
 const LOGINS_MAX: usize = 8;
@@ -56,7 +56,7 @@ async fn newest(
 /// A service whose answer says no more than that a change is done.
 macro_rules! changes {
     ($($name:ident: $request:ident -> $response:ident, $change:expr;)*) => {$(
-        pub(crate) async fn $name(
+        pub async fn $name(
             node: Arc<Node>,
             caller: Arc<Caller>,
             request: $request,
@@ -80,7 +80,7 @@ changes! {
     role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, Change::RevokePermission;
 }
 
-pub(crate) async fn status(
+pub async fn status(
     node: Arc<Node>,
     caller: Arc<Caller>,
     _request: AuthStatusRequest,

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_maintenance::backup::{Name, Request, Taken};
 use kuorum_proto::kuorum::v1::{Backup, BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
+use kuorum_state::policy::backup::Existing;
+use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
 use super::Node;
 use super::caller::Caller;
-use crate::backup::{Name, Request, Taken};
-use crate::policy::backup::Existing;
-use crate::refusal::Refusal;
 
 /// How long a list waits for a new look at the target.
 const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Takes a backup. A caller that gives up early does not end it.
-pub(crate) async fn take(
+pub async fn take(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: BackupTakeRequest,
@@ -37,7 +37,7 @@ pub(crate) async fn take(
     Ok(BackupTakeResponse { backup: Some(backup), location })
 }
 
-pub(crate) async fn list(
+pub async fn list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: BackupListRequest,

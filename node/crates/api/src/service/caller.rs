@@ -20,17 +20,17 @@ const PASSWORDS_MAX: u64 = 4;
 const PASSWORD_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub struct Caller {
     /// The address that the connection comes from.
-    pub(crate) peer: SocketAddr,
+    pub peer: SocketAddr,
     /// The name of the user; `None` for a request without one.
-    pub(crate) user: Option<String>,
+    pub user: Option<String>,
     /// The roles of the user.
-    pub(crate) roles: Vec<String>,
+    pub roles: Vec<String>,
     /// The token that the request came with, as text. Whose it is is found out when that matters.
-    pub(crate) token: Option<String>,
+    pub token: Option<String>,
     /// The common name in the certificate of the client, empty if it has none; `None` for a client without a certificate.
-    pub(crate) certificate: Option<String>,
+    pub certificate: Option<String>,
     /// Set for what this member does for a caller that has gone. No request can set it.
     has_cluster_rights: bool,
     /// Shared by all requests of a connection.

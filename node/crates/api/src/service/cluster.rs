@@ -1,30 +1,30 @@
 //! The Cluster service: who the members are, and changing that.
 //!
 //! What may not be done for the quorum's sake is looked at here, by the member that was asked, as etcd does; what the
-//! members' own list forbids is decided in apply ([`crate::cluster::Change`]).
+//! members' own list forbids is decided in apply ([`kuorum_state::cluster::Change`]).
 
 mod replacement;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::clock::unix_ms;
+use kuorum_base::metrics;
+use kuorum_config::Url;
 use kuorum_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use kuorum_state::admission::Gate;
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::{self, Change, MemberId};
+use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::leader::{self, What};
 use super::{Node, status, unexpected};
-use crate::admission::Gate;
-use crate::apply::Reply;
-use crate::clock::unix_ms;
-use crate::cluster::{self, Change, MemberId};
-use crate::config::Url;
-use crate::metrics;
-use crate::refusal::Refusal;
 
-pub(crate) use self::replacement::{Unreplaced, replace_member};
+pub use self::replacement::{Unreplaced, replace_member};
 
 /// How long a member must have been connected to count as healthy (etcd: HealthInterval).
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -36,14 +36,14 @@ const PENDING_POLL: Duration = Duration::from_millis(50);
 
 /// The settings for changes of the members.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ChangeRules {
+pub struct ChangeRules {
     /// Refuse what would cost the quorum (etcd: --strict-reconfig-check).
-    pub(crate) strict: bool,
+    pub strict: bool,
     /// Learners that may be members at a time (etcd: --max-learners).
-    pub(crate) learners_max: usize,
+    pub learners_max: usize,
 }
 
-pub(crate) async fn member_list(
+pub async fn member_list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: MemberListRequest,
@@ -237,7 +237,7 @@ fn connected(node: &Node, members: &[cluster::Member]) -> usize {
 }
 
 /// Whether the other voters can go on without this member.
-pub(crate) fn others_are_quorum(node: &Node) -> bool {
+pub fn others_are_quorum(node: &Node) -> bool {
     let members = node.members.list();
     let voters = members.iter().filter(|member| !member.is_learner).count();
     let is_voter = members.iter().any(|member| member.id == node.facts.member_id && !member.is_learner);

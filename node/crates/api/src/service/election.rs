@@ -4,18 +4,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_proto::etcdserverpb::{ResponseHeader, TxnRequest};
 use kuorum_proto::mvccpb::{KeyValue, event};
 use kuorum_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse,
 };
+use kuorum_state::refusal::{NoTurn, Refusal};
 
 use super::Node;
 use super::caller::Caller;
 use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put};
-use crate::bounds::KEY_BYTES_MAX;
-use crate::refusal::{NoTurn, Refusal};
 
 /// Answers once the caller leads.
 pub(crate) async fn campaign(
@@ -84,18 +84,14 @@ pub(crate) async fn resign(
     Ok(ResignResponse { header: response.header })
 }
 
-pub(crate) async fn leader(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: LeaderRequest,
-) -> Result<LeaderResponse, Refusal> {
+pub async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse, Refusal> {
     let mut response = Asker { node, caller }.range(Line::of(&request.name).oldest()).await?;
     let kv = response.kvs.pop().ok_or(Refusal::NoTurn(NoTurn::NoLeader))?;
     Ok(LeaderResponse { header: response.header, kv: Some(kv) })
 }
 
 /// Follows an election: every leader, and every value that it proclaims.
-pub(crate) struct Observing {
+pub struct Observing {
     asker: Asker,
     line: Line,
     /// Changes of the leader's key. `None` when the leader is to be looked for.
@@ -105,11 +101,7 @@ pub(crate) struct Observing {
 }
 
 impl Observing {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: LeaderRequest,
-    ) -> Result<Observing, Refusal> {
+    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Observing, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
             // Nobody can stand for it, and it would be kept as long as the client waits.
             return Err(Refusal::KeyTooLarge);
@@ -118,7 +110,7 @@ impl Observing {
         Ok(Observing { asker, line, events: None, waiting: VecDeque::new() })
     }
 
-    pub(crate) async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
+    pub async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
         loop {
             if let Some(response) = self.waiting.pop_front() {
                 return Ok(response);

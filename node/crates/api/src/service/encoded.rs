@@ -6,10 +6,9 @@
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use kuorum_base::budget::Budget;
+use kuorum_state::refusal::Refusal;
 use prost::Message;
-
-use crate::budget::Budget;
-use crate::refusal::Refusal;
 
 /// Answers below this size are not counted: the stream that each of them is on takes as much.
 pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -17,22 +16,22 @@ pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Large messages are handed on in pieces of this size. HTTP/2 asks for the next before the client has taken the last, and so it can
 /// be seen how much of them was taken.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+pub const PIECE_BYTES: usize = 64 << 10;
 
 /// A message, encoded.
-pub(crate) struct Encoded {
+pub struct Encoded {
     /// The length of the whole message.
-    pub(crate) bytes: usize,
-    pub(crate) first: Bytes,
-    pub(crate) rest: Vec<Bytes>,
+    pub bytes: usize,
+    pub first: Bytes,
+    pub rest: Vec<Bytes>,
     /// Whether it counts in the budget.
     pub(crate) is_counted: bool,
     /// The part that is read only when it is asked for.
-    pub(crate) later: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
+    pub later: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
 }
 
 impl Encoded {
-    pub(crate) fn of(message: &impl Message, budget: &Budget) -> Encoded {
+    pub fn of(message: &impl Message, budget: &Budget) -> Encoded {
         let encoded = Bytes::from(message.encode_to_vec());
         let bytes = encoded.len();
         if bytes < COUNTED_BYTES_MIN {
@@ -76,7 +75,7 @@ impl Encoded {
 }
 
 /// The same bytes in slices of [`PIECE_BYTES`].
-pub(crate) fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+pub fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     let next = move || bytes.split_to(bytes.len().min(PIECE_BYTES));
     std::iter::repeat_with(next).take_while(|piece| !piece.is_empty())
 }

@@ -5,8 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use kuorum_base::metrics;
+use kuorum_maintenance::maintenance::planning::Neighbours;
 use kuorum_proto::etcdserverpb::{DefragmentRequest, DefragmentResponse};
 use kuorum_proto::kuorum::v1::{SpaceRequest, SpaceResponse};
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
@@ -15,10 +19,6 @@ use tokio::time::timeout;
 
 use super::leader::What;
 use super::{Node, full_disk};
-use crate::cluster::MemberId;
-use crate::maintenance::planning::Neighbours;
-use crate::metrics;
-use crate::refusal::Refusal;
 
 /// Errands that may wait; each thread has one at a time.
 const ERRANDS_MAX: usize = 4;
@@ -36,7 +36,7 @@ enum Errand {
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Errands(Arc<Inner>);
+pub struct Errands(Arc<Inner>);
 
 struct Inner {
     waiting: mpsc::Sender<Errand>,
@@ -45,7 +45,7 @@ struct Inner {
 }
 
 impl Errands {
-    pub(crate) fn new() -> Errands {
+    pub fn new() -> Errands {
         let (waiting, to_run) = mpsc::channel(ERRANDS_MAX);
         Errands(Arc::new(Inner { waiting, to_run: Mutex::new(Some(to_run)) }))
     }

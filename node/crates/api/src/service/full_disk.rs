@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
 
 use super::{Node, errands};
-use crate::clock::Stopwatch;
-use crate::cluster::MemberId;
-use crate::metrics;
-use crate::refusal::Refusal;
 
 /// How often a member looks whether its full disk concerns the others.
 const LOOK: Duration = Duration::from_secs(1);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kuorum_state::refusal::Refusal;
 use prost::{Message, Name};
 
 use super::Node;
 use super::caller::Caller;
-use crate::refusal::Refusal;
 
 const PACKAGE: &str = "grpc.health.v1";
 /// `ServingStatus.SERVING`.
@@ -16,9 +16,9 @@ const SERVING: i32 = 1;
 const SERVICE_UNKNOWN: i32 = 3;
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct HealthCheckRequest {
+pub struct HealthCheckRequest {
     #[prost(string, tag = "1")]
-    pub(crate) service: String,
+    pub service: String,
 }
 
 impl Name for HealthCheckRequest {
@@ -27,13 +27,13 @@ impl Name for HealthCheckRequest {
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct HealthCheckResponse {
+pub struct HealthCheckResponse {
     #[prost(int32, tag = "1")]
     status: i32,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct HealthListRequest {}
+pub struct HealthListRequest {}
 
 impl Name for HealthListRequest {
     const NAME: &'static str = "HealthListRequest";
@@ -41,14 +41,14 @@ impl Name for HealthListRequest {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct HealthListResponse {
+pub struct HealthListResponse {
     #[prost(btree_map = "string, message", tag = "1")]
     statuses: BTreeMap<String, HealthCheckResponse>,
 }
 
 /// # Errors
 /// For a service whose health nobody keeps.
-pub(crate) async fn check(
+pub async fn check(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     request: HealthCheckRequest,
@@ -56,7 +56,7 @@ pub(crate) async fn check(
     serving(&request).ok_or(Refusal::UnknownHealthService)
 }
 
-pub(crate) async fn list(
+pub async fn list(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: HealthListRequest,
@@ -65,9 +65,9 @@ pub(crate) async fn list(
 }
 
 /// Tells how a service is. That does not change while the server runs, so one message is all there is.
-pub(crate) struct HealthWatch(Option<HealthCheckResponse>);
+pub struct HealthWatch(Option<HealthCheckResponse>);
 
-pub(crate) async fn watch(
+pub async fn watch(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     request: HealthCheckRequest,
@@ -76,7 +76,7 @@ pub(crate) async fn watch(
 }
 
 impl HealthWatch {
-    pub(crate) async fn next(&mut self) -> HealthCheckResponse {
+    pub async fn next(&mut self) -> HealthCheckResponse {
         match self.0.take() {
             Some(status) => status,
             None => std::future::pending().await,

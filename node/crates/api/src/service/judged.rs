@@ -10,25 +10,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kuorum_base::metrics;
+use kuorum_maintenance::roster::judge::{Asker, Kept, Place, keeping_puts_of_txn, keeps, op_of_put, ops_of_txn};
+use kuorum_maintenance::roster::recorder::Note;
+use kuorum_maintenance::roster::{self, Table};
+use kuorum_plugin_host::{Op, Question, Space};
 use kuorum_proto::etcdserverpb::PutRequest;
+use kuorum_state::admission::{ReadSet, Write};
+use kuorum_state::apply::Answer;
+use kuorum_state::command::Judgement;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::key_range::prefix_end;
+use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_store::mvcc::{Meter, ReadError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::caller::Caller;
 use super::lanes::Lane;
 use super::{Node, full_disk, quota, reads, refusal_of, users};
-use crate::admission::{ReadSet, Write};
-use crate::apply::Answer;
-use crate::command::Judgement;
-use crate::metrics;
-use crate::mvcc::key_range::prefix_end;
-use crate::mvcc::query::RangeQuery;
-use crate::mvcc::{Meter, ReadError};
-use crate::plugin::{Op, Question, Space};
-use crate::refusal::Refusal;
-use crate::roster::judge::{Asker, Kept, Place, keeping_puts_of_txn, keeps, op_of_put, ops_of_txn};
-use crate::roster::recorder::Note;
-use crate::roster::{self, Table};
 
 /// How often one write is judged while policies, or the keys that they read, change under it.
 const JUDGEMENTS_MAX: usize = 16;
@@ -45,7 +45,7 @@ const READY_LOOK: Duration = Duration::from_millis(500);
 const SLOW_WAITING_MAX: usize = 1_024;
 
 /// Where requests are judged that may take long: beside the shards, a few at a time.
-pub(crate) struct SlowLane {
+pub struct SlowLane {
     lane: Lane,
     threads: usize,
     /// The requests that are judged there, or wait for it.
@@ -63,7 +63,7 @@ impl Drop for InLane {
 
 impl SlowLane {
     /// `threads`: how many requests are judged at the same time. Plugins in shadow may keep as many threads busy.
-    pub(crate) fn start(threads: usize) -> std::io::Result<SlowLane> {
+    pub fn start(threads: usize) -> std::io::Result<SlowLane> {
         let lane = Lane::start("judge", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
         Ok(SlowLane { lane, threads, judged: Arc::default() })
     }

@@ -8,6 +8,8 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hmac::Hmac;
+use kuorum_net::tls::{self, PrivateKey};
+use kuorum_state::auth::{ANY_REVISION, Author, Refused};
 use quick_cache::sync::Cache;
 use rsa::pkcs1::DecodeRsaPublicKey as _;
 use rsa::pkcs8::DecodePublicKey as _;
@@ -15,9 +17,6 @@ use rsa::signature::{SignatureEncoding, Signer, Verifier};
 use rsa::{pkcs1v15, pss};
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
-
-use crate::auth::{ANY_REVISION, Author, Refused};
-use crate::tls::{self, PrivateKey};
 
 /// Tokens that are remembered. Each was signed, so its size is no stranger's choice.
 const REMEMBERED_MAX: usize = 4_096;
@@ -34,7 +33,7 @@ struct Keys {
 }
 
 /// Gives and takes signed tokens.
-pub(crate) struct Jwt {
+pub struct Jwt {
     method: String,
     keys: Keys,
     ttl_seconds: u64,
@@ -76,12 +75,7 @@ fn number<'de, D: serde::Deserializer<'de>>(claim: D) -> Result<Option<f64>, D::
 impl Jwt {
     /// # Errors
     /// What is wrong with the method or a key.
-    pub(crate) fn new(
-        method: &str,
-        private: Option<&[u8]>,
-        public: Option<&[u8]>,
-        ttl_seconds: u64,
-    ) -> Result<Jwt, String> {
+    pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Jwt, String> {
         let keys = keys_of(method, private, public)?;
         if let Some(sign) = &keys.sign
             && !sign(SAMPLE).is_some_and(|signature| (keys.verify)(SAMPLE, &signature))
@@ -92,7 +86,7 @@ impl Jwt {
     }
 
     /// Gives a user a token.
-    pub(crate) fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, Refused> {
+    pub fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, Refused> {
         let sign = self.keys.sign.as_ref().ok_or(Refused::CannotSign)?;
         let exp = now_unix_s.saturating_add(self.ttl_seconds);
         let claims = Issued { exp, revision: author.revision, username: &author.user };
@@ -313,8 +307,8 @@ mod tests {
         macro_rules! pair {
             ($name:literal) => {
                 [
-                    include_str!(concat!("../../../tests/wire/keys/", $name, ".pem")),
-                    include_str!(concat!("../../../tests/wire/keys/", $name, ".pub")),
+                    include_str!(concat!("../../../../../tests/wire/keys/", $name, ".pem")),
+                    include_str!(concat!("../../../../../tests/wire/keys/", $name, ".pub")),
                 ]
                 .map(saved)
             };

@@ -2,9 +2,19 @@
 
 use std::sync::Arc;
 
+use kuorum_base::budget::Use;
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
 };
+use kuorum_state::admission::{Write, shape};
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::{self, Reply, Unread};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::found::RangeEnd;
+use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{Meter, ReadError, Store};
 use tokio::time::Instant;
 
 use super::caller::Caller;
@@ -12,18 +22,8 @@ use super::encoded::Encoded;
 use super::range_answer::{EncodedKvs, RangeAnswer};
 use super::reads::{self, Read};
 use super::{Node, judged, long_answer, unexpected, users};
-use crate::admission::{Write, shape};
-use crate::apply::Answer;
-use crate::apply::{self, Reply, Unread};
-use crate::budget::Use;
-use crate::metrics;
-use crate::mvcc::found::RangeEnd;
-use crate::mvcc::query::RangeQuery;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{Meter, ReadError, Store};
-use crate::refusal::Refusal;
 
-pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<Encoded, Refusal> {
+pub async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<Encoded, Refusal> {
     let begun = Instant::now();
     let answer = range_within(node, caller, request).await;
     metrics::get().latencies.requests.record("Range", answer.is_ok(), begun.elapsed());
@@ -90,12 +90,12 @@ impl Read for Range {
     }
 }
 
-pub(crate) async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<Encoded, Refusal> {
+pub async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<Encoded, Refusal> {
     let answer = judged::propose(&node, &caller, Write::Put(request)).await;
     shown(node, &caller, answer).await
 }
 
-pub(crate) async fn delete_range(
+pub async fn delete_range(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: DeleteRangeRequest,
@@ -106,7 +106,7 @@ pub(crate) async fn delete_range(
     shown(node, &caller, answer).await
 }
 
-pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<Encoded, Refusal> {
+pub async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<Encoded, Refusal> {
     if shape::is_read_only(&request) {
         node.gate.read_only_txn(&request)?;
         if !shape::is_serializable(&request) {
@@ -200,7 +200,7 @@ fn encoded(node: &Node, reply: Reply) -> Result<Encoded, Refusal> {
     }
 }
 
-pub(crate) async fn compact(
+pub async fn compact(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: CompactionRequest,

@@ -8,12 +8,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use kuorum_base::clock::rest;
+use kuorum_state::refusal::Refusal;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::caller::Caller;
-use crate::clock::rest;
-use crate::refusal::Refusal;
 
 /// Stands for the client where work is done for another member, which does not say whom it asks for.
 pub(super) const FOR_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -21,11 +21,11 @@ pub(super) const FOR_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSP
 const WAITING_MAX: usize = 65_536;
 
 /// The lanes, by how long work there may take.
-pub(crate) struct Lanes {
+pub struct Lanes {
     /// Tens of milliseconds: reads of up to some megabytes.
     pub(crate) medium: Lane,
     /// Seconds: reads of any size.
-    pub(crate) long: Lane,
+    pub long: Lane,
     /// The whole store is looked at. One at a time, so that its blocks leave room for others in the engine's cache.
     pub(super) hashes: Lane,
     /// Passwords are hashed and compared, which takes tens of milliseconds of a core each.
@@ -44,7 +44,7 @@ const FLOOD_NICENESS: i32 = 15;
 impl Lanes {
     /// # Errors
     /// When the system gives no thread.
-    pub(crate) fn start(cores: u16) -> io::Result<Lanes> {
+    pub fn start(cores: u16) -> io::Result<Lanes> {
         let cores = usize::from(cores);
         Ok(Lanes {
             medium: Lane::start("read", cores.max(2), MEDIUM_NICENESS)?,
@@ -65,7 +65,7 @@ type Work = Box<dyn FnOnce() + Send>;
 
 /// Some threads and what waits for them. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Lane(Arc<Queue>);
+pub struct Lane(Arc<Queue>);
 
 #[derive(Default)]
 struct Queue {
@@ -99,7 +99,7 @@ impl Lane {
     }
 
     /// The threads run for as long as the process does.
-    pub(crate) fn start(name: &str, threads: usize, niceness: i32) -> io::Result<Lane> {
+    pub fn start(name: &str, threads: usize, niceness: i32) -> io::Result<Lane> {
         let queue = Arc::new(Queue::default());
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
@@ -118,7 +118,7 @@ impl Lane {
     ///
     /// # Errors
     /// `TooManyRequests` when too much waits, and more of this client than of others.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         client: SocketAddr,
         work: impl FnOnce() -> T + Send + 'static,

@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use kuorum_state::refusal::Refusal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::caller::{Caller, Share};
-use crate::refusal::Refusal;
 
 /// Writes of fewer bytes don't wait.
 const LARGE_BYTES: usize = 4 << 10;
@@ -24,7 +24,7 @@ const HELD_BYTES_EACH: u32 = HELD_BYTES_MAX / 4;
 /// One client may have this much, and more as long as half of all is free. So there is always room for others.
 const OF_CLIENT_BYTES_MAX: usize = (HELD_BYTES_MAX / 8) as usize;
 
-pub(crate) struct LargeWrites {
+pub struct LargeWrites {
     under_way: Arc<Semaphore>,
     held: Arc<Semaphore>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Room {
 }
 
 impl LargeWrites {
-    pub(crate) fn new() -> LargeWrites {
+    pub fn new() -> LargeWrites {
         LargeWrites {
             under_way: Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX as usize)),
             held: Arc::new(Semaphore::new(HELD_BYTES_MAX as usize)),

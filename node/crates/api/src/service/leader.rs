@@ -2,7 +2,7 @@
 //! another than the leader passes the question on and the answer back. The other way round the leader asks a member how it
 //! is off, or to defragment (see [`super::errands`]).
 //!
-//! Questions and answers are frames between members (see [`crate::transport`]):
+//! Questions and answers are frames between members (see [`kuorum_raft::transport`]):
 //!
 //! ```text
 //! question  number u64, what u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment), the request in protobuf
@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+use kuorum_raft::consensus::inlet;
+use kuorum_raft::transport::{Kind, Peers, Stream};
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Node, cluster, errands, lease};
-use crate::cluster::MemberId;
-use crate::consensus::inlet;
-use crate::refusal::Refusal;
-use crate::transport::{Kind, Peers, Stream};
 
 /// Questions of this member that may wait for an answer.
 const ASKED_MAX: usize = 16_384;
@@ -62,7 +62,7 @@ struct Asked {
 
 /// The questions under way, in both directions. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Questions(Arc<Inner>);
+pub struct Questions(Arc<Inner>);
 
 struct Inner {
     // A lock, since every shard asks and connections bring the answers; held for map operations.
@@ -73,7 +73,7 @@ struct Inner {
 }
 
 impl Questions {
-    pub(crate) fn new() -> Questions {
+    pub fn new() -> Questions {
         let (unanswered, to_answer) = mpsc::channel(UNANSWERED_MAX);
         let to_answer = Mutex::new(Some(to_answer));
         // Unlike those of the process before: an answer to one of its questions may still be on the way.
@@ -285,9 +285,10 @@ pub(super) async fn ask<Q: Message, A: Message + Default>(
 mod tests {
     use std::net::TcpListener;
 
+    use kuorum_raft::transport::{self, Conversation, Own, hello::Reason};
+    use kuorum_state::cluster::{ClusterId, Identity, Member, Members};
+
     use super::*;
-    use crate::cluster::{ClusterId, Identity, Member, Members};
-    use crate::transport::{self, Conversation, Own, hello::Reason};
 
     /// Hands on questions and answers alone.
     struct Inlet(Questions);

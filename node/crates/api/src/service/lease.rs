@@ -2,11 +2,21 @@
 
 use std::sync::Arc;
 
+use kuorum_base::budget::Use;
+use kuorum_base::clock::now_ms;
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kuorum_proto::kuorum::v1::{RenewRequest, RenewResponse};
+use kuorum_state::admission::permission::Check;
+use kuorum_state::admission::{Gate, Write};
+use kuorum_state::apply::Reply;
+use kuorum_state::auth::{Access, Author, Refused, Rights, State};
+use kuorum_state::lease::{CHECKPOINTS_MAX, LeaseId, Renewal, seconds_lost};
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::Term;
 use prost::Message as _;
 
 use super::caller::Caller;
@@ -14,18 +24,8 @@ use super::encoded::{Encoded, MESSAGE_BYTES_MAX};
 use super::leader::{self, What};
 use super::reads::with_room;
 use super::{Node, judged, unexpected, users};
-use crate::admission::permission::Check;
-use crate::admission::{Gate, Write};
-use crate::apply::Reply;
-use crate::auth::{Access, Author, Refused, Rights, State};
-use crate::budget::Use;
-use crate::clock::now_ms;
-use crate::lease::{CHECKPOINTS_MAX, LeaseId, Renewal, seconds_lost};
-use crate::log::Term;
-use crate::metrics;
-use crate::refusal::Refusal;
 
-pub(crate) async fn grant(
+pub async fn grant(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut grant: LeaseGrantRequest,
@@ -44,7 +44,7 @@ pub(crate) async fn grant(
     }
 }
 
-pub(crate) async fn revoke(
+pub async fn revoke(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: LeaseRevokeRequest,
@@ -72,7 +72,7 @@ pub(crate) const RAN_OUT: i64 = -1;
 ///
 /// # Errors
 /// Also when the caller may not renew the first.
-pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
+pub async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
     let count = users::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
     let response: RenewResponse = leader::ask(node, What::Renew, &RenewRequest { ids }, keep_alive_here).await?;
@@ -187,11 +187,7 @@ fn unknown(id: i64) -> LeaseTimeToLiveResponse {
 }
 
 /// The leases this member knows of; not linearizable, in etcd as here.
-pub(crate) async fn leases(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    _request: LeaseLeasesRequest,
-) -> Result<Encoded, Refusal> {
+pub async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<Encoded, Refusal> {
     let may_see = |users: &State, author: &Author| match users.rights(author) {
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),

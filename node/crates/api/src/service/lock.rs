@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, TxnRequest};
 use kuorum_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use kuorum_state::refusal::{NoTurn, Refusal};
 
 use super::caller::Caller;
 use super::turns::{Asker, Line, created_at, decoded, found, get, in_turn, one, put, without_values};
 use super::{Node, kv};
-use crate::refusal::{NoTurn, Refusal};
 
 /// Answers once the caller holds the lock.
-pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
+pub async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
     let asker = Asker { node, caller };
     let (line, lease) = (Line::of(&request.name), request.lease);
     // Its name is a part of the whole message, which would stay in memory as long as others hold the lock.

@@ -12,6 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kuorum_base::budget::Use;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
+use kuorum_store::mvcc::query::RangeQuery;
+use kuorum_store::mvcc::{Pin, ReadError};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
@@ -19,11 +24,6 @@ use super::encoded::{Encoded, counted, cut};
 use super::range_answer::{EncodedKvs, KvsLength, RangeAnswer};
 use super::reads::with_room;
 use super::{Node, refusal_of};
-use crate::budget::Use;
-use crate::mvcc::found::{Found, RangeEnd, Sink};
-use crate::mvcc::query::RangeQuery;
-use crate::mvcc::{Pin, ReadError};
-use crate::refusal::Refusal;
 
 /// Bytes that are read at a time: half a millisecond of work, ten times what it costs to ask for it.
 const PART_BYTES: usize = 512 << 10;
@@ -52,7 +52,7 @@ type Measure = Shared<BoxFuture<'static, Result<Arc<Source>, Refusal>>>;
 /// Ranges that are to be read for their length. Clients that want the same one before that begins share it: often many want the
 /// same thing at once, such as when all of them have lost their watches. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Measures(
+pub struct Measures(
     // A lock, since clients are on all shards. Held for map operations only. No larger than the lane where they wait.
     Arc<Mutex<HashMap<RangeQuery, Measure>>>,
 );

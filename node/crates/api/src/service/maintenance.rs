@@ -4,29 +4,25 @@ mod downgrade;
 
 use std::sync::Arc;
 
+use kuorum_base::metrics;
+use kuorum_config::ETCD_VERSION;
 use kuorum_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeInfo,
     HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest,
     StatusResponse, alarm_request,
 };
+use kuorum_state::apply::Reply;
+use kuorum_state::auth::State;
+use kuorum_state::cluster::{self, MemberId};
+use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::{Node, refusal_of, status, unexpected, users};
-use crate::apply::Reply;
-use crate::auth::State;
-use crate::cluster::{self, MemberId};
-use crate::config::ETCD_VERSION;
-use crate::metrics;
-use crate::refusal::Refusal;
 
-pub(crate) use self::downgrade::downgrade;
+pub use self::downgrade::downgrade;
 
 /// This member as it is now. Not linearizable: it must be answered when nothing else is.
-pub(crate) async fn status(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    _request: StatusRequest,
-) -> Result<StatusResponse, Refusal> {
+pub async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let versions = node.members.versions();
@@ -68,11 +64,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
-pub(crate) async fn alarm(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: AlarmRequest,
-) -> Result<AlarmResponse, Refusal> {
+pub async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
         // etcd sends even this through the log, so that `etcdctl endpoint health` fails where nothing can be agreed on.
         node.consensus.confirm().await?;
@@ -90,7 +82,7 @@ pub(crate) async fn alarm(
     }
 }
 
-pub(crate) async fn defragment(
+pub async fn defragment(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: DefragmentRequest,
@@ -99,7 +91,7 @@ pub(crate) async fn defragment(
     Ok(DefragmentResponse::default())
 }
 
-pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -> Result<HashResponse, Refusal> {
+pub async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -> Result<HashResponse, Refusal> {
     let store = node.store.get();
     let hash = move || -> Result<_, Refusal> {
         let started = tokio::time::Instant::now();

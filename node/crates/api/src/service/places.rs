@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
-
-use crate::refusal::Refusal;
 
 /// How often somebody who waits looks for a stream that has to end, and how many times. That is six seconds in all.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -23,7 +22,7 @@ const QUICK_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The places for one kind of stream. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Places(Arc<Inner>);
+pub struct Places(Arc<Inner>);
 
 struct Inner {
     free: Arc<Semaphore>,
@@ -40,7 +39,7 @@ struct Stream {
 }
 
 /// One place. Dropping it gives it to the next.
-pub(crate) struct Place {
+pub struct Place {
     places: Places,
     /// Known from when the client sets the pace.
     stream: Option<Arc<Stream>>,
@@ -48,7 +47,7 @@ pub(crate) struct Place {
 }
 
 impl Places {
-    pub(crate) fn new(count: usize) -> Places {
+    pub fn new(count: usize) -> Places {
         Places(Arc::new(Inner { free: Arc::new(Semaphore::new(count)), taken: Mutex::default() }))
     }
 
@@ -114,7 +113,7 @@ impl Place {
     }
 
     /// Resolves when the stream has to end.
-    pub(crate) async fn lost(&self) -> Refusal {
+    pub async fn lost(&self) -> Refusal {
         match &self.stream {
             // The sender is in the stream, so there is always an end to wait for.
             Some(stream) => drop(stream.has_to_end.subscribe().wait_for(|ends| *ends).await),

@@ -1,12 +1,18 @@
 //! The service `kuorum.v1.Plugins`: how operators bring plugins into force.
 //!
-//! Everything that changes something is proposed, and decided in apply ([`crate::policy::plugins`]). What is kept here is
+//! Everything that changes something is proposed, and decided in apply ([`kuorum_state::policy::plugins`]). What is kept here is
 //! that a component has the SHA-256 it is called by: its last piece is proposed once that is known.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use kuorum_base::clock::unix_ms;
+use kuorum_base::files::room;
+use kuorum_base::info;
+use kuorum_maintenance::roster::recorder::Recording;
+use kuorum_maintenance::roster::tail::Listener;
+use kuorum_plugin_host::{AskedLimits, Manifest};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginInspectRequest, PluginInspectResponse,
     PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode,
@@ -15,6 +21,11 @@ use kuorum_proto::kuorum::v1::{
     PluginTailWhat, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse, plugin_command,
     plugin_upload_request,
 };
+use kuorum_state::apply::{Reply, plugin as rows};
+use kuorum_state::auth::State;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, Outcome, Refused};
+use kuorum_state::refusal::Refusal;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,16 +33,6 @@ use tokio::time::Instant;
 use super::caller::Caller;
 use super::places::Place;
 use super::{Node, full_disk, status, unexpected, users};
-use crate::apply::{Reply, plugin as rows};
-use crate::auth::State;
-use crate::clock::unix_ms;
-use crate::cluster::MemberId;
-use crate::files::room;
-use crate::plugin::{AskedLimits, Manifest};
-use crate::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, Outcome, Refused};
-use crate::refusal::Refusal;
-use crate::roster::recorder::Recording;
-use crate::roster::tail::Listener;
 
 /// How long a load waits for the members where it does not say: a large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
@@ -39,7 +40,7 @@ const LOAD_WAIT_MS_MAX: u64 = 600_000;
 /// Letters that are remembered of the name of a user who changed a plugin.
 const USER_CHARS_MAX: usize = 128;
 
-pub(crate) async fn list(
+pub async fn list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: PluginListRequest,
@@ -53,7 +54,7 @@ pub(crate) async fn list(
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision })
 }
 
-pub(crate) async fn inspect(
+pub async fn inspect(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: PluginInspectRequest,
@@ -61,7 +62,7 @@ pub(crate) async fn inspect(
     if !request.serializable {
         node.consensus.read_barrier().await?;
     }
-    let member = |member: crate::cluster::Member| PluginMember {
+    let member = |member: kuorum_state::cluster::Member| PluginMember {
         id: member.id.0,
         name: member.name,
         is_learner: member.is_learner,
@@ -77,7 +78,7 @@ pub(crate) async fn inspect(
     })
 }
 
-pub(crate) async fn set_mode(
+pub async fn set_mode(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginSetModeRequest,
@@ -88,7 +89,7 @@ pub(crate) async fn set_mode(
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
-pub(crate) async fn rollback(
+pub async fn rollback(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRollbackRequest,
@@ -99,7 +100,7 @@ pub(crate) async fn rollback(
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
-pub(crate) async fn remove(
+pub async fn remove(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRemoveRequest,
@@ -110,11 +111,7 @@ pub(crate) async fn remove(
 }
 
 /// Records what plugins are asked on this member, and what they could be asked.
-pub(crate) async fn record(
-    node: Arc<Node>,
-    _caller: Arc<Caller>,
-    request: PluginRecordRequest,
-) -> Result<Recording, Refusal> {
+pub async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
     node.roster.recorders().open(&request)
 }
 
@@ -159,7 +156,7 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
                 Outcome::Done if asked != 0 => asked,
                 Outcome::Done => current,
             };
-            crate::info!(
+            info!(
                 "an operator changed a plugin",
                 change = what,
                 plugin = name,
@@ -172,7 +169,7 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
         Err(refusal) => {
             // A change that was not answered in time may still come to be.
             let error = status::text(refusal).into_owned();
-            crate::info!(
+            info!(
                 "a change of a plugin was not confirmed",
                 change = what,
                 plugin = name,
@@ -232,7 +229,7 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
 const WRITES_MAX: u64 = 3;
 
 /// A component on its way into the log.
-pub(crate) struct Upload {
+pub struct Upload {
     node: Arc<Node>,
     sha256: Bytes,
     component_bytes: u64,
@@ -249,11 +246,7 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        _caller: &Caller,
-        request: PluginUploadRequest,
-    ) -> Result<Upload, Refusal> {
+    pub async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<Upload, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload begins with what is uploaded".to_owned()));
         };
@@ -307,12 +300,12 @@ impl Upload {
     }
 
     /// Resolves when the upload has to end, since others wait for its place.
-    pub(crate) async fn lost(&self) -> Refusal {
+    pub async fn lost(&self) -> Refusal {
         self.place.lost().await
     }
 
     /// The next bytes.
-    pub(crate) async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
+    pub async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
         let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
             return Err(Refusal::Invalid("an upload goes on with bytes of the component".to_owned()));
         };
@@ -332,7 +325,7 @@ impl Upload {
     }
 
     /// All bytes have come.
-    pub(crate) async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
+    pub async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
         if self.was_there {
             return Ok(PluginUploadResponse { sha256: self.sha256, was_there: true });
         }
@@ -364,7 +357,7 @@ impl Upload {
 }
 
 /// A revision that was made, while the members prepare it.
-pub(crate) struct Loading {
+pub struct Loading {
     node: Arc<Node>,
     name: String,
     revision: u64,
@@ -376,11 +369,7 @@ pub(crate) struct Loading {
 }
 
 impl Loading {
-    pub(crate) async fn begin(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: PluginLoadRequest,
-    ) -> Result<Loading, Refusal> {
+    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<Loading, Refusal> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -400,7 +389,7 @@ impl Loading {
     }
 
     /// How the members stand, once that is something new; `None` when all have answered or the time is over.
-    pub(crate) async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
+    pub async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
         loop {
             if self.told.as_ref().is_some_and(|told| told.complete) {
                 return Ok(None);
@@ -438,7 +427,7 @@ impl Loading {
 
 fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation> {
     let ack_of = |id: MemberId| revision.acks.iter().find(|ack| ack.member_id == id.0);
-    let preparation = |member: crate::cluster::Member| {
+    let preparation = |member: kuorum_state::cluster::Member| {
         let ack = ack_of(member.id);
         PluginPreparation {
             member_id: member.id.0,
@@ -452,13 +441,13 @@ fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation
 }
 
 /// The decisions and lines of a plugin on this member, while somebody follows it.
-pub(crate) struct Following {
+pub struct Following {
     node: Arc<Node>,
     listener: Listener,
 }
 
 impl Following {
-    pub(crate) async fn begin(
+    pub async fn begin(
         node: Arc<Node>,
         _caller: Arc<Caller>,
         request: PluginTailRequest,
@@ -469,7 +458,7 @@ impl Following {
     }
 
     /// The next line; `None` when there will be none.
-    pub(crate) async fn next(&mut self) -> Option<PluginTailLine> {
+    pub async fn next(&mut self) -> Option<PluginTailLine> {
         let mut line = self.listener.next().await?;
         if line.what() == PluginTailWhat::Log {
             // Whoever wrote the line knows nothing of modes.

@@ -4,42 +4,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::{info, metrics};
+use kuorum_maintenance::roster::Readiness;
+use kuorum_plugin_host::Kind;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{
     PrefixUsage, QuotaMember, QuotaSetRequest, QuotaSetResponse, QuotaShowRequest, QuotaShowResponse, QuotaSize,
     SpaceResponse, quota_command,
 };
+use kuorum_state::admission::{Gate, Write};
+use kuorum_state::auth::State;
+use kuorum_state::cluster::Member;
+use kuorum_state::policy::quota;
+use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::{Node, errands, users};
-use crate::admission::{Gate, Write};
-use crate::auth::State;
-use crate::cluster::Member;
-use crate::metrics;
-use crate::plugin::Kind;
-use crate::policy::quota;
-use crate::refusal::Refusal;
-use crate::roster::Readiness;
 
 /// Prefixes that one request may ask about.
 const PREFIXES_ASKED_MAX: usize = 1_024;
 
-pub(crate) async fn set(
-    node: Arc<Node>,
-    caller: Arc<Caller>,
-    request: QuotaSetRequest,
-) -> Result<QuotaSetResponse, Refusal> {
+pub async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse, Refusal> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
     let user = users::permit(&node, &caller, State::check_root).await?.author.user;
     node.consensus.propose(Gate::quota(quota_command::Change::Resize(size))).await?;
     let bytes = node.gate.quota_bytes().unwrap_or(0);
     let (is_set, remote) = (size.bytes.is_some(), caller.peer.to_string());
-    crate::info!("an operator changed the quota", bytes = bytes, "is-set" = is_set, user = user, remote = remote);
+    info!("an operator changed the quota", bytes = bytes, "is-set" = is_set, user = user, remote = remote);
     Ok(QuotaSetResponse { quota_bytes: bytes })
 }
 
-pub(crate) async fn show(
+pub async fn show(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: QuotaShowRequest,

@@ -7,14 +7,14 @@
 use std::ops::ControlFlow;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use super::encoded::Encoded;
-use crate::budget::Budget;
-use crate::mvcc::found::{Found, RangeEnd, Sink};
 
 /// Field numbers of RangeResponse and KeyValue.
 const HEADER: u32 = 1;
@@ -37,7 +37,7 @@ const END_BYTES: usize = 32;
 
 /// Key-values as they stand in a RangeResponse.
 #[derive(Default)]
-pub(crate) struct EncodedKvs {
+pub struct EncodedKvs {
     full: Vec<Bytes>,
     last: BytesMut,
 }
@@ -64,7 +64,7 @@ impl Sink for EncodedKvs {
 
 impl EncodedKvs {
     /// Key-values that were sorted or filtered first.
-    pub(crate) fn of(kvs: &[KeyValue]) -> EncodedKvs {
+    pub fn of(kvs: &[KeyValue]) -> EncodedKvs {
         let mut encoded = EncodedKvs::default();
         let all = kvs.iter().try_for_each(|kv| encoded.push(Found::of(kv)));
         debug_assert!(all.is_continue(), "it takes in whatever there is");
@@ -116,19 +116,19 @@ impl Sink for KvsLength {
 }
 
 /// A RangeResponse, encoded.
-pub(crate) struct RangeAnswer {
+pub struct RangeAnswer {
     head: ResponseHeader,
     kvs: EncodedKvs,
     end: RangeEnd,
 }
 
 impl RangeAnswer {
-    pub(crate) fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeEnd) -> RangeAnswer {
+    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeEnd) -> RangeAnswer {
         RangeAnswer { head, kvs, end }
     }
 
     /// The message in pieces, and how long it is.
-    pub(crate) fn pieces(self) -> (Bytes, Vec<Bytes>, usize) {
+    pub fn pieces(self) -> (Bytes, Vec<Bytes>, usize) {
         let header_bytes = self.head.encoded_len();
         let joined_bytes = self.kvs.last.len().min(JOINED_BYTES_MAX);
         let mut first = BytesMut::with_capacity(header_bytes + joined_bytes + END_BYTES);
@@ -203,10 +203,10 @@ fn put_number(field: u32, number: u64, out: &mut BytesMut) {
 #[cfg(test)]
 mod tests {
     use kuorum_proto::etcdserverpb::RangeResponse;
+    use kuorum_store::mvcc::revision::Revision;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::mvcc::revision::Revision;
 
     fn key_values() -> impl Strategy<Value = KeyValue> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);

@@ -10,8 +10,15 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_base::budget::{Budget, Held};
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
+use kuorum_store::mvcc::query::{RangeQuery, SortOrder, SortTarget};
+use kuorum_store::mvcc::{Meter, ReadError, Store, range};
 use prost::Message as _;
 
 use super::Node;
@@ -19,13 +26,6 @@ use super::caller::Caller;
 use super::encoded::counted;
 use super::reads::{self, Read};
 use super::users::{self, Permit};
-use crate::bounds::KEY_BYTES_MAX;
-use crate::budget::{Budget, Held};
-use crate::metrics;
-use crate::mvcc::found::{Found, RangeEnd, Sink};
-use crate::mvcc::query::{RangeQuery, SortOrder, SortTarget};
-use crate::mvcc::{Meter, ReadError, Store, range};
-use crate::refusal::Refusal;
 
 /// From etcd (initialStreamChunkLimit).
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -34,7 +34,7 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 const CHUNK_SIZES_MAX: usize = 2;
 
 /// A stream under way.
-pub(crate) struct RangeStream {
+pub struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
     permit: Permit,
@@ -54,11 +54,7 @@ pub(crate) struct RangeStream {
 
 impl RangeStream {
     /// Checks the request and, unless it is serializable, waits until this member is up to date.
-    pub(crate) async fn open(
-        node: Arc<Node>,
-        caller: Arc<Caller>,
-        request: RangeRequest,
-    ) -> Result<RangeStream, Refusal> {
+    pub async fn open(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<RangeStream, Refusal> {
         let serializable = request.serializable;
         let mut query = node.gate.range(request)?;
         check(&query)?;
@@ -80,7 +76,7 @@ impl RangeStream {
     }
 
     /// The next chunk, encoded; `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let Some((chunk, room)) = self.next_chunk().await? else { return Ok(None) };
         let encoded = counted(chunk.encode_to_vec().into(), &self.node.budget);
         drop((chunk, room));

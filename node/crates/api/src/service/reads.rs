@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::budget::{Held, Use};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::{Meter, ReadError, Store};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::encoded::MESSAGE_BYTES_MAX;
 use super::lanes::Lane;
 use super::{Node, refusal_of};
-use crate::budget::{Held, Use};
-use crate::mvcc::{Meter, ReadError, Store};
-use crate::refusal::Refusal;
 
 /// The limits of a read on a shard: half a millisecond, twenty times the cost of the detour.
 pub(super) const ON_SHARD: Meter = Meter { keys: 1_000, bytes: 512 << 10, scans: false, kept_bytes: usize::MAX };

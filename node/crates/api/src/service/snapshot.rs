@@ -10,7 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use kuorum_base::clock::rest;
+use kuorum_base::{info, metrics, warn};
+use kuorum_maintenance::snapshot::{Failure, Hashed, Outgoing};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use kuorum_state::auth::{Author, Refused, State};
+use kuorum_state::refusal::Refusal;
 use prost::Message as _;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -19,11 +24,6 @@ use tokio::time::{Instant, timeout};
 use super::caller::Caller;
 use super::places::{Place, Places};
 use super::{Node, users};
-use crate::auth::{Author, Refused, State};
-use crate::clock::rest;
-use crate::metrics;
-use crate::refusal::Refusal;
-use crate::snapshot::{Failure, Hashed, Outgoing};
 
 /// Snapshots under way at a time. Each may hold a copy of the store on disk.
 const SNAPSHOTS_MAX: usize = 4;
@@ -40,7 +40,7 @@ const QUEUE_POLL: Duration = Duration::from_millis(2);
 const QUEUE_POLLS_MAX: u32 = 30_000;
 
 /// The parts that snapshots share.
-pub(crate) struct Snapshots {
+pub struct Snapshots {
     /// Where histories are sorted that do not fit into memory.
     dir: PathBuf,
     places: Places,
@@ -48,13 +48,13 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(dir: PathBuf) -> Snapshots {
+    pub fn new(dir: PathBuf) -> Snapshots {
         Snapshots { dir, places: Places::new(SNAPSHOTS_MAX), reads: Arc::new(Semaphore::new(READS_MAX)) }
     }
 }
 
 /// A snapshot on its way to a client.
-pub(crate) struct SnapshotStream {
+pub struct SnapshotStream {
     messages: mpsc::Receiver<Bytes>,
     /// Told when the thread ends. Apart from the messages, since a client that takes nothing leaves no room among them.
     outcome: oneshot::Receiver<Result<(), Refusal>>,
@@ -62,7 +62,7 @@ pub(crate) struct SnapshotStream {
 
 impl SnapshotStream {
     /// Waits for a place, and starts the thread.
-    pub(crate) async fn open(
+    pub async fn open(
         node: Arc<Node>,
         caller: Arc<Caller>,
         _request: SnapshotRequest,
@@ -84,7 +84,7 @@ impl SnapshotStream {
     }
 
     /// The next message, encoded; `None` after the last.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         if let Some(message) = self.messages.recv().await {
             return Ok(Some(message));
         }
@@ -114,7 +114,7 @@ fn send(
         if client.is_closed() {
             return Refusal::Stopped;
         }
-        crate::warn!("a snapshot was not sent", error = error.to_string());
+        warn!("a snapshot was not sent", error = error.to_string());
         if place.is_lost() { Refusal::PlaceLost } else { Refusal::Internal(format!("the snapshot broke off: {error}")) }
     })
 }
@@ -122,7 +122,7 @@ fn send(
 fn write(node: &Node, client: &mpsc::Sender<Bytes>, place: &Place, outgoing: Outgoing) -> Result<(), Failure> {
     let (bytes, revision) = (outgoing.file_bytes(), outgoing.revision.0);
     let version = node.members.versions().cluster.to_string();
-    crate::info!(
+    info!(
         "sending database snapshot to client",
         "total-bytes" = bytes,
         revision = revision,
@@ -134,7 +134,7 @@ fn write(node: &Node, client: &mpsc::Sender<Bytes>, place: &Place, outgoing: Out
     let sent = pieces.flush().and_then(|()| pieces.send(Bytes::copy_from_slice(&hash)));
     sent.map_err(|error| Failure::Writing(error.into()))?;
     metrics::get().disk.snapshot_seconds.record(begun.elapsed().as_secs_f64());
-    crate::info!("successfully sent database snapshot to client", "total-bytes" = bytes, revision = revision);
+    info!("successfully sent database snapshot to client", "total-bytes" = bytes, revision = revision);
     Ok(())
 }
 

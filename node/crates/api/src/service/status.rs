@@ -5,19 +5,18 @@
 
 use std::borrow::Cow;
 
+use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_state::auth;
+use kuorum_state::policy::plugins::Refused;
+use kuorum_state::refusal::{DenialCode, NoTurn, Refusal, Unjudged};
 use tonic::Code;
 
-use crate::auth;
-use crate::bounds::KEY_BYTES_MAX;
-use crate::policy::plugins::Refused;
-use crate::refusal::{DenialCode, NoTurn, Refusal, Unjudged};
-
 /// The text alone, for pages that show it.
-pub(crate) fn text(refusal: &Refusal) -> Cow<'static, str> {
+pub fn text(refusal: &Refusal) -> Cow<'static, str> {
     describe(refusal).1
 }
 
-pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
+pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
     if let Some((code, text)) = fixed(refusal) {
         return (code, Cow::Borrowed(text));
     }

@@ -19,12 +19,13 @@ use kuorum_proto::mvccpb::{KeyValue, event};
 use prost::Message;
 
 use self::place::Place;
-pub(crate) use self::place::all_have_left;
+pub use self::place::all_have_left;
+use kuorum_state::refusal::{NoTurn, Refusal};
+use kuorum_state::watch::{WatchRequests, WatchResponses};
+
 use super::caller::Caller;
 use super::encoded::Encoded;
 use super::{Node, kv, lease, watch};
-use crate::refusal::{NoTurn, Refusal};
-use crate::watch::{WatchRequests, WatchResponses};
 
 /// The lease that the server makes for a caller without one (etcd: defaultSessionTTL).
 const OWN_LEASE_SECONDS: i64 = 60;

@@ -9,25 +9,25 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::method::{Asker, Method};
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
+use kuorum_state::admission::permission::Check;
+use kuorum_state::admission::{Write, shape};
+use kuorum_state::auth::token::Tokens;
+use kuorum_state::auth::token::{Known, Lookup};
+use kuorum_state::auth::{Access, Auth, Author, Refused, Rights, Seen, State};
+use kuorum_state::lease::LeaseId;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::key_ranges::KeySet as _;
 
 use super::Node;
 use super::caller::Caller;
 use super::jwt::Jwt;
-use crate::admission::permission::Check;
-use crate::admission::{Write, shape};
-use crate::auth::token::Tokens;
-use crate::auth::token::{Known, Lookup};
-use crate::auth::{Access, Auth, Author, Refused, Rights, Seen, State};
-use crate::clock::{now_ms, unix_ms};
-use crate::lease::LeaseId;
-use crate::method::{Asker, Method};
-use crate::mvcc::key_ranges::KeySet as _;
-use crate::refusal::Refusal;
 
 /// The tokens of users who have logged in.
 #[derive(Clone)]
-pub(crate) enum Logins {
+pub enum Logins {
     /// Nobody can log in.
     None,
     Simple(Tokens),
@@ -36,7 +36,7 @@ pub(crate) enum Logins {
 
 impl Logins {
     /// The tokens that apply keeps.
-    pub(crate) fn tokens(&self) -> Option<&Tokens> {
+    pub fn tokens(&self) -> Option<&Tokens> {
         match self {
             Logins::Simple(tokens) => Some(tokens),
             Logins::None | Logins::Signed(_) => None,
@@ -45,12 +45,12 @@ impl Logins {
 }
 
 /// Users and roles, and how they log in.
-pub(crate) struct Users {
-    pub(crate) auth: Auth,
-    pub(crate) logins: Logins,
-    pub(crate) bcrypt_cost: u32,
+pub struct Users {
+    pub auth: Auth,
+    pub logins: Logins,
+    pub bcrypt_cost: u32,
     /// Whether a client without a token is the user whose name its certificate has.
-    pub(crate) names_by_certificate: bool,
+    pub names_by_certificate: bool,
 }
 
 /// The leave to do something, and who has it.
@@ -93,7 +93,7 @@ impl Permit {
 }
 
 /// Refuses a call that only root, or only somebody with a name, may make. For every way in, before the service is called.
-pub(crate) async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
+pub async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
     let permit = match method.asker() {
         Asker::Anybody => return Ok(()),
         Asker::Named => permit(node, caller, State::check_named).await,
@@ -143,7 +143,7 @@ async fn checked(
 }
 
 /// The name of a caller, for those who write down who did what. `None` for a signature that nobody has checked yet.
-pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
+pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     if let (Logins::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
         && !jwt.remembers(token)
     {
@@ -258,7 +258,7 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
 ///
 /// # Errors
 /// `Timeout`, where the token may be one that this member is yet to hear of. Clients then log in again, and never after `BadToken`.
-pub(crate) async fn settled(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
+pub async fn settled(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
     // What was permitted by way of another member counts here, too. Without a quorum what is known has to do.
     let is_newest = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());

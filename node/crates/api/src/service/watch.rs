@@ -2,15 +2,15 @@
 
 use kuorum_proto::etcdserverpb::WatchRequest;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
+use kuorum_state::refusal::Refusal;
+use kuorum_state::watch::WatchRequests;
 
 use super::caller::Caller;
 use super::{Node, status, users};
-use crate::refusal::Refusal;
-use crate::watch::WatchRequests;
 
 /// Does what the client asks. A request that asks for nothing is passed over, as in etcd. Returns why a watch was refused, if the
 /// caller may not read the keys.
-pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
+pub fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
             // etcd looks at the revision before it looks who asks.

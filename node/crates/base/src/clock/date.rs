@@ -3,7 +3,7 @@
 use time::{Date, Duration, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, Weekday};
 
 /// A time as `2026-12-19T18:20:00Z`.
-pub(crate) fn text(unix_ms: u64) -> String {
+pub fn text(unix_ms: u64) -> String {
     let at = at(unix_ms);
     let (year, month, day) = at.to_calendar_date();
     let (hour, minute, second) = at.to_hms();
@@ -11,7 +11,7 @@ pub(crate) fn text(unix_ms: u64) -> String {
 }
 
 /// A time as `2026-12-19T18:20:00.123Z`, which [`parse`] gives back exactly. Whole seconds have no fraction.
-pub(crate) fn exact(unix_ms: u64) -> String {
+pub fn exact(unix_ms: u64) -> String {
     match unix_ms % 1_000 {
         0 => text(unix_ms),
         fraction => text(unix_ms).replace('Z', &format!(".{fraction:03}Z")),
@@ -19,13 +19,13 @@ pub(crate) fn exact(unix_ms: u64) -> String {
 }
 
 /// A time as `20261219T182000123Z`, which sorts by time and fits into every file name.
-pub(crate) fn compact(unix_ms: u64) -> String {
+pub fn compact(unix_ms: u64) -> String {
     let letters = text(unix_ms).replace(['-', ':', 'Z'], "");
     format!("{letters}{:03}Z", at(unix_ms).millisecond())
 }
 
 /// Reads the form that [`compact`] writes.
-pub(crate) fn parse_compact(text: &str) -> Option<u64> {
+pub fn parse_compact(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('Z')?;
     let (date, time) = digits.split_once('T')?;
     if (date.len(), time.len()) != (8, 9) || !digits.is_ascii() {
@@ -42,7 +42,7 @@ pub(crate) fn parse_compact(text: &str) -> Option<u64> {
 ///
 /// # Errors
 /// The rest of a sentence that begins with the text. A time without a zone is refused, since machines differ in theirs.
-pub(crate) fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
+pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
     let read = match text.strip_suffix("AGO") {
         Some(span) => before(now_ms, &written[..span.len()]),

@@ -15,7 +15,7 @@ const UNITS: [(&[&str], i128); 8] = [
 ];
 
 /// Reads a duration, in nanoseconds. The error is the rest of Go's sentence after `time: `.
-pub(crate) fn parse(text: &str) -> Result<i64, String> {
+pub fn parse(text: &str) -> Result<i64, String> {
     let invalid = || format!("invalid duration {text:?}");
     let (sign, mut rest) = match text.trim().split_at_checked(1) {
         Some(("-", rest)) => (-1, rest),
@@ -75,7 +75,7 @@ fn scaled(whole: &str, fraction: &str, scale: i128) -> Option<i128> {
 }
 
 /// Go's `time.Duration.String` for whole seconds and below, as far as messages need it.
-pub(crate) fn text(nanoseconds: i64) -> String {
+pub fn text(nanoseconds: i64) -> String {
     if nanoseconds == 0 {
         return "0s".to_owned();
     }

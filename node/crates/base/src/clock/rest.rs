@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Stopwatch;
 
 /// The nice value of threads whose work can wait for requests, also where it takes a core for seconds.
-pub(crate) const NICENESS: i32 = 10;
+pub const NICENESS: i32 = 10;
 /// The length of a turn before a rest, unless one step of the work takes longer.
 const TURN: Duration = Duration::from_millis(1);
 /// Rests are so many times as long as the turn before.
@@ -39,27 +39,27 @@ thread_local! {
 
 /// Lets the threads of requests go first. On Linux this sets the nice value of this thread alone. Without the permission all
 /// works, but requests get slower meanwhile.
-pub(crate) fn be_nice(niceness: i32) {
+pub fn be_nice(niceness: i32) {
     rustix::process::setpriority_process(None, niceness).ok();
 }
 
 /// Notes that the log is written, so that clients wait for the disk.
-pub(crate) fn note_write() {
+pub fn note_write() {
     IS_BUSY.store(true, Ordering::Relaxed);
 }
 
 /// Makes this thread one that rests.
-pub(crate) fn begin() {
+pub fn begin() {
     TURN_UNDER_WAY.set(Some((Pause::Rest, Stopwatch::start())));
 }
 
 /// Makes this thread one that lets others go first.
-pub(crate) fn begin_yielding() {
+pub fn begin_yielding() {
     TURN_UNDER_WAY.set(Some((Pause::Yield, Stopwatch::start())));
 }
 
 /// Pauses if this thread is one that does, and its turn is over. Long loops call this where they hold no lock.
-pub(crate) fn if_due() {
+pub fn if_due() {
     let Some((pause, began)) = TURN_UNDER_WAY.get() else { return };
     let turn = began.elapsed();
     match pause {

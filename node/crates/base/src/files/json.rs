@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 ///
 /// # Errors
 /// A sentence with the line and column.
-pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| match slip(text, &error) {
         Some(slip) => format!("{slip}, at line {} column {}", error.line(), error.column()),
         None => error.to_string(),

@@ -4,12 +4,12 @@
 const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 
 /// The machine's memory, or less where a control group (a container, a systemd unit) allows less.
-pub(crate) fn memory_bytes() -> u64 {
+pub fn memory_bytes() -> u64 {
     lowest_of_all(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
 }
 
 /// Makes this process the first that the system ends when memory is short. Some containers don't allow it.
-pub(crate) fn give_way() {
+pub fn give_way() {
     std::fs::write("/proc/self/oom_score_adj", "1000").ok();
 }
 

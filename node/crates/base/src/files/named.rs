@@ -14,7 +14,7 @@ const BYTES_MAX: u64 = 16 << 20;
 ///
 /// # Errors
 /// When it can't be read, or is something else.
-pub(crate) fn open(path: &Path) -> io::Result<File> {
+pub fn open(path: &Path) -> io::Result<File> {
     // To open a pipe would wait for somebody who writes.
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the system's flags are an int");
     let file = File::options().read(true).custom_flags(flags).open(path)?;
@@ -32,7 +32,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// When it can't be read, is no regular file, or is too large.
-pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
@@ -45,7 +45,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Those of [`read`], and when it is no text.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     super::text::decode(&read(path)?)
 }
 

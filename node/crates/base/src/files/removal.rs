@@ -58,7 +58,7 @@ fn run(new: &Receiver<Arc<File>>) {
 
 /// Lets go of a file whose name was removed. Its room becomes free soon, once nobody else has this `Arc`. A file that still has a
 /// name stays as it is.
-pub(crate) fn let_go(file: Arc<File>) {
+pub fn let_go(file: Arc<File>) {
     let Some(to_free) = TO_FREE.as_ref().filter(|_| nameless_bytes(&file) > STEP_BYTES) else { return };
     if WAITING.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX || to_free.try_send(file).is_err() {
         WAITING.fetch_sub(1, Ordering::Relaxed);
@@ -66,19 +66,19 @@ pub(crate) fn let_go(file: Arc<File>) {
 }
 
 /// Whether many files are on their way, so that one more should wait.
-pub(crate) fn is_busy() -> bool {
+pub fn is_busy() -> bool {
     WAITING.load(Ordering::Relaxed) >= WAITING_MANY
 }
 
 /// Waits while many files are on their way.
-pub(crate) fn wait_for_turn() {
+pub fn wait_for_turn() {
     while is_busy() {
         std::thread::sleep(PAUSE_MAX);
     }
 }
 
 /// Removes a file. Returns when its room is free. Whoever reads it may finish, if [`named::open`](super::named::open) opened it.
-pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
+pub fn remove_file(path: &Path) -> io::Result<()> {
     // The name goes first. Should the file have another one, it belongs to somebody else too.
     let file = File::options().write(true).open(path);
     fs::remove_file(path)?;
@@ -91,7 +91,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 }
 
 /// Removes a directory with all that is in it. Returns when the room is free.
-pub(crate) fn remove_dir_all(path: &Path) -> io::Result<()> {
+pub fn remove_dir_all(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let kind = entry.file_type()?;

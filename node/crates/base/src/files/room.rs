@@ -17,7 +17,7 @@ static DEVICE: AtomicU64 = AtomicU64::new(0);
 const MARGIN_DIVISOR: u64 = 8;
 
 /// Notes how many bytes writes need on the disk of `dir`.
-pub(crate) fn keep(dir: &Path, bytes: u64) {
+pub fn keep(dir: &Path, bytes: u64) {
     if let Ok(Stat { st_dev, .. }) = stat(dir) {
         DEVICE.store(st_dev, Ordering::Relaxed);
         KEPT_BYTES.store(bytes + bytes / MARGIN_DIVISOR, Ordering::Relaxed);
@@ -25,22 +25,22 @@ pub(crate) fn keep(dir: &Path, bytes: u64) {
 }
 
 /// The bytes that everything but writes has to leave on the store's disk.
-pub(crate) fn kept_bytes() -> u64 {
+pub fn kept_bytes() -> u64 {
     KEPT_BYTES.load(Ordering::Relaxed)
 }
 
 /// The free bytes on the disk of `dir`, with those that are kept. All if the system does not say.
-pub(crate) fn free_bytes(dir: &Path) -> u64 {
+pub fn free_bytes(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| left(&disk, None, 0))
 }
 
 /// The bytes that may be taken on the disk of `dir`. All if the system does not say.
-pub(crate) fn left_bytes(dir: &Path) -> u64 {
+pub fn left_bytes(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| left(&disk, stat(dir).ok(), 0))
 }
 
 /// The same on the disk of an open file, of which at least `least_bytes` stay free.
-pub(crate) fn left_beside(file: impl AsFd, least_bytes: u64) -> u64 {
+pub fn left_beside(file: impl AsFd, least_bytes: u64) -> u64 {
     fstatvfs(&file).map_or(u64::MAX, |disk| left(&disk, fstat(&file).ok(), least_bytes))
 }
 
@@ -60,7 +60,7 @@ fn left(disk: &StatVfs, file: Option<Stat>, least_bytes: u64) -> u64 {
 ///
 /// # Errors
 /// `StorageFull`.
-pub(crate) fn check(dir: &Path, bytes: u64) -> io::Result<()> {
+pub fn check(dir: &Path, bytes: u64) -> io::Result<()> {
     // Elsewhere the system says itself that a disk is full.
     let file = if kept_bytes() > 0 { stat(dir).ok().filter(|file| is_stores(*file)) } else { None };
     match file.is_some() && statvfs(dir).is_ok_and(|disk| left(&disk, file, 0) < bytes) {

@@ -11,7 +11,7 @@ const BOM: &[u8] = b"\xef\xbb\xbf";
 ///
 /// # Errors
 /// When it can't be read, and those of [`decode`].
-pub(crate) fn read(path: &Path) -> io::Result<String> {
+pub fn read(path: &Path) -> io::Result<String> {
     decode(&std::fs::read(path)?)
 }
 
@@ -19,7 +19,7 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// When they are neither UTF-8 nor UTF-16. The message names the line.
-pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
+pub fn decode(bytes: &[u8]) -> io::Result<String> {
     String::from_utf8(normalize(bytes)?)
         .map_err(|error| not_text(&error.as_bytes()[..error.utf8_error().valid_up_to()]))
 }
@@ -28,7 +28,7 @@ pub(crate) fn decode(bytes: &[u8]) -> io::Result<String> {
 ///
 /// # Errors
 /// When the file begins as UTF-16 and does not go on so.
-pub(crate) fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let converted;
     let mut rest = match utf16_of(bytes) {
         Some(unit) => {

@@ -10,17 +10,17 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// The number of bytes of a file that may be in memory alone.
 #[derive(Default)]
-pub(crate) struct Unsynced(usize);
+pub struct Unsynced(usize);
 
 impl Unsynced {
     /// Writes to the end of the file.
-    pub(crate) fn write(&mut self, bytes: &[u8], mut file: &File) -> io::Result<()> {
+    pub fn write(&mut self, bytes: &[u8], mut file: &File) -> io::Result<()> {
         file.write_all(bytes)?;
         self.add(bytes.len(), file)
     }
 
     /// Notes that bytes were written. Syncs the file if there are too many now.
-    pub(crate) fn add(&mut self, bytes: usize, file: &File) -> io::Result<()> {
+    pub fn add(&mut self, bytes: usize, file: &File) -> io::Result<()> {
         self.0 += bytes;
         if self.0 >= BYTES_MAX {
             file.sync_data()?;

@@ -4,18 +4,18 @@ use ::metrics::{Counter, Gauge};
 
 use super::registrar::Registrar;
 
-pub(crate) struct Backups {
+pub struct Backups {
     /// The newest whole backup, whoever took it.
-    pub(crate) last: Last,
+    pub last: Last,
     /// The newest backup that was restored and compared.
-    pub(crate) last_verified: Last,
-    pub(crate) failures: Counter,
-    pub(crate) gaps: Counter,
-    pub(crate) target_lost: Gauge,
+    pub last_verified: Last,
+    pub failures: Counter,
+    pub gaps: Counter,
+    pub target_lost: Gauge,
 }
 
 /// The facts of one backup.
-pub(crate) struct Last {
+pub struct Last {
     taken_seconds: Gauge,
     revision: Gauge,
     bytes: Gauge,
@@ -47,7 +47,7 @@ impl Backups {
 
 impl Last {
     #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
-    pub(crate) fn set(&self, taken_ms: u64, revision: i64, bytes: u64) {
+    pub fn set(&self, taken_ms: u64, revision: i64, bytes: u64) {
         self.taken_seconds.set(taken_ms as f64 / 1_000.0);
         self.revision.set(revision as f64);
         self.bytes.set(bytes as f64);

@@ -6,30 +6,30 @@ use super::registrar::Registrar;
 
 /// Metrics of consensus, apply and the front door. The gauges marked "set by the scrape" get their value when
 /// somebody asks.
-pub(crate) struct Server {
+pub struct Server {
     /// Set by the scrape.
-    pub(crate) has_leader: Gauge,
+    pub has_leader: Gauge,
     /// Set by the scrape.
-    pub(crate) is_leader: Gauge,
+    pub is_leader: Gauge,
     /// Set by the scrape.
-    pub(crate) is_learner: Gauge,
-    pub(crate) auth_revision: Gauge,
-    pub(crate) leader_changes_seen: Counter,
+    pub is_learner: Gauge,
+    pub auth_revision: Gauge,
+    pub leader_changes_seen: Counter,
     /// Set by the scrape.
-    pub(crate) proposals_committed: Gauge,
+    pub proposals_committed: Gauge,
     /// Set by the scrape.
-    pub(crate) proposals_applied: Gauge,
-    pub(crate) proposals_pending: Gauge,
-    pub(crate) proposals_failed: Counter,
-    pub(crate) slow_applies: Counter,
-    pub(crate) slow_read_indexes: Counter,
-    pub(crate) read_indexes_failed: Counter,
-    pub(crate) learner_promotions: Counter,
-    pub(crate) quota_backend_bytes: Gauge,
+    pub proposals_applied: Gauge,
+    pub proposals_pending: Gauge,
+    pub proposals_failed: Counter,
+    pub slow_applies: Counter,
+    pub slow_read_indexes: Counter,
+    pub read_indexes_failed: Counter,
+    pub learner_promotions: Counter,
+    pub quota_backend_bytes: Gauge,
     /// Heartbeats of this leader that left late.
-    pub(crate) late_heartbeats: Counter,
+    pub late_heartbeats: Counter,
     /// 1 while the store is replaced by another member's, else 0.
-    pub(crate) snapshot_applies: Gauge,
+    pub snapshot_applies: Gauge,
 }
 
 impl Server {
@@ -68,30 +68,30 @@ impl Server {
 }
 
 /// Metrics of the store.
-pub(crate) struct Mvcc {
-    pub(crate) ranges: Counter,
-    pub(crate) puts: Counter,
-    pub(crate) deletes: Counter,
-    pub(crate) txns: Counter,
+pub struct Mvcc {
+    pub ranges: Counter,
+    pub puts: Counter,
+    pub deletes: Counter,
+    pub txns: Counter,
     /// Bytes of all keys and values put since the start.
-    pub(crate) put_bytes: Gauge,
+    pub put_bytes: Gauge,
     /// Set by the scrape.
-    pub(crate) keys: Gauge,
+    pub keys: Gauge,
     /// Set by the scrape.
-    pub(crate) current_revision: Gauge,
+    pub current_revision: Gauge,
     /// Set by the scrape. -1 until something is compacted, as in etcd.
-    pub(crate) compact_revision: Gauge,
+    pub compact_revision: Gauge,
     /// Set by the scrape.
-    pub(crate) db_bytes: Gauge,
+    pub db_bytes: Gauge,
     /// Set by the scrape.
-    pub(crate) db_in_use_bytes: Gauge,
-    pub(crate) compacted_keys: Counter,
+    pub db_in_use_bytes: Gauge,
+    pub compacted_keys: Counter,
     /// The time of the last compaction, in Unix seconds.
-    pub(crate) compaction_last_seconds: Gauge,
-    pub(crate) compaction_pause_ms: Histogram,
-    pub(crate) compaction_total_ms: Histogram,
-    pub(crate) hash_seconds: Histogram,
-    pub(crate) hash_revision_seconds: Histogram,
+    pub compaction_last_seconds: Gauge,
+    pub compaction_pause_ms: Histogram,
+    pub compaction_total_ms: Histogram,
+    pub hash_seconds: Histogram,
+    pub hash_revision_seconds: Histogram,
 }
 
 impl Mvcc {
@@ -130,12 +130,12 @@ impl Mvcc {
 }
 
 /// Metrics of apply, lease expiry and keep-alives.
-pub(crate) struct Lease {
-    pub(crate) granted: Counter,
-    pub(crate) revoked: Counter,
-    pub(crate) renewed: Counter,
-    pub(crate) expired: Counter,
-    pub(crate) ttl_seconds: Histogram,
+pub struct Lease {
+    pub granted: Counter,
+    pub revoked: Counter,
+    pub renewed: Counter,
+    pub expired: Counter,
+    pub ttl_seconds: Histogram,
 }
 
 impl Lease {
@@ -151,13 +151,13 @@ impl Lease {
 }
 
 /// Metrics of the watch hub.
-pub(crate) struct Watch {
-    pub(crate) streams: Gauge,
-    pub(crate) watchers: Gauge,
+pub struct Watch {
+    pub streams: Gauge,
+    pub watchers: Gauge,
     /// Watchers that are catching up.
-    pub(crate) slow_watchers: Gauge,
+    pub slow_watchers: Gauge,
     /// Events sent to watchers.
-    pub(crate) events: Counter,
+    pub events: Counter,
 }
 
 impl Watch {
@@ -172,14 +172,14 @@ impl Watch {
 }
 
 /// Metrics of the log, the store and maintenance.
-pub(crate) struct Disk {
-    pub(crate) wal_fsync_seconds: Histogram,
-    pub(crate) wal_write_seconds: Histogram,
-    pub(crate) wal_written_bytes: Gauge,
-    pub(crate) backend_commit_seconds: Histogram,
-    pub(crate) defrag_seconds: Histogram,
-    pub(crate) snapshot_seconds: Histogram,
-    pub(crate) defrag_inflight: Gauge,
+pub struct Disk {
+    pub wal_fsync_seconds: Histogram,
+    pub wal_write_seconds: Histogram,
+    pub wal_written_bytes: Gauge,
+    pub backend_commit_seconds: Histogram,
+    pub defrag_seconds: Histogram,
+    pub snapshot_seconds: Histogram,
+    pub defrag_inflight: Gauge,
 }
 
 impl Disk {
@@ -202,9 +202,9 @@ impl Disk {
 }
 
 /// Metrics of the front door.
-pub(crate) struct Client {
-    pub(crate) received_bytes: Counter,
-    pub(crate) sent_bytes: Counter,
+pub struct Client {
+    pub received_bytes: Counter,
+    pub sent_bytes: Counter,
 }
 
 impl Client {
@@ -222,9 +222,9 @@ impl Client {
 }
 
 /// Answers and events that wait for clients to read them. Set by the scrape.
-pub(crate) struct ClientBuffer {
-    pub(crate) bytes: Gauge,
-    pub(crate) bytes_max: Gauge,
+pub struct ClientBuffer {
+    pub bytes: Gauge,
+    pub bytes_max: Gauge,
 }
 
 impl ClientBuffer {
@@ -243,9 +243,9 @@ impl ClientBuffer {
 }
 
 /// Metrics of the health pages. The series of each check are in [`super::Metrics::count_check`].
-pub(crate) struct Health {
-    pub(crate) successes: Counter,
-    pub(crate) failures: Counter,
+pub struct Health {
+    pub successes: Counter,
+    pub failures: Counter,
 }
 
 impl Health {

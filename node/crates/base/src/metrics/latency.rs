@@ -16,17 +16,17 @@ const BUCKETS_MAX: usize = 20;
 const SERIES_MAX: usize = 64;
 
 /// The times that requests take in this member.
-pub(crate) struct Latencies {
+pub struct Latencies {
     /// Ranges that are read from the store.
-    pub(crate) ranges: Histogram,
+    pub ranges: Histogram,
     /// Requests of clients, with their wait for other members.
-    pub(crate) requests: Histogram,
+    pub requests: Histogram,
     /// Committed requests that this member carries out.
-    pub(crate) applies: Histogram,
+    pub applies: Histogram,
 }
 
 /// The times of operations. The first bucket's bound is `first_us`, and each next one doubles it.
-pub(crate) struct Histogram {
+pub struct Histogram {
     name: &'static str,
     help: &'static str,
     /// Writes the labels of an operation and its success, sorted by name.
@@ -85,7 +85,7 @@ impl Latencies {
 
 impl Histogram {
     /// Counts one operation. Its name is the one that etcd's metrics have for it.
-    pub(crate) fn record(&self, operation: &'static str, succeeded: bool, took: Duration) {
+    pub fn record(&self, operation: &'static str, succeeded: bool, took: Duration) {
         let new = || Series {
             operation,
             succeeded,

@@ -7,7 +7,7 @@ use super::registrar::Registrar;
 use crate::method::{Kind, Method};
 
 /// grpc-go's names of the codes, in the order of their numbers.
-pub(crate) const CODES: [&str; 17] = [
+pub const CODES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -27,7 +27,7 @@ pub(crate) const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-pub(crate) struct MethodCounts(Vec<Counts>);
+pub struct MethodCounts(Vec<Counts>);
 
 struct Counts {
     started: Counter,
@@ -47,25 +47,25 @@ impl MethodCounts {
         MethodCounts(Method::ALL.iter().map(|method| Counts::register(r, *method, extensive)).collect())
     }
 
-    pub(crate) fn count_started(&self, method: Method) {
+    pub fn count_started(&self, method: Method) {
         self.0[method.number()].started.increment(1);
     }
 
-    pub(crate) fn count_received(&self, method: Method) {
+    pub fn count_received(&self, method: Method) {
         self.0[method.number()].received.increment(1);
     }
 
-    pub(crate) fn count_sent(&self, method: Method, messages: u64) {
+    pub fn count_sent(&self, method: Method, messages: u64) {
         self.0[method.number()].sent.increment(messages);
     }
 
     /// Returns true when latencies are counted. Otherwise callers need not read the clock.
-    pub(crate) fn is_extensive(&self) -> bool {
+    pub fn is_extensive(&self) -> bool {
         self.0[0].seconds.is_some()
     }
 
     /// Counts an ended call. `code` is the number of its gRPC code.
-    pub(crate) fn count_handled(&self, method: Method, code: usize, seconds: Option<f64>) {
+    pub fn count_handled(&self, method: Method, code: usize, seconds: Option<f64>) {
         let counts = &self.0[method.number()];
         counts.handled[code].increment(1);
         if let (Some(histogram), Some(seconds)) = (&counts.seconds, seconds) {

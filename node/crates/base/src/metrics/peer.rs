@@ -14,16 +14,16 @@ const DISCONNECTED: &str = "etcd_network_disconnected_peers_total";
 
 /// Metrics of the connections to one member.
 #[derive(Clone)]
-pub(crate) struct Peer {
-    pub(crate) sent_bytes: Counter,
-    pub(crate) sent_failures: Counter,
-    pub(crate) received_bytes: Counter,
-    pub(crate) received_failures: Counter,
+pub struct Peer {
+    pub sent_bytes: Counter,
+    pub sent_failures: Counter,
+    pub received_bytes: Counter,
+    pub received_failures: Counter,
     /// The time from a heartbeat to its answer.
-    pub(crate) round_trip_seconds: Histogram,
-    pub(crate) active: Gauge,
-    pub(crate) disconnected: Counter,
-    pub(crate) known: Gauge,
+    pub round_trip_seconds: Histogram,
+    pub active: Gauge,
+    pub disconnected: Counter,
+    pub known: Gauge,
 }
 
 impl Peer {
@@ -57,13 +57,13 @@ impl Peer {
 
 /// The way that a whole store takes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub enum Way {
     ToMember,
     FromMember,
 }
 
 /// Metrics of whole stores on their way to a member, or from one. The series appear with the first of them.
-pub(crate) struct Transfers {
+pub struct Transfers {
     successes: Counter,
     failures: Counter,
     under_way: Gauge,
@@ -99,7 +99,7 @@ impl Transfers {
     }
 
     /// Carries out a transfer and counts it.
-    pub(crate) fn count<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+    pub fn count<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         let begun = Stopwatch::start();
         self.under_way.increment(1.0);
         let outcome = transfer();

@@ -32,15 +32,15 @@ const USER_NAMES_MAX: usize = 1024;
 const USER_SERIES_MAX: usize = 8192;
 
 /// Metrics of all plugins together.
-pub(crate) struct Policies {
+pub struct Policies {
     /// The policy epoch of this member. Set by the scrape.
-    pub(crate) epoch: Gauge,
-    pub(crate) stale_epochs: Counter,
-    pub(crate) stale_reads: Counter,
-    pub(crate) judged_in_vain: Counter,
-    pub(crate) over_limits: Counter,
+    pub epoch: Gauge,
+    pub stale_epochs: Counter,
+    pub stale_reads: Counter,
+    pub judged_in_vain: Counter,
+    pub over_limits: Counter,
     /// The alarm of the plugin of quota: 0 for none, 1 for a warning, 2 for NOSPACE. Set by the scrape.
-    pub(crate) quota_alarm: Gauge,
+    pub quota_alarm: Gauge,
 }
 
 impl Policies {
@@ -72,23 +72,23 @@ impl Policies {
 }
 
 /// Metrics of compaction planning. All plugins of one name share the series.
-pub(crate) struct Plans {
+pub struct Plans {
     /// Results of plans that were followed.
-    pub(crate) enforced: Outcomes,
+    pub enforced: Outcomes,
     /// Results of plans in shadow mode.
-    pub(crate) shadow: Outcomes,
-    pub(crate) defragmented: Counter,
-    pub(crate) not_defragmented: Counter,
+    pub shadow: Outcomes,
+    pub defragmented: Counter,
+    pub not_defragmented: Counter,
 }
 
 /// Plans by their result.
-pub(crate) struct Outcomes {
-    pub(crate) compacted: Counter,
+pub struct Outcomes {
+    pub compacted: Counter,
     /// A guard rail cut the plan short or stopped it.
-    pub(crate) clamped: Counter,
-    pub(crate) nothing: Counter,
+    pub clamped: Counter,
+    pub nothing: Counter,
     /// The plugin gave no plan, so the native schedule applied.
-    pub(crate) failed: Counter,
+    pub failed: Counter,
 }
 
 impl Plans {
@@ -114,47 +114,47 @@ impl Plans {
 
 /// Metrics of the plugin host.
 #[derive(Clone)]
-pub(crate) struct Plugin {
-    pub(crate) admissions: Counter,
-    pub(crate) admission_seconds: Histogram,
-    pub(crate) compactions: Calls,
-    pub(crate) quotas: Calls,
-    pub(crate) backup_calls: Counter,
-    pub(crate) backup_schedules: Counter,
-    pub(crate) backup_schedule_seconds: Histogram,
-    pub(crate) enforced: Verdicts,
-    pub(crate) shadow: Verdicts,
+pub struct Plugin {
+    pub admissions: Counter,
+    pub admission_seconds: Histogram,
+    pub compactions: Calls,
+    pub quotas: Calls,
+    pub backup_calls: Counter,
+    pub backup_schedules: Counter,
+    pub backup_schedule_seconds: Histogram,
+    pub enforced: Verdicts,
+    pub shadow: Verdicts,
     /// Verdicts in shadow mode that differ from the real result of the request.
-    pub(crate) shadow_differs: Counter,
+    pub shadow_differs: Counter,
     /// Requests that the plugin should have judged but could not. They passed.
-    pub(crate) passed_unjudged: Counter,
+    pub passed_unjudged: Counter,
     /// Requests that the plugin should have judged but could not. They were refused.
-    pub(crate) refused_unjudged: Counter,
+    pub refused_unjudged: Counter,
     /// Requests that skipped the plugin in shadow mode, because the member was busy.
-    pub(crate) shadow_spared: Counter,
-    pub(crate) traps: Counter,
-    pub(crate) out_of_fuel: Counter,
-    pub(crate) out_of_time: Counter,
-    pub(crate) failures: Counter,
+    pub shadow_spared: Counter,
+    pub traps: Counter,
+    pub out_of_fuel: Counter,
+    pub out_of_time: Counter,
+    pub failures: Counter,
     /// Set when somebody reads it, because several revisions of the plugin share it.
-    pub(crate) quarantined: Gauge,
-    pub(crate) lines_dropped: Counter,
-    pub(crate) series_refused: Counter,
+    pub quarantined: Gauge,
+    pub lines_dropped: Counter,
+    pub series_refused: Counter,
 }
 
 /// Questions of one kind, and the time that the answers took.
 #[derive(Clone)]
-pub(crate) struct Calls {
-    pub(crate) count: Counter,
-    pub(crate) seconds: Histogram,
+pub struct Calls {
+    pub count: Counter,
+    pub seconds: Histogram,
 }
 
 /// Verdicts by their kind.
 #[derive(Clone)]
-pub(crate) struct Verdicts {
-    pub(crate) allow: Counter,
-    pub(crate) warn: Counter,
-    pub(crate) deny: Counter,
+pub struct Verdicts {
+    pub allow: Counter,
+    pub warn: Counter,
+    pub deny: Counter,
 }
 
 impl Plugin {
@@ -213,21 +213,21 @@ impl Plugin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UserKind {
+pub enum UserKind {
     Counter,
     Gauge,
     Histogram,
 }
 
 /// A series that a plugin makes itself.
-pub(crate) enum UserSeries {
+pub enum UserSeries {
     Counter(Counter),
     Gauge(Gauge),
     Histogram(Histogram),
 }
 
 impl UserSeries {
-    pub(crate) fn kind(&self) -> UserKind {
+    pub fn kind(&self) -> UserKind {
         match self {
             UserSeries::Counter(_) => UserKind::Counter,
             UserSeries::Gauge(_) => UserKind::Gauge,

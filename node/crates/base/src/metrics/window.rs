@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The number of complete slices in a window. One more slice is being filled.
 const SLICES: usize = 6;
 /// The length of a slice.
-pub(crate) const SLICE: Duration = Duration::from_secs(10);
+pub const SLICE: Duration = Duration::from_secs(10);
 /// The number of buckets between a power of two and the next. A percentile is at most an eighth too large.
 const STEPS: u32 = 8;
 const STEPS_LOG2: u32 = STEPS.ilog2();
@@ -14,7 +14,7 @@ const STEPS_LOG2: u32 = STEPS.ilog2();
 const BUCKETS: usize = ((32 - STEPS_LOG2 + 1) * STEPS) as usize;
 
 /// Times in microseconds over the last minute. Recording one is a single atomic addition.
-pub(crate) struct Window {
+pub struct Window {
     /// A ring of slices. The index of the current one is `filled` modulo the length.
     slices: [[AtomicU32; BUCKETS]; SLICES + 1],
     filled: AtomicUsize,
@@ -28,14 +28,14 @@ impl Default for Window {
 }
 
 impl Window {
-    pub(crate) fn record(&self, took: Duration) {
+    pub fn record(&self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
         let filled = self.filled.load(Ordering::Relaxed) % self.slices.len();
         self.slices[filled][bucket(micros)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Begins a new slice in place of the oldest. One thread must call this every [`SLICE`].
-    pub(crate) fn turn(&self) {
+    pub fn turn(&self) {
         let next = (self.filled.load(Ordering::Relaxed) + 1) % self.slices.len();
         for bucket in &self.slices[next] {
             bucket.store(0, Ordering::Relaxed);
@@ -44,7 +44,7 @@ impl Window {
     }
 
     /// The 99th percentile in microseconds. 0 when no time was recorded.
-    pub(crate) fn p99_us(&self) -> u32 {
+    pub fn p99_us(&self) -> u32 {
         let count = |bucket: usize| {
             self.slices.iter().map(|slice| u64::from(slice[bucket].load(Ordering::Relaxed))).sum::<u64>()
         };

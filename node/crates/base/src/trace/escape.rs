@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// Escapes every character that a terminal would act on or hide, line ends and tabs too.
-pub(crate) fn escaped(text: &str) -> Cow<'_, str> {
+pub fn escaped(text: &str) -> Cow<'_, str> {
     escaped_but(text, &[])
 }
 
 /// Does the same as [`escaped`], for text whose line ends and tabs are its layout.
-pub(crate) fn escaped_lines(text: &str) -> Cow<'_, str> {
+pub fn escaped_lines(text: &str) -> Cow<'_, str> {
     escaped_but(text, &['\n', '\t'])
 }
 

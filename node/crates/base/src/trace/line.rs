@@ -192,8 +192,8 @@ fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
 /// The last two segments of a path, as in zap's short caller. A deeper file of ours begins with its top module, so that
 /// `backup/` finds all lines about backups.
 fn short_path(path: &str) -> &str {
-    if let Some(below) = path.strip_prefix("node/src/").filter(|below| below.contains('/')) {
-        return below;
+    if let Some(ours) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) {
+        return ours.split_once("src/").map(|(_, below)| below).filter(|below| below.contains('/')).unwrap_or(ours);
     }
     match path.rmatch_indices('/').nth(1) {
         Some((at, _)) => &path[at + 1..],
@@ -228,7 +228,7 @@ impl fmt::Write for Escaped<'_> {
 }
 
 /// Writes a time as log lines have it.
-pub(crate) fn time(unix_ms: u64) -> String {
+pub fn time(unix_ms: u64) -> String {
     let mut text = Vec::new();
     push_time(&mut text, UNIX_EPOCH + Duration::from_millis(unix_ms));
     String::from_utf8(text).expect("digits are UTF-8")
@@ -269,8 +269,13 @@ mod tests {
 
     #[test]
     fn a_caller_names_its_top_module() {
-        let paths = ["node/src/backup/host/losses.rs", "node/src/apply.rs", "raft-0.7.0/src/raft.rs"];
-        assert_eq!(paths.map(short_path), ["backup/host/losses.rs", "src/apply.rs", "src/raft.rs"]);
+        let paths = [
+            "node/crates/maintenance/src/backup/host/losses.rs",
+            "node/crates/wal/src/tail.rs",
+            "node/src/server.rs",
+            "raft-0.7.0/src/raft.rs",
+        ];
+        assert_eq!(paths.map(short_path), ["backup/host/losses.rs", "wal/src/tail.rs", "src/server.rs", "src/raft.rs"]);
     }
 
     fn check(format: LogFormat, message: &str, fields: &[Field<'_>]) -> String {

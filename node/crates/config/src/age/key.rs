@@ -3,8 +3,9 @@
 use std::fmt;
 use std::path::Path;
 
+use kuorum_base::files;
+
 use super::{FileKey, Header, unseal};
-use crate::files;
 
 const PUBLIC: &str = "age";
 const SECRET: &str = "age-secret-key-";
@@ -19,14 +20,14 @@ pub struct Recipient(pub(super) [u8; 32]);
 
 /// The keys that may open a file.
 #[derive(Default)]
-pub(crate) struct Keys {
+pub struct Keys {
     secret: Vec<[u8; 32]>,
     of_files: Vec<FileKey>,
 }
 
 impl Recipient {
     /// Reads a key. The error is a sentence without the key, which somebody may have taken for a secret one.
-    pub(crate) fn parse(text: &str) -> Result<Recipient, String> {
+    pub fn parse(text: &str) -> Result<Recipient, String> {
         match decode(text) {
             Some((name, key)) if name == PUBLIC => {
                 key.try_into().map(Recipient).map_err(|_| "a public key of age has 32 bytes".to_owned())
@@ -41,7 +42,7 @@ impl Recipient {
 
 impl Keys {
     /// Reads an identity file of age: secret keys, one a line, and comments behind a `#`. The error is a sentence.
-    pub(crate) fn parse(text: &str) -> Result<Keys, String> {
+    pub fn parse(text: &str) -> Result<Keys, String> {
         let mut keys = Keys::default();
         let lines = text.lines().map(str::trim).enumerate();
         for (at, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
@@ -60,7 +61,7 @@ impl Keys {
     }
 
     /// Reads an identity file, if one is named. The error is a sentence that names it.
-    pub(crate) fn read(path: Option<&Path>) -> Result<Keys, String> {
+    pub fn read(path: Option<&Path>) -> Result<Keys, String> {
         let Some(path) = path else { return Ok(Keys::default()) };
         let text = files::named::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
         Keys::parse(&text).map_err(|wrong| format!("{}: {wrong}", path.display()))

@@ -143,8 +143,8 @@ fn no_slip_of_the_keyboard_makes_the_parser_panic() {
     let yaml = "%TAG !e! tag:e%C3%A9:\n---\na: &a {b: [1, 'x', \"\\u00e9\\n\"]}\nc: !e!t |+2\n   text\n? d\n: *a\n";
     for at in 0..yaml.len() {
         for slip in ["", " ", "\t", "\n", "%", "!", "\\", "\"", "|", "é", "{"] {
-            drop(crate::config::yaml::parse(&format!("{}{slip}{}", &yaml[..at], &yaml[at + 1..])));
-            drop(crate::config::yaml::parse(&format!("{}{slip}", &yaml[..at])));
+            drop(crate::yaml::parse(&format!("{}{slip}{}", &yaml[..at], &yaml[at + 1..])));
+            drop(crate::yaml::parse(&format!("{}{slip}", &yaml[..at])));
         }
     }
 }

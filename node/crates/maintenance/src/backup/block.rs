@@ -12,9 +12,8 @@
 use std::io::{self, Read};
 
 use bytes::{Buf as _, Bytes};
-
-use crate::log::Index;
-use crate::mvcc::revision::Revision;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Index;
 
 /// The size of a block without entries, behind its checksum.
 const HEAD_BYTES: usize = 32;

@@ -10,14 +10,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use kuorum_base::files::room;
+use kuorum_base::warn;
+use kuorum_state::admission::Gate;
+use kuorum_state::apply::tap::{Applied, Tap, is_command};
+use kuorum_wal::{Index, Position, Reader};
 use parking_lot::Mutex;
 
 use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
-use crate::admission::Gate;
-use crate::apply::tap::{Applied, Tap, is_command};
-use crate::files::room;
-use crate::log::{Index, Position, Reader};
 use crate::maintenance::clock::DISK_RESERVE_BYTES;
 
 /// How often the thread looks.
@@ -65,7 +66,7 @@ impl Collector {
                 false => self.sync(),
             };
             if let (Err(error), false) = (&outcome, has_failed) {
-                crate::warn!("collected changes are not durable: a crash may leave a gap", error = error.to_string());
+                warn!("collected changes are not durable: a crash may leave a gap", error = error.to_string());
             }
             has_failed = outcome.is_err();
         }
@@ -83,10 +84,7 @@ impl Collector {
         };
         if let Err(error) = outcome {
             if !spool.is_cut() {
-                crate::warn!(
-                    "changes are not collected; the next backup will be a full one",
-                    error = error.to_string()
-                );
+                warn!("changes are not collected; the next backup will be a full one", error = error.to_string());
             }
             spool.skip_through(last);
         }
@@ -130,12 +128,12 @@ fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> 
         let (block, end) = (Block { after, through, revision, at_ms, entries }, spool.end().through);
         if after > end && end > Index::new(0) {
             let (after, before) = (end.get(), after.next().get());
-            crate::warn!("this member lacks changes for backups", "after-index" = after, "before-index" = before);
+            warn!("this member lacks changes for backups", "after-index" = after, "before-index" = before);
         }
         if !is_in_wal {
             spool.add(block)?;
         } else if let Err(reason) = source.fill(spool, block.clone())? {
-            crate::warn!("changes for backups can't be read from the WAL", index = through.get(), reason = reason);
+            warn!("changes for backups can't be read from the WAL", index = through.get(), reason = reason);
             spool.add(Block { after: through, ..block })?;
         }
     }
@@ -197,10 +195,11 @@ impl Wal<'_> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::revision::Revision;
+    use kuorum_wal::{EntryKind, Log, LogEntry, LogOptions, MemDisk, Metadata, SnapshotMark, Term};
+
     use super::super::spool::tests::{indexes, opened};
     use super::*;
-    use crate::log::{EntryKind, Log, LogEntry, LogOptions, MemDisk, Metadata, SnapshotMark, Term};
-    use crate::mvcc::revision::Revision;
 
     fn log() -> Log {
         let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 1 };

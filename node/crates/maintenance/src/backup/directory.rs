@@ -15,12 +15,12 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use kuorum_base::files::unsynced::Unsynced;
+use kuorum_base::files::{self, removal, room};
 use serde::{Deserialize, Serialize};
 
 use super::name::Name;
 use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetError, Upload, check_id};
-use crate::files::unsynced::Unsynced;
-use crate::files::{self, removal, room};
 
 const DATA: &str = "backup";
 const META: &str = "meta.json";
@@ -28,7 +28,7 @@ const PART: &str = ".part";
 /// The largest file of facts that is read. One has a few hundred bytes.
 const META_BYTES_MAX: u64 = 16 << 10;
 
-pub(crate) struct Directory {
+pub struct Directory {
     path: PathBuf,
 }
 
@@ -61,7 +61,7 @@ impl Facts {
 
 impl Directory {
     /// Takes a directory. It must exist when it is used.
-    pub(crate) fn new(path: &Path) -> Directory {
+    pub fn new(path: &Path) -> Directory {
         Directory { path: path.to_owned() }
     }
 
@@ -71,7 +71,7 @@ impl Directory {
     }
 
     /// The file of a whole backup.
-    pub(crate) fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
+    pub fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
         Ok(self.place(id)?.join(DATA))
     }
 
@@ -425,7 +425,7 @@ mod tests {
     #[test]
     fn a_backup_that_lost_its_facts_is_listed_as_damaged() {
         use crate::backup::name::Kind;
-        use crate::mvcc::revision::Revision;
+        use kuorum_store::mvcc::revision::Revision;
         let dir = tempfile::tempdir().unwrap();
         let id = Name { taken_ms: 1_000, revision: Revision(4), kind: Kind::Full }.to_string();
         let mut target = Directory::new(dir.path());

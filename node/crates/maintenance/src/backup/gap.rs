@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::clock::date;
-use crate::policy::backup::Existing;
+use kuorum_base::clock::date;
+use kuorum_state::policy::backup::Existing;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Gap {
+pub struct Gap {
     /// The last backup before it.
-    pub(crate) before: Existing,
+    pub before: Existing,
     /// The full backup behind it.
-    pub(crate) after: Existing,
+    pub after: Existing,
 }
 
 impl fmt::Display for Gap {

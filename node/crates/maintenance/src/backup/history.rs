@@ -4,6 +4,14 @@ use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use kuorum_base::{files, warn};
+use kuorum_config::RestoreMoment;
+use kuorum_config::age::{Content, Keys};
+use kuorum_state::policy::backup::{Existing, chain};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::Index;
+
 use super::block::{Block, UNKNOWN_REVISION};
 use super::directory::Directory;
 use super::increment::{Increment, Witness};
@@ -14,18 +22,11 @@ use super::sealed::Opened;
 use super::stream::{Sink, Source};
 use super::taking::Failure;
 use super::target::{Download, Meta, Object, Target, TargetError};
-use crate::age::{Content, Keys};
-use crate::config::RestoreMoment;
-use crate::files;
-use crate::log::Index;
-use crate::mvcc::revision::Revision;
-use crate::policy::backup::{Existing, chain};
 use crate::snapshot::{Incoming, Replay, Unfit};
-use crate::storage::StorageError;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Moment {
+pub enum Moment {
     /// The end of the newest backup.
     Newest,
     Revision(Revision),
@@ -35,10 +36,10 @@ pub(crate) enum Moment {
 
 /// A state to restore.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
-    pub(crate) moment: Moment,
+pub struct Wanted {
+    pub moment: Moment,
     /// The cluster or the history that the backups are of. `None` where it has to be clear by itself.
-    pub(crate) cluster: Option<u64>,
+    pub cluster: Option<u64>,
 }
 
 impl From<RestoreMoment> for Moment {
@@ -52,7 +53,7 @@ impl From<RestoreMoment> for Moment {
 }
 
 /// The whole backups in a target's list, sorted by id. `cluster` names a cluster or a history, and leaves out all others.
-pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
+pub fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
     let proven: BTreeSet<&str> = proofs(objects).map(|(_, base)| base).collect();
     let backup = |object: &Object| {
         let meta = &object.meta;
@@ -127,12 +128,12 @@ pub(super) fn copy(
 }
 
 /// The backups that a plugin keeps. Where it has only a part of one, that one was never finished, unless others go on from it.
-pub(crate) fn listed(objects: &[Object], cluster: Option<u64>) -> Inventory {
+pub fn listed(objects: &[Object], cluster: Option<u64>) -> Inventory {
     Inventory::new(objects, cluster, &|_| false)
 }
 
 /// Copies the backups that lead to a moment into a directory. Returns their ids. The error is a sentence.
-pub(crate) fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Result<Vec<String>, String> {
+pub fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = listed(&objects, wanted.cluster);
     let route = route_to(&inventory, wanted)?;
@@ -141,7 +142,7 @@ pub(crate) fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Resu
 }
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
-pub(crate) fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
+pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
     let mut directory = Directory::new(dir);
     let mut objects = directory.list()?;
     let ids = objects.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.clone());
@@ -157,7 +158,7 @@ pub(crate) fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, T
 ///
 /// # Errors
 /// What is wrong with a backup, or which moments there are.
-pub(crate) fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
+pub fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
     let inventory = inventory(dir, wanted.cluster).map_err(unreadable)?;
     let route = route_to(&inventory, wanted).map_err(Unfit::Backups)?;
     let last = route[route.len() - 1];
@@ -177,7 +178,7 @@ fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, Str
     }
     let (route, mut names) = (inventory.route(wanted.moment)?, inventory.names());
     if let Some(chosen) = names.remove(&route[0].history).filter(|_| !names.is_empty()) {
-        crate::warn!(
+        warn!(
             "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
             restored = format!("{chosen:x}"),
             others = names.values().map(|name| format!("{name:x}")).collect::<Vec<_>>().join(" ")
@@ -190,7 +191,7 @@ fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, Str
 ///
 /// # Errors
 /// What is wrong with it, or with those that it goes on from.
-pub(crate) fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unfit> {
+pub fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unfit> {
     let directory = Directory::new(dir);
     let existing = with_bases(&directory, id).map_err(unreadable)?;
     let route = chain(&existing, id).ok_or_else(|| Unfit::Backups(format!("a part of backup {id} is missing")))?;
@@ -251,7 +252,7 @@ fn open_route(
 ///
 /// # Errors
 /// When the directory can't be read.
-pub(crate) fn check(dir: &Path, keys: &Keys) -> Result<(Inventory, Vec<String>), Unfit> {
+pub fn check(dir: &Path, keys: &Keys) -> Result<(Inventory, Vec<String>), Unfit> {
     let (directory, inventory) = (Directory::new(dir), inventory(dir, None).map_err(unreadable)?);
     let fault = |Item { backup, fault, .. }: &Item| match fault {
         Some(fault) => Some(format!("backup {fault}")),

@@ -23,6 +23,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, TryRecvError, select};
+use kuorum_base::clock::{date, now_ms, rest, unix_ms};
+use kuorum_base::metrics;
+use kuorum_base::{error, info, warn};
+use kuorum_config::age::{FileKey, Recipient};
+use kuorum_raft::consensus;
+use kuorum_state::cluster::{Facts, MemberId, Members};
+use kuorum_state::policy::backup::{Action, Age, Ageing, Ages, Existing, Plan, Schedule, newest_full, tip};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Index;
 
 use self::verifying::Download;
 use super::collecting::Collector;
@@ -37,16 +48,6 @@ use super::standing::{Handle, Request, Taken};
 use super::taking::{Failure, Writing};
 use super::target::{Object, Stored, Target, find};
 use super::turn;
-use crate::age::{FileKey, Recipient};
-use crate::clock::{date, now_ms, rest, unix_ms};
-use crate::cluster::{Facts, MemberId, Members};
-use crate::consensus;
-use crate::log::Index;
-use crate::metrics;
-use crate::mvcc::CurrentStore;
-use crate::mvcc::revision::Revision;
-use crate::policy::backup::{Action, Age, Ageing, Ages, Existing, Plan, Schedule, newest_full, tip};
-use crate::policy::plugins::Registry;
 use crate::roster::Roster;
 use crate::snapshot::Outgoing;
 
@@ -82,24 +83,24 @@ const FULL_BYTES_PER_MS: u64 = 3_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
 
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: consensus::Handle,
-    pub(crate) members: Members,
-    pub(crate) facts: Arc<Facts>,
-    pub(crate) places: Places,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: consensus::Handle,
+    pub members: Members,
+    pub facts: Arc<Facts>,
+    pub places: Places,
     /// The public keys that backups are encrypted for.
-    pub(crate) recipients: Vec<Recipient>,
-    pub(crate) schedule: Schedule,
-    pub(crate) roster: Roster,
-    pub(crate) registry: Registry,
-    pub(crate) handle: Handle,
+    pub recipients: Vec<Recipient>,
+    pub schedule: Schedule,
+    pub roster: Roster,
+    pub registry: Registry,
+    pub handle: Handle,
     /// True if this member was just made a cluster of its own. The backups of the others may have what it does not.
-    pub(crate) is_forced_alone: bool,
+    pub is_forced_alone: bool,
     /// The start of monotonic time in this process.
-    pub(crate) started: Instant,
+    pub started: Instant,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
+    pub stop: Receiver<()>,
 }
 
 pub(super) struct Host {
@@ -153,7 +154,7 @@ impl Host {
         if parts.is_forced_alone
             && let Err(error) = notes.force()
         {
-            crate::warn!("backups can't note that this member goes on alone", error = error.to_string());
+            warn!("backups can't note that this member goes on alone", error = error.to_string());
         }
         let ageing = Ageing::from(notes.ageing_ms());
         let planner = Planner {
@@ -318,8 +319,8 @@ impl Host {
         }
         if trouble != self.parts.handle.trouble() {
             match &trouble {
-                Some(reason) => crate::error!("there is no new backup", reason = reason.as_str()),
-                None => crate::info!("backups go on"),
+                Some(reason) => error!("there is no new backup", reason = reason.as_str()),
+                None => info!("backups go on"),
             }
             self.parts.handle.set_trouble(trouble);
         }
@@ -403,7 +404,7 @@ impl Host {
                 if let Err(error) = place.target.remove(&unfinished.id) {
                     // Some places let nobody remove anything. New backups go there all the same.
                     let (id, error) = (unfinished.id.as_str(), error.to_string());
-                    crate::warn!("a backup that was interrupted stays", id = id, error = error);
+                    warn!("a backup that was interrupted stays", id = id, error = error);
                 }
                 self.objects.retain(|object| object.meta.id != unfinished.id);
                 self.notes.forget_unfinished()?;
@@ -569,7 +570,7 @@ impl Host {
                 increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
             }
             (Some(_), Some(base)) => {
-                crate::info!("changes go on from the newest backup only: a full one is taken", asked = base);
+                info!("changes go on from the newest backup only: a full one is taken", asked = base);
             }
             (None, _) | (_, None) => {}
         }
@@ -581,13 +582,7 @@ impl Host {
             self.mend_at_ms = self.now_ms().saturating_add(self.parts.schedule.increment_interval_ms);
         }
         let kind = taken.kind.as_str();
-        crate::info!(
-            "backed up",
-            kind = kind,
-            revision = taken.revision,
-            bytes = taken.bytes,
-            path = taken.location.as_str()
-        );
+        info!("backed up", kind = kind, revision = taken.revision, bytes = taken.bytes, path = taken.location.as_str());
         self.note_newest()?;
         self.notice_gaps(target)?;
         self.release()?;
@@ -611,7 +606,7 @@ impl Host {
         let witness = self.hash(revision.0);
         drop(store);
         if let Some(Err(failure)) = before.map(|before| self.increment(target, &before, witness)) {
-            crate::warn!("the backups before end early", reason = failure.to_string());
+            warn!("the backups before end early", reason = failure.to_string());
         }
         let tip = Tip { id: Name { taken_ms, revision, kind: Kind::Full }.to_string(), raft_index: index.get() };
         self.collector.collect();
@@ -631,7 +626,7 @@ impl Host {
         match self.take_run(target, base, (&run, 0), None) {
             Ok(_) => Ok(self.collector.spool.lock().release(run.end.through, run.end.through)?),
             Err(failure) if failure.is_of_spool => {
-                crate::warn!("the backups before end early", reason = failure.to_string());
+                warn!("the backups before end early", reason = failure.to_string());
                 Ok(())
             }
             Err(failure) => Err(failure),

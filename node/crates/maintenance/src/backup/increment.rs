@@ -14,16 +14,16 @@
 //! Revision 0 stands for none.
 
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 
 use std::io::{self, Read as _, Write as _};
 
 use bytes::Buf as _;
+use kuorum_store::mvcc::revision::Revision;
 
 use super::block::{self, Block};
 use super::stream::{Sink, Source};
 use super::target::Download;
-use crate::mvcc::revision::Revision;
 
 /// The beginning of `meta.format` for this file.
 pub(super) const FORMAT: &str = "kuorum-increment-1";

@@ -6,30 +6,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use kuorum_base::clock::unix_ms;
+use kuorum_state::policy::backup::{Existing, chain, chain_from, count_until};
+
 use super::gap::{self, Gap};
 use super::history::{Moment, existing, proofs};
 use super::name::{Kind, Name};
 use super::target::Object;
-use crate::clock::unix_ms;
-use crate::policy::backup::{Existing, chain, chain_from, count_until};
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
 /// A backup that a target has, or should have.
 #[derive(Clone, Debug)]
-pub(crate) struct Item {
-    pub(crate) backup: Existing,
+pub struct Item {
+    pub backup: Existing,
     /// The cluster that took it. `None` where that is not known.
-    pub(crate) cluster: Option<u64>,
+    pub cluster: Option<u64>,
     /// Its history. `None` for a backup that is lost.
-    pub(crate) history: Option<u64>,
+    pub history: Option<u64>,
     /// The reason why it can't be restored: it is lost, or one that it goes on from.
-    pub(crate) fault: Option<Fault>,
+    pub fault: Option<Fault>,
 }
 
 /// A backup that was whole once.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Fault {
+pub struct Fault {
     id: String,
     is_there: bool,
 }
@@ -64,9 +65,9 @@ impl Item {
 }
 
 /// All backups that are known of.
-pub(crate) struct Inventory {
+pub struct Inventory {
     /// The oldest first.
-    pub(crate) items: Vec<Item>,
+    pub items: Vec<Item>,
     /// Those that can be restored.
     restorable: Vec<Existing>,
 }
@@ -102,7 +103,7 @@ impl Inventory {
     }
 
     /// Takes the whole backups that a member knows of.
-    pub(crate) fn of_member(backups: Vec<Existing>) -> Inventory {
+    pub fn of_member(backups: Vec<Existing>) -> Inventory {
         Inventory::of(backups.into_iter().map(|backup| Item::whole(None, backup)).collect())
     }
 
@@ -131,7 +132,7 @@ impl Inventory {
     }
 
     /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
-    pub(crate) fn names(&self) -> BTreeMap<u64, u64> {
+    pub fn names(&self) -> BTreeMap<u64, u64> {
         let known = self.items.iter().filter_map(|item| item.history.zip(item.cluster));
         let clusters: BTreeMap<u64, u64> = known.collect();
         let is_shared = |cluster: u64| clusters.values().filter(|other| **other == cluster).count() > 1;
@@ -142,7 +143,7 @@ impl Inventory {
     }
 
     /// The revisions between backups that can't be restored.
-    pub(crate) fn gaps(&self) -> Vec<Gap> {
+    pub fn gaps(&self) -> Vec<Gap> {
         gap::gaps(&self.restorable)
     }
 
@@ -155,7 +156,7 @@ impl Inventory {
     }
 
     /// The reason why a restore of the newest backup is refused, if something is lost.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub fn trouble(&self) -> Option<String> {
         self.items.iter().any(|item| item.fault.is_some()).then(|| self.newest().err()).flatten()
     }
 
@@ -163,7 +164,7 @@ impl Inventory {
     ///
     /// # Errors
     /// A sentence that says why there are none, and what can be restored.
-    pub(crate) fn route(&self, moment: Moment) -> Result<Vec<&Existing>, String> {
+    pub fn route(&self, moment: Moment) -> Result<Vec<&Existing>, String> {
         let (place, wanted, route): (fn(&Existing) -> i64, i64, _) = match moment {
             Moment::Newest => {
                 self.check_turns()?;
@@ -245,7 +246,7 @@ impl Inventory {
     ///
     /// # Errors
     /// A sentence if it can't be restored, or if nobody can tell which it is.
-    pub(crate) fn newest(&self) -> Result<Vec<&Existing>, String> {
+    pub fn newest(&self) -> Result<Vec<&Existing>, String> {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
         let counts = |item: &&Item| {
@@ -369,9 +370,10 @@ fn check_time(newest: &Existing, now_ms: u64) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::revision::Revision;
+
     use super::super::history::tests::{name, object};
     use super::*;
-    use crate::mvcc::revision::Revision;
 
     fn inventory(objects: &[Object]) -> Inventory {
         Inventory::new(objects, None, &|_| true)

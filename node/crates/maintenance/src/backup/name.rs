@@ -4,11 +4,11 @@
 
 use std::fmt;
 
-use crate::clock::date;
-use crate::mvcc::revision::Revision;
+use kuorum_base::clock::date;
+use kuorum_store::mvcc::revision::Revision;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A snapshot in etcd's format.
     Full,
     /// The changes since another backup.
@@ -19,15 +19,15 @@ pub(crate) enum Kind {
 
 /// An id such as `20261219T182000123Z-r4711-full`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Name {
+pub struct Name {
     /// The time at which the backup ends.
-    pub(crate) taken_ms: u64,
-    pub(crate) revision: Revision,
-    pub(crate) kind: Kind,
+    pub taken_ms: u64,
+    pub revision: Revision,
+    pub kind: Kind,
 }
 
 impl Kind {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Kind::Full => "full",
             Kind::Increment => "increment",
@@ -38,7 +38,7 @@ impl Kind {
 
 impl Name {
     /// Reads an id. `None` if it is no backup's.
-    pub(crate) fn parse(id: &str) -> Option<Name> {
+    pub fn parse(id: &str) -> Option<Name> {
         let [taken, revision, kind] = <[&str; 3]>::try_from(id.split('-').collect::<Vec<_>>()).ok()?;
         let kind = [Kind::Full, Kind::Increment, Kind::Proof].into_iter().find(|known| known.as_str() == kind)?;
         let revision = Revision(revision.strip_prefix('r')?.parse().ok().filter(|revision| *revision > 0)?);

@@ -14,9 +14,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use kuorum_state::policy::backup::Existing;
+
 use super::sealed;
 use super::target::Meta;
-use crate::policy::backup::Existing;
 
 /// Members that an origin names. A format has 256 letters at most.
 const MEMBERS_MAX: usize = 9;

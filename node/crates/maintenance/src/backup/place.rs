@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use kuorum_plugin_host::Kind;
+
 use super::directory::Directory;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
-use crate::plugin::Kind;
 use crate::roster::{Readiness, Roster};
 
 /// A target, and the directory that it stands for, if any.
@@ -18,11 +19,11 @@ pub(super) struct Place {
 }
 
 /// The ways to keep backups that this member has.
-pub(crate) struct Places {
+pub struct Places {
     /// The value of `--backup-dir`.
-    pub(crate) dir: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Knows the plugin that keeps backups, if one is in force. It goes before the directory.
-    pub(crate) roster: Roster,
+    pub roster: Roster,
 }
 
 impl Places {

@@ -7,14 +7,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::clock::unix_ms;
-use crate::cluster::MemberId;
-use crate::consensus;
-use crate::mvcc::CurrentStore;
-use crate::plugin::{Kind, backups, with_cpu_ms};
-use crate::policy::backup::{Action, Ageing, Ages, Existing, Plan, Schedule, tip};
-use crate::policy::plan;
-use crate::policy::plugins::Registry;
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{info, warn};
+use kuorum_plugin_host::{Kind, backups, with_cpu_ms};
+use kuorum_raft::consensus;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::backup::{Action, Ageing, Ages, Existing, Plan, Schedule, tip};
+use kuorum_state::policy::plan;
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::CurrentStore;
+
 use crate::roster::{self, Asked, Readiness, Roster, Weight};
 
 pub(super) struct Planner {
@@ -107,14 +109,10 @@ impl Planner {
             Ok(plan) if before.is_none_or(|before| before.action != plan.action) => {
                 let (plugin, action, reason) = (asked.name.as_str(), plan.action.as_str(), plan.reason.as_str());
                 let words = if key.2 { "a plugin plans backups" } else { "a plugin in shadow would plan backups" };
-                crate::info!(words, plugin = plugin, action = action, reason = reason);
+                info!(words, plugin = plugin, action = action, reason = reason);
             }
             Err(reason) if before.is_some() || !self.answers.contains_key(&key) => {
-                crate::warn!(
-                    "a plugin does not decide about backups",
-                    plugin = asked.name.as_str(),
-                    reason = reason.as_str()
-                );
+                warn!("a plugin does not decide about backups", plugin = asked.name.as_str(), reason = reason.as_str());
             }
             Ok(_) | Err(_) => {}
         }

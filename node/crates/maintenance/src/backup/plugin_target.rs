@@ -3,14 +3,15 @@
 //! A plugin may be any program, so its word is checked where that is possible. Its receipt has to name what it was handed, and
 //! names that can't be a backup's are left out. Whether the bytes are right shows when the backup itself is read.
 
+use kuorum_plugin_host::{BackupMeta, Failure, KeptBackup, PluginDownload, PluginUpload, Prepared};
+
 use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetError, Upload, check_id};
-use crate::plugin::{BackupMeta, Failure, KeptBackup, PluginDownload, PluginUpload, Prepared};
 
 /// Letters that are kept of a text of a plugin.
 const TEXT_CHARS_MAX: usize = 256;
 
 /// A plugin that keeps backups.
-pub(crate) struct PluginTarget(Prepared);
+pub struct PluginTarget(Prepared);
 
 struct Writing {
     plugin: Named,
@@ -44,7 +45,7 @@ impl Named {
 }
 
 impl PluginTarget {
-    pub(crate) fn new(prepared: Prepared) -> PluginTarget {
+    pub fn new(prepared: Prepared) -> PluginTarget {
         PluginTarget(prepared)
     }
 
@@ -143,3 +144,6 @@ impl Download for Reading {
         self.download.read(max).map_err(|failure| self.plugin.error(&failure))
     }
 }
+
+#[cfg(test)]
+mod tests;

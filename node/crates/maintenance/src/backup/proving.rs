@@ -8,22 +8,22 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use kuorum_base::clock::rest;
+use kuorum_base::files::{removal, room};
+use kuorum_state::policy::backup::Schedule;
 use rustix::process::Signal;
 use serde::Deserialize;
 
 use super::increment::Witness;
 use super::taking::Failure;
-use crate::clock::rest;
-use crate::files::{removal, room};
 use crate::maintenance::clock::DISK_RESERVE_BYTES;
-use crate::policy::backup::Schedule;
 
 /// The path of the running program. It works even after the file was replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// The nice value of the process, added to that of this thread.
 const NICER_BY: i32 = 15;
 /// The hidden flag of a process that a member has started. Its value is the backup to restore.
-pub(crate) const CHILD_FLAG: &str = "--for-member";
+pub const CHILD_FLAG: &str = "--for-member";
 
 /// The output of `kuorum backup verify`, as far as it is needed.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
@@ -72,7 +72,7 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
 
 /// Prepares a process that a member has started: others go first, and it ends with the member. To be called by the thread that
 /// does the work.
-pub(crate) fn prepare_child() -> io::Result<()> {
+pub fn prepare_child() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::nice(NICER_BY)?;
     rest::begin();

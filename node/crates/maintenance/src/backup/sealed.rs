@@ -3,10 +3,10 @@
 //! A member needs public keys alone, and can't read what it wrote for long: it keeps the keys of the current chain in memory,
 //! for the proof, and they are gone when the chain or the process ends.
 
+use kuorum_config::age::{Content, FileKey, Recipient, Sealer};
 use sha2::{Digest as _, Sha256};
 
 use super::target::{Download, Stored, TargetError, Upload};
-use crate::age::{Content, FileKey, Recipient, Sealer};
 
 /// Stands at the end of the format of an encrypted backup.
 pub(super) const SUFFIX: &str = ".age";

@@ -18,18 +18,18 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kuorum_base::files::unsynced::Unsynced;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Index;
 
 use super::block::{self, Block, UNKNOWN_REVISION};
-use crate::files::unsynced::Unsynced;
-use crate::log::Index;
-use crate::mvcc::revision::Revision;
 
 /// The size at which the next file is begun.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
 pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
-/// The file of [`crate::log::Refused`]. A build that does not keep it up takes it for a torn segment, and removes it.
+/// The file of [`kuorum_wal::Refused`]. A build that does not keep it up takes it for a torn segment, and removes it.
 pub(super) const REFUSED: &str = "refused.spool";
 
 pub(super) struct Spool {

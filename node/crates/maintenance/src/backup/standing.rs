@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
+use kuorum_base::clock::now_ms;
+use kuorum_base::metrics;
+use kuorum_state::policy::backup::Existing;
 use parking_lot::Mutex;
 
 use super::name::Kind;
-use crate::clock::now_ms;
-use crate::metrics;
-use crate::policy::backup::Existing;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
@@ -20,32 +20,32 @@ const STEP_MS_MAX: u64 = 7_200_000;
 const BUSY_MS: u64 = 1_000;
 
 /// A function to call once the backups were listed anew.
-pub(crate) type Listed = Box<dyn FnOnce() + Send>;
+pub type Listed = Box<dyn FnOnce() + Send>;
 
 /// An operator's request for a backup.
-pub(crate) struct Request {
+pub struct Request {
     /// True for a full backup, even where an increment would do.
-    pub(crate) is_full: bool,
+    pub is_full: bool,
     /// True if backups that the target has lost are to be reported no more.
-    pub(crate) accepts_loss: bool,
+    pub accepts_loss: bool,
     /// Called with the outcome. An error is one sentence.
-    pub(crate) done: Box<dyn FnOnce(Result<Taken, String>) + Send>,
+    pub done: Box<dyn FnOnce(Result<Taken, String>) + Send>,
 }
 
 /// A backup that was just taken.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Taken {
-    pub(crate) id: String,
-    pub(crate) kind: Kind,
-    pub(crate) revision: i64,
-    pub(crate) bytes: u64,
+pub struct Taken {
+    pub id: String,
+    pub kind: Kind,
+    pub revision: i64,
+    pub bytes: u64,
     /// A path or a URL, for people.
-    pub(crate) location: String,
+    pub location: String,
 }
 
 /// The way to the backup thread. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub struct Handle {
     requests: Sender<Request>,
     pub(super) to_serve: Receiver<Request>,
     lists: Sender<Listed>,
@@ -58,15 +58,15 @@ pub(crate) struct Handle {
 
 /// The last known state.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Seen {
+pub struct Seen {
     /// The whole backups, the oldest first.
-    pub(crate) backups: Vec<Existing>,
+    pub backups: Vec<Existing>,
     /// The reason why there is no backup that should be there.
-    pub(crate) trouble: Option<String>,
+    pub trouble: Option<String>,
     /// A sentence about backups that the target has lost.
-    pub(crate) loss: Option<String>,
+    pub loss: Option<String>,
     /// Bytes that the backup under way has written. `None` while there is none.
-    pub(crate) under_way_bytes: Option<u64>,
+    pub under_way_bytes: Option<u64>,
     /// The time at which the backup thread began its current step. It may wait for a disk that never answers, so others have to
     /// see that.
     step_began_ms: Option<u64>,
@@ -83,14 +83,14 @@ impl Seen {
 }
 
 impl Handle {
-    pub(crate) fn new(started: Instant) -> Handle {
+    pub fn new(started: Instant) -> Handle {
         let (requests, to_serve) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, to_list) = crossbeam_channel::bounded(REQUESTS_MAX);
         Handle { requests, to_serve, lists, to_list, seen: Arc::default(), started }
     }
 
     /// Asks for a new look at the target. Drops `listed` if the backup thread is busy.
-    pub(crate) fn list_anew(&self, listed: Listed) {
+    pub fn list_anew(&self, listed: Listed) {
         let began_ms = self.seen.lock().step_began_ms;
         if began_ms.is_none_or(|began_ms| now_ms(self.started).saturating_sub(began_ms) < BUSY_MS) {
             // Too many wait: the caller makes do with the last list.
@@ -99,19 +99,19 @@ impl Handle {
     }
 
     /// Asks for a backup. Gives the request back if too many wait.
-    pub(crate) fn request(&self, request: Request) -> Result<(), Request> {
+    pub fn request(&self, request: Request) -> Result<(), Request> {
         self.requests.try_send(request).map_err(|refused| match refused {
             TrySendError::Full(request) | TrySendError::Disconnected(request) => request,
         })
     }
 
-    pub(crate) fn seen(&self) -> Seen {
+    pub fn seen(&self) -> Seen {
         let seen = self.seen.lock();
         Seen { trouble: seen.trouble(now_ms(self.started)), ..seen.clone() }
     }
 
     /// The reason why there is no backup that should be there.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub fn trouble(&self) -> Option<String> {
         self.seen.lock().trouble(now_ms(self.started))
     }
 

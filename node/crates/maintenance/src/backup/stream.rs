@@ -2,10 +2,10 @@
 
 use std::io::{self, Read, Write};
 
+use kuorum_base::clock::rest;
 use sha2::{Digest as _, Sha256};
 
 use super::target::{Download, Stored, TargetError, Upload};
-use crate::clock::rest;
 
 /// Bytes handed to a target at a time.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -3,6 +3,9 @@
 use std::fmt;
 use std::io::{self, Write as _};
 
+use kuorum_config::age::{FileKey, Recipient};
+use kuorum_store::storage::StorageError;
+
 use super::increment::{self, Head};
 use super::notes::Tip;
 use super::origin::Origin;
@@ -10,9 +13,7 @@ use super::sealed::{self, Sealed};
 use super::spool::Run;
 use super::stream::{Sink, target_error};
 use super::target::{Meta, Object, Stored, Target, TargetError, Upload};
-use crate::age::{FileKey, Recipient};
 use crate::snapshot::{self, Outgoing};
-use crate::storage::StorageError;
 
 /// The beginning of `meta.format` for a full backup.
 const SNAPSHOT_FORMAT: &str = "etcd-snapshot";

@@ -13,7 +13,7 @@ pub(crate) const ID_BYTES_MAX: usize = 128;
 pub(super) const LISTED_MAX: usize = 250_000;
 
 /// A place for backups.
-pub(crate) trait Target: Send {
+pub trait Target: Send {
     /// Begins a backup. It counts as whole only after [`Upload::finish`].
     fn begin(&mut self, meta: &Meta) -> Result<Box<dyn Upload + '_>, TargetError>;
 
@@ -27,7 +27,7 @@ pub(crate) trait Target: Send {
 }
 
 /// A backup on its way to the target.
-pub(crate) trait Upload {
+pub trait Upload {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError>;
 
     /// Makes the backup whole. It is durable when this returns. `sha256` is the hash of all that was written.
@@ -38,42 +38,42 @@ pub(crate) trait Upload {
 }
 
 /// A backup on its way back.
-pub(crate) trait Download {
+pub trait Download {
     /// Returns the next bytes, `max` at most. Empty at the end.
     fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError>;
 }
 
 /// The facts that a target keeps beside a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Meta {
+pub struct Meta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
-    pub(crate) id: String,
+    pub id: String,
     /// The backup that this one goes on from. `None` for a full one.
-    pub(crate) base: Option<String>,
-    pub(crate) revision: i64,
+    pub base: Option<String>,
+    pub revision: i64,
     /// The last log entry in it.
-    pub(crate) raft_index: u64,
-    pub(crate) cluster: u64,
+    pub raft_index: u64,
+    pub cluster: u64,
     /// The expected size. The true one may differ a little.
-    pub(crate) size_hint_bytes: u64,
-    pub(crate) format: String,
+    pub size_hint_bytes: u64,
+    pub format: String,
 }
 
 /// A backup in a target's list.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Object {
+pub struct Object {
     /// Only the id is sure for a backup that was never finished.
-    pub(crate) meta: Meta,
-    pub(crate) bytes: u64,
+    pub meta: Meta,
+    pub bytes: u64,
     pub(crate) is_complete: bool,
 }
 
 /// A backup that was finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Stored {
-    pub(crate) bytes: u64,
+pub struct Stored {
+    pub bytes: u64,
     /// A path or a URL, for people.
-    pub(crate) location: String,
+    pub location: String,
 }
 
 /// Finds a backup in a list that is sorted by id.
@@ -83,7 +83,7 @@ pub(super) fn find<'a>(objects: &'a [Object], id: &str) -> Option<&'a Object> {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum TargetError {
+pub enum TargetError {
     /// The same call may work later.
     Transient {
         text: String,

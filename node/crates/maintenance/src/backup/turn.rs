@@ -14,7 +14,7 @@
 //!
 //! So the next member takes over where one is down. It goes on from the other's last backup, because all collect the entries.
 
-use crate::cluster::MemberId;
+use kuorum_state::cluster::MemberId;
 
 /// The time that a member gets before the next one takes over, beside that which the backup takes.
 const TURN_MS: u64 = 30_000;

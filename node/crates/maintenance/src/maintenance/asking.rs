@@ -19,16 +19,17 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use kuorum_base::clock::{now_ms, rest};
+use kuorum_base::warn;
+use kuorum_plugin_host::{Ctx, Failure, Kind, Prepared, with_cpu_ms};
+use kuorum_raft::consensus::Handle;
+use kuorum_raft::consensus::handle::RaftStatus;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::plan::{self, StandIn};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_wal::Term;
 
-use crate::clock::{now_ms, rest};
-use crate::cluster::MemberId;
-use crate::consensus::Handle;
-use crate::consensus::handle::RaftStatus;
-use crate::log::Term;
-use crate::mvcc::CurrentStore;
-use crate::plugin::{Ctx, Failure, Kind, Prepared, with_cpu_ms};
-use crate::policy::plan::{self, StandIn};
-use crate::policy::plugins::Registry;
 use crate::roster::{self, Asked, Readiness, Roster, Weight};
 
 /// How often a thread checks which plugins are due. It equals the shortest pause that a plugin may choose.
@@ -204,7 +205,7 @@ impl<S: Subject> Asking<S> {
     fn log_reason(&mut self, plugin: &str, why: &str) -> bool {
         let is_news = self.said.is_news(self.now_ms(), plugin, why);
         if is_news {
-            crate::warn!("a plugin does not decide", kind = S::KIND.as_str(), plugin = plugin, reason = why);
+            warn!("a plugin does not decide", kind = S::KIND.as_str(), plugin = plugin, reason = why);
         }
         is_news
     }

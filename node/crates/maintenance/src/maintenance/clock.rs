@@ -7,26 +7,26 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
+use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::files::room;
+use kuorum_base::{error, fatal, info, metrics, warn};
+use kuorum_plugin_host::Kind;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::admission::space::{Room, Sizes};
+use kuorum_state::auth::Author;
+use kuorum_state::auth::token::Tokens;
+use kuorum_state::cluster::{Members, VersionChange};
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::compaction::Schedule;
+use kuorum_state::policy::plan::{Pace, StandIn};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_state::policy::timeline::{Marker, Timeline};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, Store};
+use kuorum_wal::Index;
 
-use crate::admission::Gate;
-use crate::admission::space::{Room, Sizes};
-use crate::auth::Author;
-use crate::auth::token::Tokens;
-use crate::clock::{now_ms, unix_ms};
-use crate::cluster::{Members, VersionChange};
-use crate::consensus::Handle;
-use crate::files::room;
-use crate::lease::Leases;
-use crate::log::Index;
-use crate::metrics;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{CurrentStore, Store};
-use crate::plugin::Kind;
-use crate::policy::compaction::Schedule;
-use crate::policy::plan::{Pace, StandIn};
-use crate::policy::plugins::Registry;
-use crate::policy::timeline::{Marker, Timeline};
 use crate::roster::Roster;
 
 /// How often the thread looks. A lease ends at most this much too late, a twentieth of the shortest TTL.
@@ -63,32 +63,32 @@ const PACE_LOOK_MS: u64 = 1_000;
 const SLICE_MS: u64 = metrics::SLICE.as_millis() as u64;
 
 /// Everything the clock thread works with.
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: Handle,
-    pub(crate) gate: Gate,
-    pub(crate) leases: Leases,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: Handle,
+    pub gate: Gate,
+    pub leases: Leases,
     /// The tokens of users who have logged in. `None` where members keep no tokens.
-    pub(crate) tokens: Option<Tokens>,
-    pub(crate) sizes: Sizes,
-    pub(crate) schedule: Schedule,
+    pub tokens: Option<Tokens>,
+    pub sizes: Sizes,
+    pub schedule: Schedule,
     /// Tells whether a plugin of compaction is enforced. Then `schedule` applies only while `stand_in` says so.
-    pub(crate) roster: Roster,
-    pub(crate) stand_in: StandIn,
-    pub(crate) registry: Registry,
-    pub(crate) members: Members,
+    pub roster: Roster,
+    pub stand_in: StandIn,
+    pub registry: Registry,
+    pub members: Members,
     /// The directories of the store and of the log, which may lie on different disks.
-    pub(crate) dirs: [PathBuf; 2],
+    pub dirs: [PathBuf; 2],
     /// Told when the disk is nearly full.
-    pub(crate) room: Room,
+    pub room: Room,
     /// The start of monotonic time in this process.
-    pub(crate) started: Instant,
+    pub started: Instant,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
+    pub stop: Receiver<()>,
 }
 
 /// Starts the thread. It ends when the stop channel closes.
-pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     // Before the first request: the disk may be full already.
     parts.watch_disk();
     std::thread::Builder::new().name("clock".into()).spawn(move || {
@@ -197,7 +197,7 @@ impl ClockThread {
         let now_ms = now_ms(self.parts.started);
         let waited_ms = now_ms - std::mem::replace(&mut self.looked_ms, now_ms);
         if waited_ms > STOOD_STILL_MS {
-            crate::warn!("this process stood still, and leases last longer by that", "for-ms" = waited_ms);
+            warn!("this process stood still, and leases last longer by that", "for-ms" = waited_ms);
             self.parts.leases.extend(waited_ms);
             self.applying.since_ms = now_ms;
             self.commit.since_ms = (self.commit.since_ms + waited_ms).min(now_ms);
@@ -238,12 +238,12 @@ impl ClockThread {
             self.parts.schedule.put_off();
             return;
         }
-        crate::info!("starting auto compaction", revision = revision.0);
+        info!("starting auto compaction", revision = revision.0);
         let compact = self.parts.gate.compact(CompactionRequest { revision: revision.0, physical: false });
         self.compacting = Some((revision, now_ms + COMPACTION_PATIENCE_MS));
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
             self.parts.schedule.put_off();
-            crate::warn!("auto compaction is put off", revision = revision.0, error = refusal.to_string());
+            warn!("auto compaction is put off", revision = revision.0, error = refusal.to_string());
         }
     }
 
@@ -267,10 +267,10 @@ impl ClockThread {
         match progress {
             Progress::Good => {}
             Progress::Stuck => {
-                crate::error!("a commit of the store is stuck", sequence = sequence, "waited-ms" = waited_ms);
+                error!("a commit of the store is stuck", sequence = sequence, "waited-ms" = waited_ms);
                 self.disk_answers = ask_disk(&self.parts.dirs[0]);
             }
-            Progress::Hopeless => crate::fatal!(
+            Progress::Hopeless => fatal!(
                 "a commit of the store hangs and the member stops: look for errors of the disk, then start it again; \
                  what was acknowledged is in the log",
                 sequence = sequence,
@@ -388,7 +388,7 @@ fn ask_disk(dir: &Path) -> Arc<AtomicBool> {
 
 /// Proposes to revoke leases that have run out, if this member leads. A new leader first applies everything that earlier
 /// leaders committed, since a renewal may be among it.
-pub(crate) fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u64) {
+pub fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u64) {
     let status = consensus.status();
     if !status.is_settled {
         return;
@@ -398,13 +398,13 @@ pub(crate) fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, no
         let revoke = gate.lease_revoke(LeaseRevokeRequest { id: id.0 }).map(|command| command.by(Author::cluster()));
         // Refused under overload: the lease is given out again for revocation.
         if let Err(refusal) = revoke.and_then(|command| consensus.propose_in_term(command, status.term)) {
-            crate::warn!("an expired lease is not revoked yet", id = id.0, error = refusal.to_string());
+            warn!("an expired lease is not revoked yet", id = id.0, error = refusal.to_string());
         }
     }
 }
 
 /// Proposes to note the remaining time of long leases, so that the next leader knows it.
-pub(crate) fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64) {
+pub fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64) {
     let status = consensus.status();
     if !status.is_settled {
         return;
@@ -418,7 +418,7 @@ pub(crate) fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64
 
 /// Proposes a mark of the timeline when one is due, if this member leads. `now_ms` is the process' clock, `unix_ms` the
 /// time of day.
-pub(crate) fn mark_time(
+pub fn mark_time(
     consensus: &Handle,
     timeline: &Timeline,
     marker: &mut Marker,
@@ -439,14 +439,15 @@ pub(crate) fn mark_time(
 mod tests {
     use std::sync::Arc;
 
+    use kuorum_base::inbox::Inbox;
+    use kuorum_raft::consensus::driver::Standing;
+    use kuorum_raft::consensus::handle::Shared;
+    use kuorum_state::admission::Limits;
+    use kuorum_state::cluster::MemberId;
+    use kuorum_state::lease::LeaseId;
+    use kuorum_wal::{Index, Term};
+
     use super::*;
-    use crate::admission::Limits;
-    use crate::cluster::MemberId;
-    use crate::consensus::driver::Standing;
-    use crate::consensus::handle::Shared;
-    use crate::inbox::Inbox;
-    use crate::lease::LeaseId;
-    use crate::log::{Index, Term};
 
     #[test]
     fn a_new_leader_starts_no_lease_before_it_has_applied_what_others_committed() {

@@ -13,15 +13,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crossbeam_channel::{never, select, tick};
+use kuorum_base::clock::rest;
+use kuorum_base::{error, info, warn};
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
-
-use crate::admission::Gate;
-use crate::alarm::Alarms;
-use crate::clock::rest;
-use crate::cluster::MemberId;
-use crate::consensus::Handle;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{CurrentStore, ReadError};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::cluster::MemberId;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, ReadError};
 
 /// The member id of an alarm when nobody knows which member is wrong.
 const NOBODY: MemberId = MemberId(0);
@@ -30,7 +30,7 @@ const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A member's answer to a question about its data.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Told {
+pub enum Told {
     /// The hash, and the compacted revision that it goes with.
     Hash { hash: u32, compacted: i64 },
     /// The member can't read its own data.
@@ -41,7 +41,7 @@ pub(crate) enum Told {
 
 /// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Finding {
+pub enum Finding {
     /// All hashes are equal. `all` says whether every member could be compared.
     Agree { all: bool },
     /// These are wrong, sorted.
@@ -51,7 +51,7 @@ pub(crate) enum Finding {
 }
 
 /// Finds out who is wrong among all members of a cluster.
-pub(crate) fn judge(told: &[(MemberId, Told)]) -> Finding {
+pub fn judge(told: &[(MemberId, Told)]) -> Finding {
     let quorum = told.len() / 2 + 1;
     let mut wrong: Vec<MemberId> = Vec::new();
     // Hashes can be compared only where the compacted revision is the same.
@@ -82,7 +82,7 @@ pub(crate) fn judge(told: &[(MemberId, Told)]) -> Finding {
 fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> {
     for (member, told) in &mut told {
         if let Told::Damaged(damage) = told {
-            crate::error!("a member can't read its data", "member-id" = member.to_string(), error = damage.as_str());
+            error!("a member can't read its data", "member-id" = member.to_string(), error = damage.as_str());
             *told = Told::Nothing;
         }
     }
@@ -91,27 +91,27 @@ fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> 
 
 /// Asks the other members.
 // A seam: over the network they are asked by `server`, in tests by nobody.
-pub(crate) trait Others: Send {
+pub trait Others: Send {
     /// Asks every other member for the hash of its data up to a revision.
     fn ask(&self, revision: Revision) -> Vec<(MemberId, Told)>;
 }
 
 /// Everything the thread works with.
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: Handle,
-    pub(crate) alarms: Alarms,
-    pub(crate) gate: Gate,
-    pub(crate) member: MemberId,
-    pub(crate) others: Box<dyn Others>,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: Handle,
+    pub alarms: Alarms,
+    pub gate: Gate,
+    pub member: MemberId,
+    pub others: Box<dyn Others>,
     /// How often the hashes that compactions left are compared; `None` for never (etcd: --compact-hash-check-time).
-    pub(crate) compactions_every: Option<Duration>,
+    pub compactions_every: Option<Duration>,
     /// How often everything is compared; `None` for never (etcd: --corrupt-check-time).
-    pub(crate) all_every: Option<Duration>,
+    pub all_every: Option<Duration>,
 }
 
 /// Starts the thread, which runs for as long as the process does.
-pub(crate) fn start(parts: Parts) -> std::io::Result<()> {
+pub fn start(parts: Parts) -> std::io::Result<()> {
     let comparison = Comparison { parts, checked: Revision(0) };
     std::thread::Builder::new().name("compare".into()).spawn(move || comparison.run()).map(|_| ())
 }
@@ -157,7 +157,7 @@ impl Comparison {
                 }
                 Finding::Agree { all: false } => {}
                 finding @ (Finding::Wrong(_) | Finding::Unclear) => {
-                    crate::error!(
+                    error!(
                         "Detected compaction hash mismatch",
                         revision = revision.0,
                         verdict = format!("{finding:?}"),
@@ -169,7 +169,7 @@ impl Comparison {
             }
         }
         if compared > 0 {
-            crate::info!("finished compaction hash check", "number-of-hashes-checked" = compared);
+            info!("finished compaction hash check", "number-of-hashes-checked" = compared);
         }
     }
 
@@ -177,12 +177,12 @@ impl Comparison {
     fn compare_all(&self) {
         let first = self.look();
         if let Finding::Agree { all } = first {
-            crate::info!("finished peer corruption check", "all-members-compared" = all);
+            info!("finished peer corruption check", "all-members-compared" = all);
             return;
         }
         let second = self.look();
         if first != second {
-            crate::warn!(
+            warn!(
                 "two looks at the members' data differ; nobody is accused",
                 first = format!("{first:?}"),
                 second = format!("{second:?}")
@@ -194,7 +194,7 @@ impl Comparison {
         if wrong.contains(&self.parts.member)
             && let Err(refusal) = self.parts.consensus.transfer_and_wait(None, HAND_OVER_PATIENCE)
         {
-            crate::warn!("this member's data is wrong, and it still leads", error = refusal.to_string());
+            warn!("this member's data is wrong, and it still leads", error = refusal.to_string());
         }
     }
 
@@ -216,9 +216,9 @@ impl Comparison {
             return;
         }
         if member == NOBODY {
-            crate::error!("members hold different data, and no majority agrees: every member may be the wrong one");
+            error!("members hold different data, and no majority agrees: every member may be the wrong one");
         } else {
-            crate::error!(
+            error!(
                 "a member's data differs from the others': stop it and run `kuorum member rebuild` with its flags",
                 "member-id" = member.to_string()
             );
@@ -232,13 +232,13 @@ impl Comparison {
         // Refused or lost: the next look finds the same.
         let raised = self.parts.gate.alarm(request).and_then(|alarm| self.parts.consensus.propose_in_term(alarm, term));
         if let Err(refusal) = raised {
-            crate::warn!("the alarm is not raised yet", error = refusal.to_string());
+            warn!("the alarm is not raised yet", error = refusal.to_string());
         }
     }
 }
 
 /// The answer of a member that can't take its own hash.
-pub(crate) fn told_of(error: &ReadError) -> Told {
+pub fn told_of(error: &ReadError) -> Told {
     match error {
         ReadError::Storage(error) if error.is_damage() => Told::Damaged(error.to_string()),
         ReadError::Storage(_) | ReadError::Refused(_) | ReadError::Large | ReadError::TooLarge => Told::Nothing,

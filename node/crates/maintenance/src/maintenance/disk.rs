@@ -4,19 +4,19 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, never, select};
+use kuorum_base::clock::rest;
+use kuorum_base::{error, info, metrics, warn};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::admission::space::Sizes;
+use kuorum_state::apply::Compactions;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::storage::StorageError;
 use tokio::sync::watch;
 
-use crate::admission::Gate;
-use crate::admission::space::Sizes;
-use crate::apply::Compactions;
-use crate::clock::rest;
-use crate::consensus::Handle;
 use crate::maintenance::{Job, keeping};
-use crate::metrics;
-use crate::mvcc::CurrentStore;
-use crate::mvcc::revision::Revision;
-use crate::refusal::Refusal;
-use crate::storage::StorageError;
 
 /// How long a compaction waits for reads of the history that it removes, and how often it looks. A read that takes longer
 /// ends with an error.
@@ -30,25 +30,25 @@ const ROOM_LOOK: Duration = Duration::from_secs(1);
 const SUPERFLUOUS_DIVISOR: u64 = 16;
 
 /// Everything the disk thread works with.
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) sizes: Sizes,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub sizes: Sizes,
     /// Knows the quota.
-    pub(crate) gate: Gate,
-    pub(crate) consensus: Handle,
-    pub(crate) jobs: Receiver<Job>,
-    pub(crate) compactions: Compactions,
+    pub gate: Gate,
+    pub consensus: Handle,
+    pub jobs: Receiver<Job>,
+    pub compactions: Compactions,
     /// Requests of the raft thread to make the store durable, so that the log's head can go.
-    pub(crate) durability: Receiver<()>,
+    pub durability: Receiver<()>,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
-    pub(crate) compacted: watch::Sender<i64>,
+    pub stop: Receiver<()>,
+    pub compacted: watch::Sender<i64>,
     /// Pause between two batches of a compaction (etcd: --compaction-sleep-interval).
-    pub(crate) compaction_pause: Duration,
+    pub compaction_pause: Duration,
 }
 
 /// Starts the disk thread, which starts the keeping thread. Both end when the stop channel closes, the disk thread last.
-pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let keeping = keeping::start(keeping::Parts {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
@@ -115,7 +115,7 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
             if let Ok(since_1970) = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
                 mvcc.compaction_last_seconds.set(since_1970.as_secs_f64());
             }
-            crate::info!(
+            info!(
                 "finished scheduled compaction",
                 "compact-revision" = to.0,
                 "removed-rows" = done.rows_removed,
@@ -134,11 +134,11 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
         }
         Err(error @ StorageError::NoRoom { .. }) => {
             if before.is_none() {
-                crate::warn!("a compaction waits for room on the disk", error = error.to_string());
+                warn!("a compaction waits for room on the disk", error = error.to_string());
             }
             return Some(to);
         }
-        Err(error) => crate::error!("compaction failed; it is taken up again at the next", error = error.to_string()),
+        Err(error) => error!("compaction failed; it is taken up again at the next", error = error.to_string()),
     }
     None
 }
@@ -177,7 +177,7 @@ fn defragment(parts: &Parts) -> Result<(), Refusal> {
             let after = parts.store.get().sizes().allocated_bytes;
             // The quota has the room before the operator hears of it.
             parts.sizes.set_allocated_bytes(after);
-            crate::info!(
+            info!(
                 "finished defragmenting",
                 "bytes-before" = before,
                 "bytes-after" = after,
@@ -186,7 +186,7 @@ fn defragment(parts: &Parts) -> Result<(), Refusal> {
             Ok(())
         }
         Err(error) => {
-            crate::error!("defragmenting failed", error = error.to_string());
+            error!("defragmenting failed", error = error.to_string());
             Err(Refusal::Internal(error.to_string()))
         }
     }

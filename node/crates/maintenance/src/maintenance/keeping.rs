@@ -8,11 +8,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, select, tick};
-
-use crate::consensus::Handle;
-use crate::log::Index;
-use crate::mvcc::CurrentStore;
-use crate::mvcc::revision::Revision;
+use kuorum_base::{fatal, warn};
+use kuorum_raft::consensus::Handle;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Index;
 
 /// How often the store is made durable. After a crash of the machine the next start replays the log from the last time on.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
@@ -93,17 +93,14 @@ fn run(parts: &Parts) {
 /// Makes the store durable. Returns the last entry of the log that is surely in it. `None` if the disk has no room.
 fn persist_store(parts: &Parts) -> Option<Index> {
     if let Err(error) = parts.store.get().check_room(ROOM_BYTES) {
-        crate::warn!("the store is made durable when there is room on the disk", error = error.to_string());
+        warn!("the store is made durable when there is room on the disk", error = error.to_string());
         return None;
     }
     // Looked up first: what is applied while the store syncs may or may not be covered.
     let applied = parts.consensus.status().applied;
     if let Err(error) = parts.store.get().persist() {
         // The engine takes no write any more after this. What was acknowledged is in the log; a restart replays it.
-        crate::fatal!(
-            "the store can't be made durable; the member stops so that nothing is lost",
-            error = error.to_string()
-        );
+        fatal!("the store can't be made durable; the member stops so that nothing is lost", error = error.to_string());
     }
     Some(applied)
 }
@@ -112,7 +109,7 @@ fn persist_store(parts: &Parts) -> Option<Index> {
 fn dump_index(store: &CurrentStore) -> bool {
     let dumped = store.get().dump_index();
     if let Err(error) = &dumped {
-        crate::warn!("the key index can't be dumped; the next start reads the whole store", error = error.to_string());
+        warn!("the key index can't be dumped; the next start reads the whole store", error = error.to_string());
     }
     dumped.is_ok()
 }

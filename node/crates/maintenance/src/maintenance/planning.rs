@@ -9,31 +9,31 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
+use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::{info, metrics, warn};
+use kuorum_plugin_host::{Ctx, Failure, Input, Kind, LastRun, Mark, MemberSpace, Plan, Planned, Prepared};
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::policy::plan::{self, Rails, StandIn, Within};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_state::policy::timeline;
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, Store};
+use kuorum_wal::Term;
 
 use super::Upkeep;
 use super::asking::{self, Said, Subject};
-use crate::admission::Gate;
-use crate::clock::{now_ms, unix_ms};
-use crate::cluster::{MemberId, Members};
-use crate::consensus::Handle;
-use crate::log::Term;
-use crate::metrics;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{CurrentStore, Store};
-use crate::plugin::{Ctx, Failure, Input, Kind, LastRun, Mark, MemberSpace, Plan, Planned, Prepared};
-use crate::policy::plan::{self, Rails, StandIn, Within};
-use crate::policy::plugins::Registry;
-use crate::policy::timeline;
-use crate::refusal::Refusal;
 use crate::roster::{Asked, Roster, Weight};
 
 /// A member is not defragmented if less than one part in so many of its store is free.
 const FREE_PART_MIN: u64 = 20;
 
 /// Requests of the leader to the members, itself among them.
-pub(crate) trait Neighbours: Send {
+pub trait Neighbours: Send {
     /// Asks members how full and how busy they are. Those that don't answer in time are left out.
     fn spaces(&self, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)>;
 
@@ -41,25 +41,25 @@ pub(crate) trait Neighbours: Send {
     fn defragment(&self, member: MemberId) -> Result<(), Refusal>;
 }
 
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: Handle,
-    pub(crate) gate: Gate,
-    pub(crate) member: MemberId,
-    pub(crate) members: Members,
-    pub(crate) registry: Registry,
-    pub(crate) roster: Roster,
-    pub(crate) upkeep: Upkeep,
-    pub(crate) neighbours: Box<dyn Neighbours>,
-    pub(crate) stand_in: StandIn,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: Handle,
+    pub gate: Gate,
+    pub member: MemberId,
+    pub members: Members,
+    pub registry: Registry,
+    pub roster: Roster,
+    pub upkeep: Upkeep,
+    pub neighbours: Box<dyn Neighbours>,
+    pub stand_in: StandIn,
     /// The start of monotonic time in this process.
-    pub(crate) started: Instant,
+    pub started: Instant,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
+    pub stop: Receiver<()>,
 }
 
 /// Starts the thread. It ends when the stop channel closes, after the call under way.
-pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let asking = asking::Parts {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
@@ -179,7 +179,7 @@ impl Planning {
         if !is_news || !prepared.may_log() {
             return;
         }
-        crate::info!(
+        info!(
             if is_enforced { "a plugin plans" } else { "a plugin in shadow would plan" },
             plugin = asked.name.as_str(),
             revision = asked.revision,
@@ -269,7 +269,7 @@ impl Planning {
         let request = CompactionRequest { revision: to.0, physical: false };
         let command = self.parts.gate.compact(request);
         if let Err(refusal) = command.and_then(|command| self.parts.consensus.propose_in_term(command, term)) {
-            crate::warn!("a planned compaction is put off", revision = to.0, error = refusal.to_string());
+            warn!("a planned compaction is put off", revision = to.0, error = refusal.to_string());
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
@@ -300,7 +300,7 @@ impl Planning {
         // The plugin may name the same members each second, for as long as the pause lasts.
         if self.said.is_news(begun_ms, &format!("members of {}", asked.name), &format!("{:?}", round.skipped)) {
             for (member, why) in round.skipped {
-                crate::info!("a member is not defragmented", member = member.to_string(), reason = why);
+                info!("a member is not defragmented", member = member.to_string(), reason = why);
             }
         }
         let leads = || {
@@ -349,7 +349,7 @@ fn defragment_round(
         return (done, failed);
     }
     if let Some((busy, _)) = neighbours.spaces(all).into_iter().find(|(_, space)| space.is_defragmenting) {
-        crate::info!("no member is defragmented while another one is", member = busy.to_string());
+        info!("no member is defragmented while another one is", member = busy.to_string());
         return (done, failed);
     }
     for member in members {
@@ -361,7 +361,7 @@ fn defragment_round(
             continue;
         };
         failed += 1;
-        crate::warn!("a member was not defragmented", member = member.to_string(), error = refusal.to_string());
+        warn!("a member was not defragmented", member = member.to_string(), error = refusal.to_string());
         if !matches!(refusal, Refusal::TooManyRequests | Refusal::Internal(_)) {
             break;
         }

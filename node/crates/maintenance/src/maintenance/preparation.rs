@@ -13,19 +13,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, after, never, select};
+use kuorum_base::{debug, info, warn};
+use kuorum_plugin_host::{AskedLimits, Compiler, Host, KvReader, Outside, PluginSource, Prepared, Scope, Urgency};
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::apply::plugin as rows;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::policy::plugins::{FAILURE_BYTES_MAX, Registry, TrustedKeys};
+use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::{CurrentStore, Store};
+use kuorum_store::storage::StorageError;
 use sha2::{Digest as _, Sha256};
 
-use crate::admission::Gate;
-use crate::apply::plugin as rows;
-use crate::cluster::MemberId;
-use crate::consensus::Handle;
-use crate::mvcc::{CurrentStore, Store};
-use crate::plugin::{AskedLimits, Compiler, Host, KvReader, Outside, PluginSource, Prepared, Scope, Urgency};
-use crate::policy::plugins::{FAILURE_BYTES_MAX, Registry, TrustedKeys};
-use crate::refusal::Refusal;
 use crate::roster::Roster;
-use crate::storage::StorageError;
 
 /// How long an acknowledgement may take to be committed.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -35,31 +36,31 @@ const PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: Handle,
-    pub(crate) gate: Gate,
-    pub(crate) member: MemberId,
-    pub(crate) registry: Registry,
-    pub(crate) roster: Roster,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: Handle,
+    pub gate: Gate,
+    pub member: MemberId,
+    pub registry: Registry,
+    pub roster: Roster,
     /// The keys whose signatures are accepted.
-    pub(crate) trusted_keys: TrustedKeys,
+    pub trusted_keys: TrustedKeys,
     /// The directory of compiled code.
-    pub(crate) cache_dir: PathBuf,
+    pub cache_dir: PathBuf,
     /// Reads keys for plugins.
-    pub(crate) reader: Arc<dyn KvReader>,
+    pub reader: Arc<dyn KvReader>,
     /// The servers and directories that plugins can be granted.
-    pub(crate) outside: Outside,
+    pub outside: Outside,
     /// Told when plugins changed.
-    pub(crate) changed: Receiver<()>,
+    pub changed: Receiver<()>,
     /// Called once the roster has something new.
-    pub(crate) readied: Box<dyn Fn() + Send>,
+    pub readied: Box<dyn Fn() + Send>,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
+    pub stop: Receiver<()>,
 }
 
 /// Starts the thread. It ends when the stop channel closes, after the preparation under way.
-pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let thread = std::thread::Builder::new().name("prepare".into());
     thread.spawn(move || Preparation { parts, host: None, outcomes: BTreeMap::new() }.run())
 }
@@ -107,7 +108,7 @@ impl Preparation {
         let mut hindered = BTreeSet::new();
         loop {
             let told = self.look().unwrap_or_else(|error| {
-                crate::warn!("plugins can't be read; they are looked at again", error = error.to_string());
+                warn!("plugins can't be read; they are looked at again", error = error.to_string());
                 false
             });
             let again = if told { never() } else { after(PAUSE) };
@@ -198,7 +199,7 @@ impl Preparation {
                 (self.parts.readied)();
             }
             // The preparation will fail for the same reason, and that is acknowledged.
-            Err(error) => crate::debug!("a plugin's manifest can't be read", plugin = name, error = error),
+            Err(error) => debug!("a plugin's manifest can't be read", plugin = name, error = error),
         }
     }
 
@@ -207,12 +208,12 @@ impl Preparation {
         let prepared = self.try_prepare(name, revision, component);
         let outcome = match &prepared {
             Ok(_) => {
-                crate::info!("prepared a plugin", plugin = name, revision = revision.number);
+                info!("prepared a plugin", plugin = name, revision = revision.number);
                 Outcome { failure: String::new(), may_pass: false }
             }
             Err(Trouble { text, may_pass, .. }) => {
                 let number = revision.number;
-                crate::warn!("a plugin can't be prepared", plugin = name, revision = number, error = text.as_str());
+                warn!("a plugin can't be prepared", plugin = name, revision = number, error = text.as_str());
                 Outcome { failure: cut(text.clone()), may_pass: *may_pass }
             }
         };
@@ -285,7 +286,7 @@ impl Preparation {
             // The revision is gone. That change wakes this thread again.
             Err(Refusal::Plugin(_)) => true,
             Err(refusal) => {
-                crate::info!("a plugin is acknowledged later", plugin = name, state = refusal.to_string());
+                info!("a plugin is acknowledged later", plugin = name, state = refusal.to_string());
                 false
             }
         }

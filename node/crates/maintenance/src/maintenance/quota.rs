@@ -9,46 +9,46 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use crossbeam_channel::Receiver;
+use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::{info, metrics, warn};
+use kuorum_plugin_host::quota::{Alarm, Decided, Decision, Input, MemberUsage, PrefixUsage};
+use kuorum_plugin_host::{Ctx, Failure, Kind, Prepared};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
+use kuorum_raft::consensus::Handle;
+use kuorum_state::admission::Gate;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::policy::plan::StandIn;
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::CurrentStore;
+use kuorum_wal::Term;
 
 use super::asking::{self, Said, Subject};
 use super::planning::Neighbours;
-use crate::admission::Gate;
-use crate::alarm::Alarms;
-use crate::clock::{now_ms, unix_ms};
-use crate::cluster::{MemberId, Members};
-use crate::consensus::Handle;
-use crate::log::Term;
-use crate::metrics;
-use crate::mvcc::CurrentStore;
-use crate::plugin::quota::{Alarm, Decided, Decision, Input, MemberUsage, PrefixUsage};
-use crate::plugin::{Ctx, Failure, Kind, Prepared};
-use crate::policy::plan::StandIn;
-use crate::policy::plugins::Registry;
 use crate::roster::{Asked, Roster, Weight};
 
 /// The shortest time that an alarm stays. Without it, a plugin near its threshold would raise and end the alarm all
 /// the time.
 const ALARM_MS_MIN: u32 = 5_000;
 
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) consensus: Handle,
-    pub(crate) gate: Gate,
-    pub(crate) member: MemberId,
-    pub(crate) members: Members,
-    pub(crate) alarms: Alarms,
-    pub(crate) registry: Registry,
-    pub(crate) roster: Roster,
-    pub(crate) neighbours: Box<dyn Neighbours>,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub consensus: Handle,
+    pub gate: Gate,
+    pub member: MemberId,
+    pub members: Members,
+    pub alarms: Alarms,
+    pub registry: Registry,
+    pub roster: Roster,
+    pub neighbours: Box<dyn Neighbours>,
     /// The start of monotonic time in this process.
-    pub(crate) started: Instant,
+    pub started: Instant,
     /// Closed when the node stops.
-    pub(crate) stop: Receiver<()>,
+    pub stop: Receiver<()>,
 }
 
 /// Starts the thread. It ends when the stop channel closes, after the call under way.
-pub(crate) fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let asking = asking::Parts {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
@@ -125,7 +125,7 @@ impl Subject for Deciding {
         let what = format!("{:?} {}", decision.alarm, decision.limits.len());
         if self.said.is_news(self.now_ms(), &asked.name, &what) && prepared.may_log() {
             let (plugin, revision) = (asked.name.as_str(), asked.revision);
-            crate::info!("a plugin in shadow would decide", plugin = plugin, revision = revision, decision = text);
+            info!("a plugin in shadow would decide", plugin = plugin, revision = revision, decision = text);
         }
         decision.next_call_in_ms
     }
@@ -161,7 +161,7 @@ impl Deciding {
             == (&asked.name, asked.revision, alarm, &limits);
         if !is_same {
             let (plugin, revision) = (asked.name.as_str(), asked.revision);
-            crate::info!("a plugin decides", plugin = plugin, revision = revision, decision = decision_text(decision));
+            info!("a plugin decides", plugin = plugin, revision = revision, decision = decision_text(decision));
             let (plugin, revision, reason) = (asked.name.clone(), asked.revision, decision.reason.clone());
             let alarm = alarm.into();
             self.propose(QuotaDecision { plugin, revision, alarm, limits, reason, at_ms: unix_ms() }, term);
@@ -173,7 +173,7 @@ impl Deciding {
     fn propose(&self, decision: QuotaDecision, term: Term) {
         let command = Gate::quota(quota_command::Change::Decide(decision));
         if let Err(refusal) = self.parts.consensus.propose_in_term(command, term) {
-            crate::warn!("a decision about the quota is put off", error = refusal.to_string());
+            warn!("a decision about the quota is put off", error = refusal.to_string());
         }
     }
 

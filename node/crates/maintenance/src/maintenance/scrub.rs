@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
-use crate::clock::rest;
-use crate::mvcc::{CurrentStore, Store};
-use crate::storage::StorageError;
+use kuorum_base::clock::rest;
+use kuorum_base::{info, warn};
+use kuorum_store::mvcc::{CurrentStore, Store};
+use kuorum_store::storage::StorageError;
 
 /// How often all tables are read. The first time is right after the start.
 const INTERVAL: Duration = Duration::from_secs(24 * 3_600);
@@ -16,16 +17,16 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bytes read in a second. A store of 2 GiB takes half a minute, and requests still find the disk free.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 
-pub(crate) struct Parts {
-    pub(crate) store: CurrentStore,
-    pub(crate) found: Box<Found>,
+pub struct Parts {
+    pub store: CurrentStore,
+    pub found: Box<Found>,
 }
 
 /// Called when a table of a store is damaged. May end the process.
 type Found = dyn Fn(&StorageError, &Store) + Send;
 
 /// Starts the thread, which runs for as long as the process does.
-pub(crate) fn start(parts: Parts) -> std::io::Result<()> {
+pub fn start(parts: Parts) -> std::io::Result<()> {
     std::thread::Builder::new().name("scrub".into()).spawn(move || run(&parts)).map(|_| ())
 }
 
@@ -40,9 +41,9 @@ fn run(parts: &Parts) -> ! {
                 std::thread::sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
             };
             match store.check_tables(&mut pause) {
-                Ok(()) => crate::info!("all tables of the store are intact"),
+                Ok(()) => info!("all tables of the store are intact"),
                 Err(error) if error.is_damage() => (parts.found)(&error, &store),
-                Err(error) => crate::warn!("the store's tables can't all be read", error = error.to_string()),
+                Err(error) => warn!("the store's tables can't all be read", error = error.to_string()),
             }
         }
         drop(store);

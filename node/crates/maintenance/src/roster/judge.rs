@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kuorum_base::info;
+use kuorum_plugin_host::{Code, Failure, Judged, Kind, Op, Prepared, Question, Verdict};
 use kuorum_proto::etcdserverpb::{PutRequest, ReadSetEntry, TxnRequest, request_op};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::admission::ReadSet;
+use kuorum_state::refusal::{Denial, DenialCode, Refusal, Unjudged};
 
 use super::tail::Broadcaster;
 use super::{Asked, Readiness, Table, Weight};
-use crate::admission::ReadSet;
-use crate::plugin::{Code, Failure, Judged, Kind, Op, Prepared, Question, Verdict};
-use crate::refusal::{Denial, DenialCode, Refusal, Unjudged};
 
 /// Letters that a client is shown of a plugin's failure.
 const FAILURE_SHOWN_CHARS_MAX: usize = 256;
@@ -25,7 +26,7 @@ const SPARED: &str = "it may take long, and others would have to wait for it";
 
 /// The thread that plugins are asked on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub enum Place {
     /// A shard. Its other clients wait meanwhile, so plugins that may take long are not asked here.
     Shard,
     /// A busy shard. Slow plugins in shadow are skipped, not asked on another thread.
@@ -38,33 +39,33 @@ pub(crate) enum Place {
 
 impl Place {
     /// Whether nobody else waits for the thread.
-    pub(crate) fn is_lane(self) -> bool {
+    pub fn is_lane(self) -> bool {
         matches!(self, Place::SlowLane | Place::BusyLane)
     }
 }
 
 /// The caller of the plugins.
-pub(crate) struct Asker<'a> {
+pub struct Asker<'a> {
     /// Sends live lines about the verdicts.
-    pub(crate) broadcaster: &'a Broadcaster,
+    pub broadcaster: &'a Broadcaster,
     /// Whether the request has waited already for plugins that are being prepared. It does not wait again.
-    pub(crate) has_waited: bool,
+    pub has_waited: bool,
     /// How long requests wait for a plugin that can't answer yet.
-    pub(crate) patience: Duration,
-    pub(crate) place: Place,
+    pub patience: Duration,
+    pub place: Place,
 }
 
 /// Values and leases that the puts of a request leave as they are (`ignore_value`, `ignore_lease`). Plugins are shown
 /// them as if they were written anew. Mostly empty.
 #[derive(Default)]
-pub(crate) struct Kept(HashMap<Bytes, KeyValue>);
+pub struct Kept(HashMap<Bytes, KeyValue>);
 
 impl Kept {
     /// Looks up the keys of these puts.
     ///
     /// # Errors
     /// Those of `newest`, which reads a key as it is now.
-    pub(crate) fn of_puts<'a, E>(
+    pub fn of_puts<'a, E>(
         puts: impl IntoIterator<Item = &'a PutRequest>,
         mut newest: impl FnMut(&PutRequest) -> Result<Option<KeyValue>, E>,
     ) -> Result<Kept, E> {
@@ -87,7 +88,7 @@ impl Kept {
 }
 
 /// A put as plugins see it, with the value and the lease that it keeps.
-pub(crate) fn op_of_put<'a>(request: &'a PutRequest, kept: &'a Kept) -> Op<'a> {
+pub fn op_of_put<'a>(request: &'a PutRequest, kept: &'a Kept) -> Op<'a> {
     let (mut value, mut lease) = (&request.value, request.lease);
     if let Some(known) = kept.0.get(&request.key) {
         value = if request.ignore_value { &known.value } else { value };
@@ -97,12 +98,12 @@ pub(crate) fn op_of_put<'a>(request: &'a PutRequest, kept: &'a Kept) -> Op<'a> {
 }
 
 /// Whether a put leaves the value or the lease of its key as it is.
-pub(crate) fn keeps(put: &PutRequest) -> bool {
+pub fn keeps(put: &PutRequest) -> bool {
     put.ignore_value || put.ignore_lease
 }
 
 /// The puts of a transaction that keep a value or a lease.
-pub(crate) fn keeping_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
+pub fn keeping_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
     let mut puts = Vec::new();
     visit(request, &mut false, &mut |operation| match operation {
         request_op::Request::RequestPut(put) if keeps(put) => puts.push(put),
@@ -114,7 +115,7 @@ pub(crate) fn keeping_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
 /// The operations of a transaction that plugins judge: puts and deletes of both branches, at any depth and in order.
 /// The flag says whether compares decide between the branches. The list is empty if the transaction only deletes single
 /// keys, because no plugin may prevent that.
-pub(crate) fn ops_of_txn<'a>(request: &'a TxnRequest, kept: &'a Kept) -> (Vec<Op<'a>>, bool) {
+pub fn ops_of_txn<'a>(request: &'a TxnRequest, kept: &'a Kept) -> (Vec<Op<'a>>, bool) {
     let (mut ops, mut conditional) = (Vec::new(), false);
     visit(request, &mut conditional, &mut |operation| match operation {
         request_op::Request::RequestPut(put) => ops.push(op_of_put(put, kept)),
@@ -146,12 +147,12 @@ fn visit<'a>(request: &'a TxnRequest, conditional: &mut bool, show: &mut impl Fn
 impl Table {
     /// Whether any plugin has to judge one of these operations.
     #[inline]
-    pub(crate) fn concern(&self, ops: &[Op<'_>]) -> bool {
+    pub fn concern(&self, ops: &[Op<'_>]) -> bool {
         self.of(Kind::Admission).iter().any(|asked| ops.iter().any(|op| asked.concerns(op)))
     }
 
     /// Whether an enforced plugin would have to judge more than so many operations.
-    pub(crate) fn is_too_much(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
+    pub fn is_too_much(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let concerned = |asked: &Arc<Asked>| ops.iter().filter(|op| asked.concerns(op)).count();
         let mut enforced = self.of(Kind::Admission).iter().filter(|asked| asked.weight == Weight::Enforced);
         ops.len() > ops_max && enforced.any(|asked| concerned(asked) > ops_max)
@@ -159,7 +160,7 @@ impl Table {
 
     /// Whether a plugin that has to judge these operations may take too long for this thread.
     #[inline]
-    pub(crate) fn takes_too_long(&self, ops: &[Op<'_>], place: Place) -> bool {
+    pub fn takes_too_long(&self, ops: &[Op<'_>], place: Place) -> bool {
         let is_slow = |asked: &Arc<Asked>| {
             let is_asked = !(place == Place::BusyShard && asked.weight == Weight::Shadow);
             is_asked && asked.may_take_long() && ops.iter().any(|op| asked.concerns(op))
@@ -178,7 +179,7 @@ impl Table {
     /// # Errors
     /// `Denied` if a plugin says no. `Unjudged` if an enforced plugin did not answer. `SlowPolicy` if one has to be
     /// asked on another thread.
-    pub(crate) fn judge(&self, asker: &Asker<'_>, question: &Question<'_>, kept: &Kept) -> Result<ReadSet, Refusal> {
+    pub fn judge(&self, asker: &Asker<'_>, question: &Question<'_>, kept: &Kept) -> Result<ReadSet, Refusal> {
         let mut read_set = kept.read_set();
         for asked in self.concerned(Weight::Enforced, question) {
             self.enforce(asked, question, asker, &mut read_set)?;
@@ -272,7 +273,7 @@ impl Table {
     }
 
     /// Asks the plugins in shadow that a request concerns. `passes` says whether the enforced ones allowed it.
-    pub(crate) fn ask_shadows(&self, asker: &Asker<'_>, question: &Question<'_>, passes: bool) {
+    pub fn ask_shadows(&self, asker: &Asker<'_>, question: &Question<'_>, passes: bool) {
         for asked in self.concerned(Weight::Shadow, question) {
             ask_in_shadow(asked, question, asker, passes);
         }
@@ -326,7 +327,7 @@ fn ask_in_shadow(asked: &Asked, question: &Question<'_>, asker: &Asker<'_>, pass
 /// Writes a line to the log. It counts against the lines that the plugin may log.
 fn log_remark(prepared: &Prepared, asked: &Asked, what: &str, text: &str) {
     if prepared.may_log() {
-        crate::info!(what, plugin = asked.name.as_str(), revision = asked.revision, text = text);
+        info!(what, plugin = asked.name.as_str(), revision = asked.revision, text = text);
     }
 }
 

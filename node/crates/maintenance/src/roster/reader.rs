@@ -1,15 +1,14 @@
 //! The store in use, as plugins read keys from it.
 
 use bytes::Bytes;
+use kuorum_plugin_host::{KvError, KvReader, KvRow};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::key_range::prefix_end;
+use kuorum_store::mvcc::query::{self, RangeQuery};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{CurrentStore, ReadError};
 
-use crate::mvcc::key_range::prefix_end;
-use crate::mvcc::query::{self, RangeQuery};
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{CurrentStore, ReadError};
-use crate::plugin::{KvError, KvReader, KvRow};
-
-pub(crate) struct Reader(pub(crate) CurrentStore);
+pub struct Reader(pub CurrentStore);
 
 impl KvReader for Reader {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvRow>, KvError> {

@@ -1,14 +1,13 @@
 //! Requests as recordings keep them, and back again as questions to plugins.
 
 use bytes::Bytes;
+use kuorum_plugin_host::{Code, Ctx, Op, Question, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment, PluginRecordedOp, PluginRecordedOutcome,
     PluginRecordedPut, PluginRecordedRequest, PluginRecordedVerdict,
 };
-
-use crate::plugin::{Code, Ctx, Op, Question, Space};
-use crate::refusal::{DenialCode, Refusal};
+use kuorum_state::refusal::{DenialCode, Refusal};
 
 /// The greatest length that a value gets back. No request is longer.
 const VALUE_BYTES_MAX: usize = 1 << 30;
@@ -107,7 +106,7 @@ pub(super) fn cut_values(request: &mut PluginRecordedRequest, value_bytes_max: u
 
 /// Gives all values of a request their length back, with zero bytes for what was cut. Returns how much was left of the
 /// value that lost most. `None` if none was cut.
-pub(crate) fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> {
+pub fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> {
     let mut least = None;
     for op in &mut request.ops {
         if let Some(Recorded::Put(put)) = &mut op.op {
@@ -125,7 +124,7 @@ pub(crate) fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> 
 }
 
 /// The operations of a request.
-pub(crate) fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
+pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
     request.ops.iter().filter_map(|op| {
         Some(match op.op.as_ref()? {
             Recorded::Put(put) => Op::Put { key: &put.key, value: &put.value, lease: put.lease, prev_kv: put.prev_kv },
@@ -136,7 +135,7 @@ pub(crate) fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_
 }
 
 /// Calls `ask` with the question that the request was, or could have been.
-pub(crate) fn with_question<R>(request: &PluginRecordedRequest, ask: impl FnOnce(&Question<'_>) -> R) -> R {
+pub fn with_question<R>(request: &PluginRecordedRequest, ask: impl FnOnce(&Question<'_>) -> R) -> R {
     let moment = request.ctx.unwrap_or_default();
     let roles: Vec<&str> = request.roles.iter().map(String::as_str).collect();
     let ops: Vec<Op<'_>> = ops(request).collect();

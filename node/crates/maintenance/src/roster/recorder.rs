@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kuorum_plugin_host::{Failure, Kind, Question, Rules};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecord, PluginRecordRequest, PluginRecordedQuestion, PluginRecordedRequest, PluginRecords,
 };
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message as _;
 use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::{Asked, recorded};
-use crate::plugin::{Failure, Kind, Question, Rules};
-use crate::refusal::Refusal;
 
 /// Recorders at a time. Every request is copied for each of them.
 const RECORDERS_MAX: usize = 4;
@@ -41,7 +41,7 @@ const GATHERED_FOR: Duration = Duration::from_millis(20);
 
 /// The recorders of this member. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Recorders(Arc<Inner>);
+pub struct Recorders(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -59,12 +59,12 @@ impl Recorders {
 
     /// Begins a note about a request. `None` while nobody records.
     #[inline]
-    pub(crate) fn note(&self) -> Option<Arc<Note>> {
+    pub fn note(&self) -> Option<Arc<Note>> {
         self.are_there().then(|| Arc::new(Note { recorders: self.clone(), last: Mutex::default() }))
     }
 
     /// Tells of a question to a plugin of another kind than admission, and of its answer.
-    pub(crate) fn tell(
+    pub fn tell(
         &self,
         kind: Kind,
         asked: &Asked,
@@ -101,7 +101,7 @@ impl Recorders {
     ///
     /// # Errors
     /// `TooManyRequests` if others record already, and `Invalid` if too many prefixes are named.
-    pub(crate) fn open(&self, request: &PluginRecordRequest) -> Result<Recording, Refusal> {
+    pub fn open(&self, request: &PluginRecordRequest) -> Result<Recording, Refusal> {
         if request.prefixes.len() > PREFIXES_MAX {
             return Err(Refusal::Invalid(format!("a recording has {PREFIXES_MAX} prefixes at most")));
         }
@@ -128,7 +128,7 @@ fn json(value: &impl Serialize) -> String {
 
 /// A note about one request. A request may be judged several times, and the last time counts. So recorders are told when
 /// the note is dropped.
-pub(crate) struct Note {
+pub struct Note {
     recorders: Recorders,
     // A lock, since the request may be judged on another thread.
     last: Mutex<Option<PluginRecordedRequest>>,
@@ -136,7 +136,7 @@ pub(crate) struct Note {
 
 impl Note {
     /// Notes how the request was judged.
-    pub(crate) fn set(&self, question: &Question<'_>, refusal: Option<&Refusal>) {
+    pub fn set(&self, question: &Question<'_>, refusal: Option<&Refusal>) {
         *self.last.lock() = Some(recorded::record(question, refusal));
     }
 }
@@ -198,14 +198,14 @@ impl Queue {
 }
 
 /// The records of one recorder, which ends when it is dropped.
-pub(crate) struct Recording {
+pub struct Recording {
     recorders: Recorders,
     queue: Arc<Queue>,
 }
 
 impl Recording {
     /// Waits for the next records.
-    pub(crate) async fn next(&mut self) -> PluginRecords {
+    pub async fn next(&mut self) -> PluginRecords {
         loop {
             if let Some(records) = self.queue.take() {
                 return records;
@@ -227,10 +227,10 @@ impl Drop for Recording {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kuorum_plugin_host::{Code, Ctx, Op, Space};
+    use kuorum_state::refusal::{Denial, DenialCode};
 
     use super::*;
-    use crate::plugin::{Code, Ctx, Op, Space};
-    use crate::refusal::{Denial, DenialCode};
 
     const CTX: Ctx = Ctx {
         now_ms: 1,

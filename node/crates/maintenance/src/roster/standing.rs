@@ -1,21 +1,21 @@
 //! The standing of plugins on this member, for operators, alarms and metrics.
 
+use kuorum_plugin_host::{Health, Prepared};
 use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
+use kuorum_state::policy::plugins::revisions_of;
 
 use super::{Asked, Made, Readiness, Roster};
-use crate::plugin::{Health, Prepared};
-use crate::policy::plugins::revisions_of;
 
 impl Roster {
     /// The standing of every revision of these plugins.
-    pub(crate) fn standings<'a>(&self, plugins: impl IntoIterator<Item = &'a Plugin>) -> Vec<PluginStanding> {
+    pub fn standings<'a>(&self, plugins: impl IntoIterator<Item = &'a Plugin>) -> Vec<PluginStanding> {
         let made = self.0.made.lock();
         let revisions = plugins.into_iter().flat_map(revisions_of);
         revisions.map(|(name, revision)| standing(name, revision.number, made.get(&revision.identity))).collect()
     }
 
     /// The names of plugins in force that this member does not ask, because they failed too often.
-    pub(crate) fn quarantined(&self) -> Vec<String> {
+    pub fn quarantined(&self) -> Vec<String> {
         let table = self.table();
         let quarantined = table.all().filter(|asked| asked.is_quarantined());
         let mut names: Vec<String> = quarantined.map(|asked| asked.name.clone()).collect();
@@ -25,12 +25,12 @@ impl Roster {
     }
 
     /// Whether this member has begun to prepare any plugin.
-    pub(crate) fn has_plugins(&self) -> bool {
+    pub fn has_plugins(&self) -> bool {
         !self.0.made.lock().is_empty()
     }
 
     /// Sets the gauge `plugin_quarantined` of every plugin that this member has prepared.
-    pub(crate) fn show_quarantined(&self) {
+    pub fn show_quarantined(&self) {
         let quarantined = self.quarantined();
         for prepared in self.0.made.lock().values().filter_map(|made| made.outcome.as_ref()?.as_ref().ok()) {
             let is_resting = quarantined.contains(&prepared.manifest().name);

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use kuorum_base::clock;
+use kuorum_plugin_host::{Judged, Kind, LineListener, Op, Question, Spent, Verdict};
 use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::{Asked, Weight};
-use crate::clock;
-use crate::plugin::{Judged, Kind, LineListener, Op, Question, Spent, Verdict};
 
 /// Lines that wait for a slow listener.
 const LINES_MAX: usize = 1_024;
@@ -26,7 +26,7 @@ const KEY_BYTES_MAX: usize = 256;
 
 /// Sends lines to all listeners. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Broadcaster(Arc<Inner>);
+pub struct Broadcaster(Arc<Inner>);
 
 struct Inner {
     listeners: AtomicUsize,
@@ -62,7 +62,7 @@ impl Broadcaster {
     }
 
     /// Listens to a plugin from now on.
-    pub(crate) fn listen(&self, plugin: String) -> Listener {
+    pub fn listen(&self, plugin: String) -> Listener {
         let lines = self.0.lines.subscribe();
         self.0.listeners.fetch_add(1, Ordering::Relaxed);
         Listener { tail: self.clone(), plugin, lines, left_out: 0 }
@@ -158,7 +158,7 @@ impl LineListener for Broadcaster {
 }
 
 /// A listener to one plugin.
-pub(crate) struct Listener {
+pub struct Listener {
     tail: Broadcaster,
     plugin: String,
     lines: broadcast::Receiver<Arc<PluginTailLine>>,
@@ -167,7 +167,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Waits for the next line. Returns `None` when no more can come.
-    pub(crate) async fn next(&mut self) -> Option<PluginTailLine> {
+    pub async fn next(&mut self) -> Option<PluginTailLine> {
         loop {
             match self.lines.recv().await {
                 Ok(line) if line.plugin == self.plugin => {

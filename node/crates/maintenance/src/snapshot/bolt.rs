@@ -32,7 +32,7 @@ mod draft;
 mod error;
 mod format;
 #[cfg(any(test, feature = "fuzz"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod hash;
 mod page;
 mod plan;
@@ -42,9 +42,9 @@ mod rows;
 mod tests;
 mod writer;
 
-pub(crate) use error::{ReadError, WriteError};
-pub(crate) use hash::Hashed;
-pub(crate) use plan::{Plan, Room};
-pub(crate) use reader::{Bucket, Reader};
-pub(crate) use rows::Row;
-pub(crate) use writer::Writer;
+pub use error::{ReadError, WriteError};
+pub use hash::Hashed;
+pub use plan::{Plan, Room};
+pub use reader::{Bucket, Reader};
+pub use rows::Row;
+pub use writer::Writer;

@@ -4,32 +4,32 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use bytes::Bytes;
+use kuorum_base::files;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::revision::Revision;
 use prost::Message as _;
 
 use super::bolt::Reader;
 use super::etcd;
 use super::unfit::Unfit;
-use crate::files;
-use crate::mvcc::revision::Revision;
 
 /// The figures of `etcdutl snapshot status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Contents {
+pub struct Contents {
     /// A CRC-32C over all buckets.
-    pub(crate) hash: u32,
-    pub(crate) revision: Revision,
+    pub hash: u32,
+    pub revision: Revision,
     /// The number of live keys.
-    pub(crate) keys: usize,
+    pub keys: usize,
     /// The size of the database, without the hash behind it.
-    pub(crate) file_bytes: u64,
+    pub file_bytes: u64,
     /// The storage version. Empty before etcd 3.6.
-    pub(crate) version: String,
+    pub version: String,
 }
 
 impl Contents {
     /// Reads the whole file. Holds all keys in memory, like etcd.
-    pub(crate) fn read(path: &Path) -> Result<Contents, Unfit> {
+    pub fn read(path: &Path) -> Result<Contents, Unfit> {
         let reader = Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
         reader.check_hash()?;
         let root = reader.root()?;

@@ -14,13 +14,12 @@
 //! revision: main u64, `_`, sub u64, and `t` for a deletion; big-endian, as all numbers in keys
 //! ```
 
+use kuorum_state::cluster::{Member, MemberId, Version, VersionChange};
+use kuorum_store::mvcc::Past;
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_wal::SnapshotMark;
 use prost::encoding::encode_varint;
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::{Member, MemberId, Version, VersionChange};
-use crate::log::SnapshotMark;
-use crate::mvcc::Past;
-use crate::mvcc::revision::{ChangeId, Revision};
 
 pub(super) const KEY: &str = "key";
 pub(super) const META: &str = "meta";
@@ -222,14 +221,14 @@ fn json(value: &impl Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use kuorum_proto::mvccpb;
+    use kuorum_wal::{Index, Term};
     use prost::Message as _;
 
     use super::*;
-    use crate::log::{Index, Term};
 
     #[test]
     fn versions_are_encoded_as_by_protobuf() {
-        use crate::mvcc::row::ValueRow;
+        use kuorum_store::mvcc::row::ValueRow;
         let id = ChangeId { main: Revision(300), sub: 0 };
         let mut encoded = KeyValue::default();
         for (lease, value) in [(0, ""), (-5, "value"), (7, "")] {

@@ -8,9 +8,25 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_base::clock::{date, rest};
+use kuorum_base::files;
+use kuorum_base::info;
+use kuorum_config::age::{Content, Keys};
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::leasepb::Lease;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_state::alarm::{self, Alarms};
+use kuorum_state::apply;
+use kuorum_state::auth::{self, Auth};
+use kuorum_state::cluster::{self, ClusterId, Identity, Members, VERSIONS_ROW};
+use kuorum_state::lease::{Granted, LeaseId};
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::row::{self, RevRow, Version};
+use kuorum_store::mvcc::{self, AppliedMark, InitialState, MvccOptions, Past, Store};
+use kuorum_store::sorted::{Rows, Sorted, Sorter};
+use kuorum_store::storage::{Row, Space, StorageError};
+use kuorum_wal::{Index, Term};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
@@ -19,21 +35,6 @@ use super::etcd::{self, InForce};
 use super::replay::Replay;
 use super::stopped::Stopped;
 use super::unfit::Unfit;
-use crate::age::{Content, Keys};
-use crate::alarm::{self, Alarms};
-use crate::apply;
-use crate::auth::{self, Auth};
-use crate::bounds::KEY_BYTES_MAX;
-use crate::clock::{date, rest};
-use crate::cluster::{self, ClusterId, Identity, Members, VERSIONS_ROW};
-use crate::files;
-use crate::lease::{Granted, LeaseId};
-use crate::log::{Index, Term};
-use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, RevRow, Version};
-use crate::mvcc::{self, AppliedMark, InitialState, MvccOptions, Past, Store};
-use crate::sorted::{Rows, Sorted, Sorter};
-use crate::storage::{Row, Space, StorageError};
 
 /// Where a data directory of etcd has its database and its log.
 const SNAP_DIR: &str = "member/snap";
@@ -44,50 +45,50 @@ const PROGRESS_BYTES: u64 = 512 << 20;
 const CACHE_BYTES: u64 = 4 << 20;
 
 /// An open snapshot, or the store of an etcd that has stopped.
-pub(crate) struct Incoming {
+pub struct Incoming {
     reader: Reader,
     later: Option<Later>,
 }
 
 /// Carries out the entries that lead on from a snapshot.
-pub(crate) type Later = Box<dyn FnOnce(&mut Replay) -> Result<(), Unfit>>;
+pub type Later = Box<dyn FnOnce(&mut Replay) -> Result<(), Unfit>>;
 
 /// Whose store is made.
-pub(crate) struct Owner<'a> {
-    pub(crate) identity: Identity,
+pub struct Owner<'a> {
+    pub identity: Identity,
     /// Whether the cluster is a new one. Its id then tells the snapshot.
-    pub(crate) is_new_cluster: bool,
-    pub(crate) members: &'a Members,
+    pub is_new_cluster: bool,
+    pub members: &'a Members,
     /// The entry that the store stands for.
-    pub(crate) applied: AppliedMark,
+    pub applied: AppliedMark,
     /// The least TTL of a lease in its cluster.
-    pub(crate) ttl_seconds_min: i64,
+    pub ttl_seconds_min: i64,
 }
 
 /// The store that a snapshot became.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Restored {
-    pub(crate) revision: Revision,
+pub struct Restored {
+    pub revision: Revision,
     /// -1 where nothing was compacted.
-    pub(crate) compacted: Revision,
-    pub(crate) keys: u64,
+    pub compacted: Revision,
+    pub keys: u64,
     /// The answer of HashKV at the newest revision.
-    pub(crate) hash: u32,
-    pub(crate) cluster_id: ClusterId,
+    pub hash: u32,
+    pub cluster_id: ClusterId,
     /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
-    pub(crate) proven: Revision,
+    pub proven: Revision,
     /// The revision before a bump.
     pub(crate) source_revision: Revision,
     /// The time of that state. Only backups say it.
-    pub(crate) at_ms: Option<u64>,
+    pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened between that revision and the next.
-    pub(crate) is_partial: bool,
-    pub(crate) is_auth_enabled: bool,
+    pub is_partial: bool,
+    pub is_auth_enabled: bool,
 }
 
 impl Restored {
     /// Sentences for the operator: the moment, whether the store is open to everybody, and what it lacks.
-    pub(crate) fn report(&self) -> Vec<String> {
+    pub fn report(&self) -> Vec<String> {
         let revision = self.source_revision;
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
         let auth = if self.is_auth_enabled { "on" } else { "off" };
@@ -120,7 +121,7 @@ struct Compactions {
 impl Incoming {
     /// Opens a snapshot, or a database that was copied: a hash behind it is compared, and to be without one must be allowed. Or
     /// opens the data directory of an etcd that has stopped. `keys` are for a snapshot that is encrypted.
-    pub(crate) fn open(path: &Path, skip_hash_check: bool, keys: &Keys) -> Result<Incoming, Unfit> {
+    pub fn open(path: &Path, skip_hash_check: bool, keys: &Keys) -> Result<Incoming, Unfit> {
         if path.is_dir() {
             return Ok(Stopped::open(&path.join(SNAP_DIR), &path.join(LOG_DIR), 0)?.into_incoming());
         }
@@ -149,7 +150,7 @@ impl Incoming {
     }
 
     /// The last log entry in the snapshot. 0 if it does not say.
-    pub(crate) fn index(&self) -> Result<Index, Unfit> {
+    pub fn index(&self) -> Result<Index, Unfit> {
         Ok(Index::new(self.number(etcd::CONSISTENT_INDEX)?.unwrap_or(0)))
     }
 
@@ -177,7 +178,7 @@ impl Incoming {
 
     /// Makes a store in an empty directory of its own. What needs a file beside it is sorted in `dir`. With a bump the
     /// revision is so much higher, and all before it counts as compacted. Durable when this returns.
-    pub(crate) fn restore(
+    pub fn restore(
         self,
         owner: &Owner<'_>,
         bump: u64,
@@ -451,7 +452,7 @@ impl Progress {
         let before = self.done_bytes / PROGRESS_BYTES;
         self.done_bytes += bytes as u64;
         if self.done_bytes / PROGRESS_BYTES > before {
-            crate::info!(
+            info!(
                 "a snapshot becomes a store",
                 step = self.step,
                 "done-bytes" = self.done_bytes,

@@ -7,22 +7,22 @@ use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
 
+use kuorum_base::clock::rest;
+use kuorum_base::files::room;
 use kuorum_proto::etcdserverpb::AlarmMember;
 use kuorum_proto::leasepb::Lease;
+use kuorum_state::alarm::{self, Alarms};
+use kuorum_state::auth;
+use kuorum_state::cluster::{self, Members};
+use kuorum_state::lease::{Granted, Leases};
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::{AppliedMark, Export, Past, Store};
+use kuorum_store::sorted::{RUN_BYTES_MAX, Sorted, Sorter};
+use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
 use super::bolt::{Plan, Room, WriteError, Writer};
 use super::etcd::{self, KeyValue};
-use crate::alarm::{self, Alarms};
-use crate::auth;
-use crate::clock::rest;
-use crate::cluster::{self, Members};
-use crate::files::room;
-use crate::lease::{Granted, Leases};
-use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::{AppliedMark, Export, Past, Store};
-use crate::sorted::{RUN_BYTES_MAX, Sorted, Sorter};
-use crate::storage::StorageError;
 
 /// How many versions are read between two checks whether anybody still wants the snapshot.
 const VERSIONS_PER_LOOK: u64 = 1_024;
@@ -30,11 +30,11 @@ const VERSIONS_PER_LOOK: u64 = 1_024;
 const COPY_MORE_DIVISOR: u64 = 8;
 
 /// A snapshot that is ready to be written.
-pub(crate) struct Outgoing {
+pub struct Outgoing {
     /// The store's revision in this snapshot.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     /// The last log entry in this snapshot.
-    pub(crate) applied: AppliedMark,
+    pub applied: AppliedMark,
     /// The rows of the bucket `key`.
     history: Sorted,
     /// All other buckets.
@@ -50,7 +50,7 @@ struct Bucket {
 
 /// The reason why there is no snapshot.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     Storage(StorageError),
     /// The disk refused while the history was sorted.
     Sorting(io::Error),
@@ -105,7 +105,7 @@ impl Outgoing {
     const MEMORY_BYTES: u64 = RUN_BYTES_MAX as u64;
 
     /// Checks that a copy of the history fits into `dir` and leaves what writes need.
-    pub(crate) fn check_room(store: &Store, dir: &Path) -> Result<(), Failure> {
+    pub fn check_room(store: &Store, dir: &Path) -> Result<(), Failure> {
         let stored_bytes = store.in_use_bytes();
         let needed_bytes = stored_bytes + stored_bytes / COPY_MORE_DIVISOR;
         let free_bytes = room::left_bytes(dir);
@@ -117,7 +117,7 @@ impl Outgoing {
 
     /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_wanted`
     /// returns false.
-    pub(crate) fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Outgoing, Failure> {
+    pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Outgoing, Failure> {
         let export = store.export()?;
         let (revision, applied, buckets) = (export.revision, export.applied, buckets(&export)?);
         let history = history(export, dir, is_wanted)?;
@@ -136,12 +136,12 @@ impl Outgoing {
     }
 
     /// The size of the file, without the hash behind it.
-    pub(crate) fn file_bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         self.plan.file_bytes()
     }
 
     /// Writes the file. The SHA-256 of its bytes belongs behind it.
-    pub(crate) fn write<W: Write>(self, out: W) -> Result<W, Failure> {
+    pub fn write<W: Write>(self, out: W) -> Result<W, Failure> {
         let mut writer = Writer::new(self.plan, out)?;
         writer.bucket(etcd::KEY)?;
         let mut rows = self.history.rows()?;

@@ -5,33 +5,32 @@
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::{self, Applier, Asked};
+use kuorum_state::auth::Auth;
+use kuorum_state::auth::change::Change;
+use kuorum_state::cluster::{self, Members};
+use kuorum_state::command::Command;
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::epoch::Epoch;
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{AppliedMark, KvHash, ReadError, Store, Writer};
+use kuorum_store::storage::StorageError;
+use kuorum_wal::{EntryKind, Index, LogEntry};
 
-use crate::alarm::Alarms;
-use crate::apply::{self, Applier, Asked};
-use crate::auth::Auth;
-use crate::auth::change::Change;
-use crate::cluster::{self, Members};
-use crate::command::Command;
-use crate::lease::Leases;
-use crate::log::{EntryKind, Index, LogEntry};
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{AppliedMark, KvHash, ReadError, Store, Writer};
-use crate::policy::epoch::Epoch;
-use crate::policy::plugins::Registry;
-use crate::storage::StorageError;
-
-pub(crate) struct Replay {
+pub struct Replay {
     store: Store,
     applier: Applier,
     epoch: Epoch,
     /// The entry of its own log that the store stands for.
     applied: AppliedMark,
     /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
-    pub(crate) proven: Revision,
+    pub proven: Revision,
     /// The time of the state that was reached, where backups say it.
-    pub(crate) at_ms: Option<u64>,
+    pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened at the revision that was asked for.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(super) unrevised: Option<Index>,
 }
@@ -62,11 +61,11 @@ impl Replay {
         })
     }
 
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.applier.revision()
     }
 
-    pub(crate) fn compacted(&self) -> Revision {
+    pub fn compacted(&self) -> Revision {
         self.applier.compacted()
     }
 
@@ -77,7 +76,7 @@ impl Replay {
     }
 
     /// Carries out an entry. Returns false if it is refused.
-    pub(crate) fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
+    pub fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
             // Snapshots leave out plugins, and the quota that is set or decided. The members of a new cluster do not follow
             // from those of the old one.
@@ -106,7 +105,7 @@ impl Replay {
     }
 
     /// The answer to HashKV as of the last entry.
-    pub(crate) fn hash(&mut self) -> Result<KvHash, ReadError> {
+    pub fn hash(&mut self) -> Result<KvHash, ReadError> {
         self.applier.commit(self.applied)?;
         self.store.hash(0)
     }

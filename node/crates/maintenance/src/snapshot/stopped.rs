@@ -9,29 +9,30 @@
 
 use std::path::Path;
 
+use kuorum_state::admission::shape;
+use kuorum_state::cluster::{Member, MemberId, Members, Version, VersionChange};
+use kuorum_state::command::Command;
+use kuorum_store::mvcc::AppliedMark;
+use kuorum_wal::{EntryKind, FileDisk, Index, Log, LogEntry, Passed, Recovered, SnapshotMark};
+
 use super::etcd::{self, InForce};
 use super::incoming::Incoming;
 use super::replay::Replay;
 use super::unfit::Unfit;
 use super::v2::{self, History};
-use crate::admission::shape;
-use crate::cluster::{Member, MemberId, Members, Version, VersionChange};
-use crate::command::Command;
-use crate::log::{EntryKind, FileDisk, Index, Log, LogEntry, Passed, Recovered, SnapshotMark};
-use crate::mvcc::AppliedMark;
 
 /// The name of the database in `member/snap`.
-pub(crate) const DATABASE: &str = "db";
+pub const DATABASE: &str = "db";
 
 /// Since when the database says who votes.
 const IN_FORCE_SINCE: Version = Version::new(3, 5);
 
 /// The database that counts, and the log that leads on from it.
-pub(crate) struct Stopped {
-    pub(crate) database: Incoming,
+pub struct Stopped {
+    pub database: Incoming,
     /// The last entry in the database.
     index: Index,
-    pub(crate) log: Recovered,
+    pub log: Recovered,
     pub(super) v2: v2::Store,
 }
 
@@ -50,7 +51,7 @@ impl MemberRows {
 
 impl Stopped {
     /// Opens both. Of the entries that are in the database already, memory holds as many as fit into `bytes_max`.
-    pub(crate) fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<Stopped, Unfit> {
+    pub fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<Stopped, Unfit> {
         let mut database = Incoming::database(&snap_dir.join(DATABASE))?;
         let mut index = database.index()?;
         let unreadable = |error| {
@@ -105,7 +106,7 @@ impl Stopped {
     }
 
     /// The last entry that a store made of the database stands for, and the members as of that entry.
-    pub(crate) fn applied_and_members(&self) -> Result<(AppliedMark, Members), Unfit> {
+    pub fn applied_and_members(&self) -> Result<(AppliedMark, Members), Unfit> {
         let (mut applied, rows) = (self.applied()?, self.member_rows()?);
         let reaches = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index) >= self.index;
         let members = if reaches && self.v2.is_whole() && !self.has_storage_version()? {
@@ -244,10 +245,10 @@ fn carry_out(entries: Vec<LogEntry>, replay: &mut Replay) -> Result<(), Unfit> {
 #[cfg(test)]
 mod tests {
     use kuorum_proto::raftpb::ConfChange;
+    use kuorum_wal::Term;
     use prost::Message as _;
 
     use super::*;
-    use crate::log::Term;
 
     #[test]
     fn members_are_those_in_force_and_not_those_that_were_once_written() {

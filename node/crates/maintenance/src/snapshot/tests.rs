@@ -4,22 +4,22 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
+use kuorum_config::age::Keys;
 use kuorum_proto::authpb;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply;
+use kuorum_state::auth::{Auth, State};
+use kuorum_state::cluster::{self, ClusterId, Identity, Member, MemberId, Members};
+use kuorum_state::lease::{LeaseId, LeaseInfo, Leases};
+use kuorum_state::policy::plugins::Registry;
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::query::{Change, Previous, RangeQuery};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{self, AppliedMark, HistoryLimit, MvccOptions, Store, Writer};
+use kuorum_store::storage::Storage;
+use kuorum_wal::{Index, Term};
 
 use super::{Contents, Hashed, Incoming, Outgoing, Owner, Unfit, state};
-use crate::age::Keys;
-use crate::alarm::Alarms;
-use crate::apply;
-use crate::auth::{Auth, State};
-use crate::cluster::{self, ClusterId, Identity, Member, MemberId, Members};
-use crate::lease::{LeaseId, LeaseInfo, Leases};
-use crate::log::{Index, Term};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::query::{Change, Previous, RangeQuery};
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{self, AppliedMark, HistoryLimit, MvccOptions, Store, Writer};
-use crate::policy::plugins::Registry;
-use crate::storage::Storage;
 
 const APPLIED: AppliedMark = AppliedMark { index: Index::new(3), term: Term::new(2) };
 
@@ -53,7 +53,7 @@ fn filled(dir: &Path) -> Store {
     writer.sys_put(&row.name, row.value.unwrap());
     let alarms = Alarms::default();
     alarms.activate(7, 1);
-    writer.sys_put(crate::alarm::ROW, alarms.to_row());
+    writer.sys_put(kuorum_state::alarm::ROW, alarms.to_row());
     for (name, row) in users().to_rows() {
         writer.sys_put(&name, row);
     }

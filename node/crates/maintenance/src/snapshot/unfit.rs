@@ -4,18 +4,18 @@ use std::fmt;
 use std::io;
 
 use bytes::Bytes;
+use kuorum_base::bounds::KEY_BYTES_MAX;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::Index;
 
 use super::bolt::ReadError;
-use crate::bounds::KEY_BYTES_MAX;
-use crate::log::Index;
-use crate::mvcc::revision::Revision;
-use crate::storage::StorageError;
 
 /// How many bytes of a key an error shows.
 const KEY_BYTES_SHOWN: usize = 100;
 
 #[derive(Debug)]
-pub(crate) enum Unfit {
+pub enum Unfit {
     Open(io::Error),
     File(ReadError),
     /// The log beside a database is unusable.
@@ -64,7 +64,7 @@ pub(crate) enum Unfit {
 
 impl Unfit {
     /// Whether the source is not what was written there. Everything else may be mended by trying again.
-    pub(crate) fn is_damage(&self) -> bool {
+    pub fn is_damage(&self) -> bool {
         match self {
             Unfit::File(error) => matches!(error, ReadError::File { .. } | ReadError::Page { .. }),
             Unfit::Log(_) | Unfit::Foreign | Unfit::Users | Unfit::Row { .. } => true,
@@ -129,7 +129,7 @@ impl fmt::Display for Unfit {
             Unfit::Users => write!(
                 f,
                 "a user or a role in it has a name that is no text of 1 to {} bytes: delete it there, and save again",
-                crate::auth::NAME_BYTES_MAX
+                kuorum_state::auth::NAME_BYTES_MAX
             ),
             Unfit::Row { bucket, key } => {
                 let key = &key[..key.len().min(KEY_BYTES_SHOWN)];

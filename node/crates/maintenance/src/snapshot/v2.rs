@@ -15,15 +15,16 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
+use kuorum_base::warn;
 use kuorum_proto::{raftpb, snappb};
+use kuorum_state::cluster::{Change, Member, MemberId, Members};
+use kuorum_wal::{EntryKind, Index, LogEntry, Passed, Term};
 use prost::Message;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::etcd::{self, InForce};
 use super::stopped::correct;
-use crate::cluster::{Change, Member, MemberId, Members};
-use crate::log::{EntryKind, Index, LogEntry, Passed, Term};
 
 const KEYS_PREFIX: &str = "/1";
 const MEMBERS_PREFIX: &str = "/0/members/";
@@ -163,7 +164,7 @@ impl Store {
         if keys.is_empty() {
             return;
         }
-        crate::warn!(
+        warn!(
             "etcd has keys of the v2 API, which Kuorum does not serve; they are left behind in etcd's files",
             path = snap_dir.display().to_string(),
             count = keys.len() as u64,
@@ -298,7 +299,7 @@ impl Saved {
         }
         let saved = fs::read(&path).ok().and_then(|file| Saved::decode(file.into()));
         if saved.is_none() {
-            crate::warn!("a snapshot file of etcd can't be read; it is passed over", path = path.display().to_string());
+            warn!("a snapshot file of etcd can't be read; it is passed over", path = path.display().to_string());
         }
         saved
     }

@@ -9,7 +9,7 @@ use crate::dns;
 ///
 /// # Errors
 /// A sentence with the names, when none of them is this address.
-pub(crate) fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
+pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
     let dns_names = &names.dns;
     let address = address.to_canonical();
     if names.has_address(address) || (names.ips.is_empty() && dns_names.is_empty()) {

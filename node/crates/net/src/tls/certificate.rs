@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use kuorum_base::clock::date;
 use x509_cert::Version;
 use x509_cert::certificate::Raw;
 use x509_cert::der::asn1::{AnyRef, BitStringRef, ObjectIdentifier};
@@ -13,7 +14,6 @@ use super::asn1;
 use super::extensions::Extensions;
 use super::names::AltNames;
 use super::signature::{Algorithm, PublicKey};
-use crate::clock::date;
 
 /// The attributes of a name that the log shows.
 const ATTRIBUTES: [(ObjectIdentifier, &str); 7] = [
@@ -27,8 +27,8 @@ const ATTRIBUTES: [(ObjectIdentifier, &str); 7] = [
 ];
 
 #[derive(Clone, Debug)]
-pub(crate) struct Certificate {
-    pub(crate) subject: Name,
+pub struct Certificate {
+    pub subject: Name,
     pub(super) issuer: Name,
     /// Big-endian, without leading zeros.
     pub(super) serial: Vec<u8>,
@@ -45,11 +45,11 @@ pub(crate) struct Certificate {
 
 /// A distinguished name.
 #[derive(Clone, Debug)]
-pub(crate) struct Name {
+pub struct Name {
     /// The whole name, such as `CN=root,O=etcd`.
-    pub(crate) text: String,
+    pub text: String,
     /// Empty when it has none.
-    pub(crate) common_name: String,
+    pub common_name: String,
     /// Names are compared by their bytes, as in Go.
     pub(super) der: Vec<u8>,
 }
@@ -109,7 +109,7 @@ impl Certificate {
     }
 
     /// The subject alternative names (SAN).
-    pub(crate) fn names(&self) -> &AltNames {
+    pub fn names(&self) -> &AltNames {
         &self.extensions.names
     }
 
@@ -119,7 +119,7 @@ impl Certificate {
     }
 
     /// The last valid moment.
-    pub(crate) fn not_after(&self) -> String {
+    pub fn not_after(&self) -> String {
         time_text(self.validity[1])
     }
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kuorum_base::files;
+use kuorum_config::{CertificateFiles, SecurityConfig};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
 use super::pem::{Block, Pem};
 use super::revoked::Revoked;
 use super::{Certificate, PrivateKey};
-use crate::config::{CertificateFiles, SecurityConfig};
-use crate::files;
 
 const CERTIFICATE: &str = "CERTIFICATE";
 

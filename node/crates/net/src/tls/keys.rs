@@ -24,7 +24,7 @@ use super::signature::{Algorithm, Hash, PublicKey, SCHEMES};
 use super::{Certificate, asn1, ring};
 
 #[derive(Clone, Debug)]
-pub(crate) enum PrivateKey {
+pub enum PrivateKey {
     Rsa(Box<rsa::PrivateKey>),
     P256(p256::SecretKey),
     P384(p384::SecretKey),
@@ -37,7 +37,7 @@ impl PrivateKey {
     ///
     /// # Errors
     /// A clause about the file.
-    pub(crate) fn from_pem(file: &[u8]) -> Result<PrivateKey, String> {
+    pub fn from_pem(file: &[u8]) -> Result<PrivateKey, String> {
         let pem = Pem::parse(file)?;
         let Some(block) = pem.blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY")) else {
             return pem.blocks.iter().find_map(|block| parse(&block.der)).ok_or_else(|| pem.lacks("key"));
@@ -83,7 +83,7 @@ impl PrivateKey {
 ///
 /// # Errors
 /// A clause about the file.
-pub(crate) fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> Result<K, String> {
+pub fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> Result<K, String> {
     let pem = Pem::parse(file)?;
     let of_block = |block: &Block| match Certificate::parse(&block.der) {
         Ok(certificate) => parse(&certificate.key_der),

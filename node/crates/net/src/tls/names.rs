@@ -14,9 +14,9 @@ use super::asn1;
 const LISTED_MAX: usize = 20;
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct AltNames {
-    pub(crate) dns: Vec<String>,
-    pub(crate) ips: Vec<IpAddr>,
+pub struct AltNames {
+    pub dns: Vec<String>,
+    pub ips: Vec<IpAddr>,
     emails: Vec<String>,
     uris: Vec<String>,
 }

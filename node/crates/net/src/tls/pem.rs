@@ -1,11 +1,10 @@
-//! PEM files, read as Go's encoding/pem reads them, in any encoding that [`crate::files::text`] knows.
+//! PEM files, read as Go's encoding/pem reads them, in any encoding that [`kuorum_base::files::text`] knows.
 //!
 //! Go skips a damaged block without a word. Here each one is reported with its line.
 
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
-
-use crate::files;
+use kuorum_base::files;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";

@@ -70,7 +70,7 @@ impl fmt::Debug for Refusal {
 impl std::error::Error for Refusal {}
 
 /// Replaces an error of rustls, which has Rust names for most causes, by one in words. Other errors stay as they are.
-pub(crate) fn explain(error: io::Error) -> io::Error {
+pub fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(reason) => io::Error::new(error.kind(), words(reason)),
         None => error,
@@ -105,7 +105,7 @@ fn words(error: &Error) -> String {
 }
 
 /// The words of Go for an alert of the other side, which operators search for.
-pub(crate) fn told(alert: AlertDescription) -> String {
+pub fn told(alert: AlertDescription) -> String {
     let words = match alert {
         AlertDescription::UnknownCA => "unknown certificate authority",
         AlertDescription::CertificateExpired => "expired certificate",

@@ -6,12 +6,13 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use kuorum_base::warn;
+use kuorum_config::{CertificateFiles, SelfSigned};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use time::{Duration, OffsetDateTime};
 
 use super::chain::check_alone;
 use super::files::{Identity, Warnings};
-use crate::config::{CertificateFiles, SelfSigned};
 
 /// The names that etcd gives them.
 const CERTIFICATE_FILE: &str = "cert.pem";
@@ -83,7 +84,7 @@ impl Made {
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         write(KEY_FILE, &self.key, 0o600)?;
         write(CERTIFICATE_FILE, &self.certificate, 0o644)?;
-        crate::warn!("automatically generate certificates", path = dir.display().to_string());
+        warn!("automatically generate certificates", path = dir.display().to_string());
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ mod loading;
 
 use std::path::{Path, PathBuf};
 
+use kuorum_config::{CertificateFiles, SelfSigned};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationList, CertificateRevocationListParams, CertifiedIssuer,
     DnType, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
@@ -14,7 +15,6 @@ use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, ClientConnection, Connection, ServerConnection};
 
 use super::*;
-use crate::config::{CertificateFiles, SelfSigned};
 
 /// An authority, and the directory with the files that it has made.
 struct Authority {
@@ -95,7 +95,7 @@ impl Authority {
 }
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/wire/keys").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/wire/keys").join(name)
 }
 
 fn write(dir: &Path, name: &str, contents: impl AsRef<[u8]>) -> PathBuf {

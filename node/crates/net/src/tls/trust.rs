@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
+use kuorum_config::SecurityConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -15,7 +16,6 @@ use super::refusal::{Alert, Refusal};
 use super::revoked::Revoked;
 use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
 use super::{Certificate, Shown};
-use crate::config::SecurityConfig;
 
 /// The most bytes of CA names in a handshake. Java refuses messages above 32 KiB, and Go those above 64 KiB.
 const CA_NAMES_BYTES_MAX: usize = 32_000;

@@ -2,13 +2,13 @@
 
 use wasmtime::component::Resource;
 
-use crate::plugin::bindings::kuorum::policy::files::{Entry, FsError, Host, HostWriter};
-use crate::plugin::instance::State;
-use crate::plugin::outside::Directory;
+use crate::bindings::kuorum::policy::files::{Entry, FsError, Host, HostWriter};
+use crate::instance::State;
+use crate::outside::Directory;
 
 /// A file that is being written. `None` once it is committed.
 #[expect(unreachable_pub, reason = "the generated code exports it again, from a module that nobody else sees")]
-pub struct Writer(Option<crate::plugin::outside::Writer>);
+pub struct Writer(Option<crate::outside::Writer>);
 
 /// Bytes that an entry of a list counts for, beside its path.
 const ENTRY_BYTES: usize = 32;

@@ -1,10 +1,11 @@
 //! `kv-read`: keys below the prefixes that a plugin was granted, as of the revision that its call is about.
 
+use kuorum_base::bounds::KEY_BYTES_MAX;
+
 use super::super::admission::ReadKey;
-use crate::bounds::KEY_BYTES_MAX;
-use crate::plugin::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
-use crate::plugin::instance::{CallKind, State};
-use crate::plugin::kv::{KvError, KvRow};
+use crate::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
+use crate::instance::{CallKind, State};
+use crate::kv::{KvError, KvRow};
 
 /// Keys that one admission may read, and their bytes. They travel with the write, and are compared when it is applied.
 const READ_SET_MAX: usize = 64;

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use kuorum_base::trace::{self, Caller, Field};
 use parking_lot::Mutex;
 
 use super::bytes_of;
-use crate::plugin::bindings::kuorum::policy::log::{Host, Level};
-use crate::plugin::engine;
-use crate::plugin::instance::{Plugin, State};
-use crate::trace::{self, Caller, Field};
+use crate::bindings::kuorum::policy::log::{Host, Level};
+use crate::engine;
+use crate::instance::{Plugin, State};
 
 const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
@@ -17,7 +17,7 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
 /// A listener to the log lines of plugins. It also hears those below the level of the node's own log.
-pub(crate) trait LineListener: Send + Sync {
+pub trait LineListener: Send + Sync {
     fn is_listening(&self) -> bool;
     fn hear(&self, plugin: &str, revision: u64, level: &'static str, text: String);
 }
@@ -25,7 +25,7 @@ pub(crate) trait LineListener: Send + Sync {
 /// The lines that a plugin may still write in this second.
 // A lock, since several threads ask the same plugin. It is held for a comparison.
 #[derive(Default)]
-pub(in crate::plugin) struct LogBudget(Mutex<Option<Second>>);
+pub struct LogBudget(Mutex<Option<Second>>);
 
 struct Second {
     began: Instant,
@@ -51,7 +51,7 @@ impl LogBudget {
 
 impl Plugin {
     /// Takes a line from what the plugin may log in a second. Returns false, and counts that, if none is left.
-    pub(in crate::plugin) fn may_log(&self) -> bool {
+    pub fn may_log(&self) -> bool {
         let may = self.lines.take(engine::now());
         if !may {
             self.counts.lines_dropped.increment(1);

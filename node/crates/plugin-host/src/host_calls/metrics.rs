@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
+use kuorum_base::metrics::{self, UserKind, UserSeries};
 use parking_lot::Mutex;
 
 use super::bytes_of;
-use crate::metrics::{self, UserKind, UserSeries};
-use crate::plugin::bindings::kuorum::policy::metrics::Host;
-use crate::plugin::instance::State;
+use crate::bindings::kuorum::policy::metrics::Host;
+use crate::instance::State;
 
 /// Series of one plugin. Further ones are refused, and that is counted.
 const SERIES_MAX: usize = 64;
@@ -20,7 +20,7 @@ type Labels = Vec<(String, String)>;
 /// The series of one plugin.
 // A lock, since several threads ask the same plugin. It is held for a look at a table of 64.
 #[derive(Default)]
-pub(in crate::plugin) struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
+pub struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
 
 impl UserMetrics {
     /// Changes a series, and makes it first if there is room. Returns false if the plugin can't have it.

@@ -1,9 +1,9 @@
 //! `outbound-http`: requests to the servers that a plugin was granted.
 
 use super::bytes_of;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{Host, HttpError, Request, Response};
-use crate::plugin::instance::{CallKind, State};
-use crate::plugin::outside::Trouble;
+use crate::bindings::kuorum::policy::outbound_http::{Host, HttpError, Request, Response};
+use crate::instance::{CallKind, State};
+use crate::outside::Trouble;
 
 impl Host for State {
     fn send(&mut self, request: Request) -> wasmtime::Result<Result<Response, HttpError>> {

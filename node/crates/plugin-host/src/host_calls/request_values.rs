@@ -1,7 +1,7 @@
 //! `request-values`: the values that an admission check was not handed.
 
-use crate::plugin::bindings::kuorum::policy::request_values::Host;
-use crate::plugin::instance::State;
+use crate::bindings::kuorum::policy::request_values::Host;
+use crate::instance::State;
 
 const READ_BYTES_MAX: u32 = 64 * 1024;
 

@@ -1,11 +1,11 @@
 //! The servers and directories that a plugin asks for, and whether a grant fits.
 
+use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Deserialize;
 
 use super::{Manifest, check_name};
-use crate::bounds::OUTSIDE_GRANTS_MAX;
-use crate::plugin::outside::Place;
+use crate::outside::Place;
 
 /// The methods that a plugin may ask for. None of them makes a tunnel or reflects headers.
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
@@ -13,16 +13,16 @@ const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 /// A server that a plugin asks to reach. The operator decides about all that is missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ServerAsked {
+pub struct ServerAsked {
     /// The name that the plugin uses in its requests.
-    pub(crate) name: String,
-    pub(crate) methods: Vec<String>,
+    pub name: String,
+    pub methods: Vec<String>,
     #[serde(default)]
-    pub(crate) scheme: Option<String>,
+    pub scheme: Option<String>,
     #[serde(default)]
-    pub(crate) host: Option<String>,
+    pub host: Option<String>,
     #[serde(default)]
-    pub(crate) port: Option<u16>,
+    pub port: Option<u16>,
     /// The beginning of all paths there.
     #[serde(default)]
     pub(crate) path_prefix: Option<String>,
@@ -31,9 +31,9 @@ pub(crate) struct ServerAsked {
 /// A directory that a plugin asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct DirectoryAsked {
+pub struct DirectoryAsked {
     /// The name that the plugin uses for it.
-    pub(crate) name: String,
+    pub name: String,
 }
 
 impl Manifest {
@@ -55,7 +55,7 @@ impl Manifest {
     }
 
     /// Checks that the manifest asks for every server and directory that is granted. The error is one sentence.
-    pub(crate) fn allow_outside(&self, granted: &PluginOutside) -> Result<(), String> {
+    pub fn allow_outside(&self, granted: &PluginOutside) -> Result<(), String> {
         for grant in &granted.http {
             let asked = self.http.iter().find(|asked| asked.name == grant.name);
             let asked = asked.ok_or_else(|| format!("the plugin asks for no server {:?}", grant.name))?;
@@ -74,7 +74,7 @@ impl Manifest {
     }
 
     /// The names of the servers and directories that the manifest asks for and that are not granted.
-    pub(crate) fn outside_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
+    pub fn outside_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
         let servers = self.http.iter().map(|asked| asked.name.as_str());
         let servers = servers.filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
         let directories = self.files.iter().map(|asked| asked.name.as_str());

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 
 use super::client::{Trouble, header};
 use super::server::Server;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{Request, Response};
+use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// Pieces that one download has under way. With 1 MiB each and a round trip of 30 ms, that allows 280 MB a second.
 pub(super) const PIECES_MAX: usize = 8;
@@ -21,7 +21,7 @@ type Outcome = Result<Response, Trouble>;
 
 /// The download that an instance has under way, if it has one.
 #[derive(Default)]
-pub(in crate::plugin) struct ReadAhead(Option<Download>);
+pub struct ReadAhead(Option<Download>);
 
 struct Download {
     /// The last request, without its `Range` header.
@@ -42,7 +42,7 @@ struct Range {
 
 impl ReadAhead {
     /// Answers a request, from a prefetched response if there is one.
-    pub(in crate::plugin) fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
+    pub fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
         let before = self.0.take();
         let Some((bare, range)) = split(request) else { return server.send(request) };
         let is_same_object = |download: &Download| {

@@ -8,6 +8,7 @@ mod temporary;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use kuorum_base::clock;
 use serde::Deserialize;
 
 use self::temporary::{Issuer, Temporary};
@@ -15,8 +16,7 @@ use super::Variables;
 use super::client::Trouble;
 use super::credentials::Credential;
 use super::signature::{AccessKey, Scope, Unsigned};
-use crate::clock;
-use crate::plugin::bindings::kuorum::policy::outbound_http::Response;
+use crate::bindings::kuorum::policy::outbound_http::Response;
 
 const SOURCES: &str = r#"from = "environment", "web-identity" or "container""#;
 const NO_IMDS: &str = "EC2 instance metadata (IMDS) is not supported";

@@ -6,11 +6,11 @@
 use std::hash::{Hash as _, Hasher as _};
 use std::time::Duration;
 
+use kuorum_base::clock;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::client::header;
-use crate::clock;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{Request, Response};
+use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// The first pause after a 429 or 5xx. S3 takes some seconds to recover from SlowDown.
@@ -20,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(in crate::plugin) struct Backoff {
+pub struct Backoff {
     /// The hash of the last request.
     last: Option<u64>,
     /// The least pause that the last response calls for, if the server was busy.
@@ -33,7 +33,7 @@ pub(in crate::plugin) struct Backoff {
 
 impl Backoff {
     /// Notes a request, and returns how long to wait before it is sent.
-    pub(in crate::plugin) fn before(&mut self, request: &Request) -> Duration {
+    pub fn before(&mut self, request: &Request) -> Duration {
         let Request { grant, method, path, headers, body } = request;
         let mut hasher = Xxh3::new();
         (grant, method, path, headers, body).hash(&mut hasher);
@@ -55,19 +55,19 @@ impl Backoff {
         (pause + jitter).max(least)
     }
 
-    pub(in crate::plugin) fn after(&mut self, response: &Response) {
+    pub fn after(&mut self, response: &Response) {
         let seconds = header(&response.headers, "retry-after").and_then(|seconds| seconds.parse().ok());
         let least = Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX);
         self.busy = matches!(response.status, 429 | 500 | 502..=599).then_some(least);
     }
 
     /// Whether the last request was the same as the one before it.
-    pub(in crate::plugin) fn is_retry(&self) -> bool {
+    pub(crate) fn is_retry(&self) -> bool {
         self.is_retry
     }
 
     /// Whether any request was.
-    pub(in crate::plugin) fn has_retried(&self) -> bool {
+    pub(crate) fn has_retried(&self) -> bool {
         self.has_retried
     }
 }

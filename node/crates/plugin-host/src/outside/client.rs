@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kuorum_config::SecurityConfig;
+use kuorum_net::tls::{self, Credentials};
 use rustls::ClientConfig;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::Connector as _;
@@ -15,9 +17,7 @@ use super::ahead::PIECES_MAX;
 use super::https;
 use super::place::{Place, Target};
 use super::proxy::AbsoluteForm;
-use crate::config::SecurityConfig;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Response};
-use crate::tls::{self, Credentials};
+use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of an answer. The parts of a backup are read in pieces of 1 MiB, and a list of 1,000 objects has about half of that.
@@ -47,17 +47,17 @@ pub(super) struct Route<'a> {
 
 /// Why there is no answer.
 #[derive(Debug)]
-pub(in crate::plugin) struct Trouble {
+pub struct Trouble {
     /// The part that the plugin is told.
-    pub(in crate::plugin) error: HttpError,
+    pub error: HttpError,
     /// A sentence for the operator.
-    pub(in crate::plugin) text: String,
+    pub text: String,
     /// Whether the request was never sent, for lack of credentials. The plugin can't tell that from `error`.
-    pub(in crate::plugin) lacks_credentials: bool,
+    pub(crate) lacks_credentials: bool,
 }
 
 impl Trouble {
-    pub(in crate::plugin) fn denied(text: impl Into<String>) -> Trouble {
+    pub fn denied(text: impl Into<String>) -> Trouble {
         Trouble { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
     }
 }

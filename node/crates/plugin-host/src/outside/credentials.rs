@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kuorum_base::{files, warn};
 use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
@@ -30,7 +31,6 @@ use serde::Deserialize;
 use super::aws::Aws;
 use super::place::Place;
 use super::proxy;
-use crate::files;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Bits of a file's mode that let its group or others change it.
@@ -107,7 +107,7 @@ impl Credentials {
             match read(path) {
                 Ok(read) => *kept = read,
                 Err(error) if kept.refused.as_ref() != Some(&stamp) => {
-                    crate::warn!("credentials of plugins stay as they were", error = error);
+                    warn!("credentials of plugins stay as they were", error = error);
                     kept.refused = Some(stamp);
                 }
                 Err(_) => {}
@@ -144,10 +144,7 @@ fn read(path: &Path) -> Result<Read, String> {
         .iter()
         .try_for_each(|(name, entry)| entry.check_form().map_err(|problem| told(format!("[{name}]: {problem}"))))?;
     if mode & READABLE_BY_ALL != 0 && entries.values().any(Credential::has_secret) {
-        crate::warn!(
-            "every user of this machine can read the credentials of plugins",
-            path = path.display().to_string()
-        );
+        warn!("every user of this machine can read the credentials of plugins", path = path.display().to_string());
     }
     let entries = entries.into_iter().map(|(name, entry)| (name, Arc::new(entry))).collect();
     Ok(Read { stamp: Stamp::of(&metadata), refused: None, entries })

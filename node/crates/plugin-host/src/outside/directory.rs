@@ -14,16 +14,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kuorum_base::clock::date;
+use kuorum_base::files::room;
+use kuorum_base::files::unsynced::Unsynced;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{
     AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, flock, fstat, mkdirat, openat, renameat, statat, unlinkat,
 };
 use rustix::io::Errno;
 
-use crate::clock::date;
-use crate::files::room;
-use crate::files::unsynced::Unsynced;
-use crate::plugin::bindings::kuorum::policy::files::{Entry, FsError};
+use crate::bindings::kuorum::policy::files::{Entry, FsError};
 
 /// Parts of a path.
 const DEPTH_MAX: usize = 8;
@@ -45,10 +45,10 @@ type FsResult<T> = Result<T, FsError>;
 
 /// A directory that a plugin was granted. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::plugin) struct Directory(Arc<Path>);
+pub struct Directory(Arc<Path>);
 
 /// A file on its way. If it is dropped before it is committed, it leaves nothing behind.
-pub(in crate::plugin) struct Writer {
+pub struct Writer {
     directory: OwnedFd,
     file: File,
     unsynced: Unsynced,
@@ -66,7 +66,7 @@ impl Directory {
     }
 
     /// Begins a file. Makes the directories in its path.
-    pub(in crate::plugin) fn create(&self, path: &str) -> FsResult<Writer> {
+    pub fn create(&self, path: &str) -> FsResult<Writer> {
         let (parents, name) = parse(path)?;
         let mut directory = self.top()?;
         for parent in parents {
@@ -88,7 +88,7 @@ impl Directory {
     }
 
     /// Reads a piece of a file. It is empty past the end.
-    pub(in crate::plugin) fn read(&self, path: &str, offset: u64, max: u32) -> FsResult<Vec<u8>> {
+    pub fn read(&self, path: &str, offset: u64, max: u32) -> FsResult<Vec<u8>> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
         let mut file = open_file(directory.as_fd(), name)?;
@@ -98,7 +98,7 @@ impl Directory {
         read.map(|_| bytes).map_err(|error| of_io(&error))
     }
 
-    pub(in crate::plugin) fn remove(&self, path: &str) -> FsResult<()> {
+    pub fn remove(&self, path: &str) -> FsResult<()> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
         // Makes sure that it is a file, and no link to one.
@@ -107,7 +107,7 @@ impl Directory {
     }
 
     /// Lists the files whose path begins with `under`, in order.
-    pub(in crate::plugin) fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
+    pub fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
         let mut last = Last::new(ENTRIES_MAX);
         list_below(&self.top()?, "", under, DEPTH_MAX, &mut last)?;
         Ok(last.into_entries())
@@ -124,7 +124,7 @@ impl Directory {
 }
 
 impl Writer {
-    pub(in crate::plugin) fn append(&mut self, chunk: &[u8]) -> FsResult<()> {
+    pub fn append(&mut self, chunk: &[u8]) -> FsResult<()> {
         if room::left_beside(&self.file, FREE_BYTES_MIN) < chunk.len() as u64 {
             return Err(FsError::NoSpace);
         }
@@ -132,7 +132,7 @@ impl Writer {
     }
 
     /// Makes the file durable and gives it its name.
-    pub(in crate::plugin) fn commit(mut self) -> FsResult<()> {
+    pub fn commit(mut self) -> FsResult<()> {
         self.file.sync_all().map_err(|error| of_io(&error))?;
         renameat(&self.directory, &self.part, &self.directory, &self.name).map_err(of_errno)?;
         self.part.clear();

@@ -9,7 +9,7 @@ const HOST_BYTES_MAX: usize = 253;
 
 /// A server, and the beginning of the paths there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::plugin) struct Place {
+pub struct Place {
     is_https: bool,
     /// In small letters, without a dot at the end, and without the brackets of an IPv6 address.
     host: String,
@@ -28,7 +28,7 @@ pub(super) struct Target {
 
 impl Place {
     /// Reads a URL as operators write it. The error is a sentence.
-    pub(in crate::plugin) fn parse(url: &str) -> Result<Place, String> {
+    pub fn parse(url: &str) -> Result<Place, String> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (None, Some(rest)) => (false, rest),
@@ -57,20 +57,20 @@ impl Place {
         Ok((place, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
     }
 
-    pub(in crate::plugin) fn scheme(&self) -> &'static str {
+    pub fn scheme(&self) -> &'static str {
         if self.is_https { "https" } else { "http" }
     }
 
-    pub(in crate::plugin) fn host(&self) -> &str {
+    pub fn host(&self) -> &str {
         &self.host
     }
 
-    pub(in crate::plugin) fn port(&self) -> u16 {
+    pub fn port(&self) -> u16 {
         self.port
     }
 
     /// Whether all paths of this place begin with `prefix`.
-    pub(in crate::plugin) fn is_below(&self, prefix: &str) -> bool {
+    pub(crate) fn is_below(&self, prefix: &str) -> bool {
         canonical_path(prefix).is_some_and(|prefix| begins_with(&self.prefix, prefix.trim_end_matches('/')))
     }
 

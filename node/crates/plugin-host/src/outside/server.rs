@@ -4,7 +4,7 @@
 //! sends the request to that server and no other: it follows no redirect. A request is over within
 //! a bounded time, however slowly the server answers.
 
-#[path = "../../../../plugin-sdk/src/testing/headers.rs"]
+#[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::credentials::{Credential, Credentials};
 use super::place::{Place, Target};
 use super::signature::Unsigned;
 use super::{proxy, variable};
-use crate::plugin::bindings::kuorum::policy::outbound_http::{Request, Response};
+use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// The longest time of a request, unless its credentials say otherwise. A part of a backup has some megabytes.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ const HEADERS_MAX: usize = 32;
 const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-amz-security-token"];
 
 /// A server that a plugin may send requests to.
-pub(in crate::plugin) struct Server {
+pub struct Server {
     place: Place,
     methods: Vec<String>,
     /// The file of credentials, and the entry in it that belongs to this server.
@@ -63,12 +63,12 @@ impl Server {
     }
 
     /// Host and port.
-    pub(in crate::plugin) fn authority(&self) -> String {
+    pub fn authority(&self) -> String {
         self.place.authority()
     }
 
     /// Sends a request and waits for the answer.
-    pub(in crate::plugin) fn send(&self, request: &Request) -> Result<Response, Trouble> {
+    pub fn send(&self, request: &Request) -> Result<Response, Trouble> {
         let target = self.check(request)?;
         let session = self.session().map_err(|text| Trouble { lacks_credentials: true, ..Trouble::denied(text) })?;
         let Request { method, headers, body, .. } = request;
@@ -158,7 +158,7 @@ mod tests {
     use std::thread::JoinHandle;
 
     use super::*;
-    use crate::plugin::bindings::kuorum::policy::outbound_http::HttpError;
+    use crate::bindings::kuorum::policy::outbound_http::HttpError;
 
     /// Takes one request, answers it with `pieces`, a tenth of a second apart, and returns it.
     fn serve(pieces: Vec<String>) -> (u16, JoinHandle<String>) {

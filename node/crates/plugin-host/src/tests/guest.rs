@@ -1,13 +1,11 @@
 //! Plugins as text.
 
-use wit_component::StringEncoding;
-use wit_parser::Resolve;
-
 use super::*;
+pub(crate) use crate::testing::embed;
 
 /// A plugin to be: the parts of its core module and of its manifest that a test sets.
 #[derive(Clone)]
-pub(in crate::plugin) struct Guest {
+pub struct Guest {
     name: &'static str,
     world: &'static str,
     /// Body of the function that answers the question. Its result lies in memory from byte 64 on. Zeros there mean
@@ -20,24 +18,24 @@ pub(in crate::plugin) struct Guest {
     /// Further items of the module.
     items: String,
     manifest: Vec<(&'static str, String)>,
-    pub(in crate::plugin) limits: AskedLimits,
+    pub limits: AskedLimits,
     grants: Vec<&'static str>,
 }
 
 impl Guest {
     /// A plugin that is asked about puts below "/a/", and allows them.
-    pub(in crate::plugin) fn new(name: &'static str) -> Guest {
+    pub fn new(name: &'static str) -> Guest {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
         Guest { manifest: vec![("admission", format!("{{{admission}}}"))], ..Guest::of("admission-check", name) }
     }
 
     /// A plugin that plans nothing.
-    pub(in crate::plugin) fn compaction(name: &'static str) -> Guest {
+    pub fn compaction(name: &'static str) -> Guest {
         Guest::of("compaction-policy", name)
     }
 
     /// A plugin that decides that there is space, and sets no limits.
-    pub(in crate::plugin) fn quota(name: &'static str) -> Guest {
+    pub fn quota(name: &'static str) -> Guest {
         Guest::of("quota-policy", name)
     }
 
@@ -55,40 +53,40 @@ impl Guest {
         }
     }
 
-    pub(in crate::plugin) fn check(mut self, body: &str) -> Guest {
+    pub fn check(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.answer);
         self
     }
 
-    pub(in crate::plugin) fn validate(mut self, body: &str) -> Guest {
+    pub fn validate(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.validate);
         self
     }
 
-    pub(in crate::plugin) fn configure(mut self, body: &str) -> Guest {
+    pub fn configure(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.configure);
         self
     }
 
-    pub(in crate::plugin) fn items(mut self, items: &str) -> Guest {
+    pub fn items(mut self, items: &str) -> Guest {
         items.clone_into(&mut self.items);
         self
     }
 
     /// Sets how much of a value the plugin asks for.
-    pub(in crate::plugin) fn value(mut self, json: &str) -> Guest {
+    pub fn value(mut self, json: &str) -> Guest {
         let admission = format!(r#"{{"match":[{{"ops":["put"],"prefix":"/a/"}}],"value":{json}}}"#);
         self.manifest = vec![("admission", admission)];
         self
     }
 
-    pub(in crate::plugin) fn kv_read(mut self, prefixes: &[&'static str]) -> Guest {
+    pub fn kv_read(mut self, prefixes: &[&'static str]) -> Guest {
         self.manifest.push(("kv_read", format!("{prefixes:?}")));
         self.grants = prefixes.to_vec();
         self
     }
 
-    pub(in crate::plugin) fn revision(&self) -> PluginSource {
+    pub fn revision(&self) -> PluginSource {
         PluginSource {
             name: self.name.to_owned(),
             number: 1,
@@ -102,7 +100,7 @@ impl Guest {
     }
 
     /// The core module, with the interface and the manifest embedded.
-    pub(in crate::plugin) fn file(&self) -> Vec<u8> {
+    pub fn file(&self) -> Vec<u8> {
         embed(&self.text(), self.world)
     }
 
@@ -151,19 +149,8 @@ impl Guest {
     }
 }
 
-/// Makes a core module of a text, with the interface embedded.
-pub(in crate::plugin) fn embed(text: &str, world: &str) -> Vec<u8> {
-    let mut module = wat::parse_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-    let mut resolve = Resolve::default();
-    let wit = include_str!("../../../../plugin-sdk/wit/policy.wit");
-    let package = resolve.push_str("policy.wit", wit).unwrap();
-    let world = resolve.select_world(&[package], Some(world)).unwrap();
-    wit_component::embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8).unwrap();
-    module
-}
-
 /// A body that denies with `failed-precondition`.
-pub(in crate::plugin) fn deny(message: &str) -> String {
+pub fn deny(message: &str) -> String {
     let stores: String = message
         .bytes()
         .enumerate()
@@ -182,7 +169,7 @@ pub(in crate::plugin) fn deny(message: &str) -> String {
 
 /// A body that denies with the part of the first put's value that it was handed. The pointer to the operations is the
 /// last but one word of the request. In a put, key and size come before the value.
-pub(in crate::plugin) const DENY_WITH_VALUE: &str = "
+pub(crate) const DENY_WITH_VALUE: &str = "
     (local.set $i (i32.load offset=152 (local.get $request)))
     (i32.store8 (i32.const 68) (i32.const 2))
     (if (i32.load8_u offset=20 (local.get $i)) (then
@@ -190,7 +177,7 @@ pub(in crate::plugin) const DENY_WITH_VALUE: &str = "
         (i32.store (i32.const 80) (i32.load offset=28 (local.get $i)))))";
 
 /// A body that denies with the part of a value that it read.
-pub(in crate::plugin) fn deny_with_read(op: u32, offset: u32, max: u32) -> String {
+pub(crate) fn deny_with_read(op: u32, offset: u32, max: u32) -> String {
     format!(
         "(call $read (i32.const {op}) (i32.const {offset}) (i32.const {max}) (i32.const 128))
         (i32.store8 (i32.const 68) (i32.const 2))
@@ -200,7 +187,7 @@ pub(in crate::plugin) fn deny_with_read(op: u32, offset: u32, max: u32) -> Strin
 }
 
 /// A body that reads a key.
-pub(in crate::plugin) fn get(key: &str) -> String {
+pub fn get(key: &str) -> String {
     let stores: String = key
         .bytes()
         .enumerate()

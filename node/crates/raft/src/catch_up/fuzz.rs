@@ -1,10 +1,11 @@
 //! Fuzzes the payloads of peer frames that carry a store.
 
+use kuorum_wal::{Index, SnapshotMark, Term};
+
 use super::head::{self, Head};
-use crate::log::{Index, SnapshotMark, Term};
 use crate::transport::frame::Kind;
 
-pub(crate) fn payloads() -> Vec<(Kind, Vec<u8>)> {
+pub fn payloads() -> Vec<(Kind, Vec<u8>)> {
     let (mut first, mut rows, mut end) = (Vec::new(), Vec::new(), Vec::new());
     let mark = SnapshotMark { index: Index::new(9), term: Term::new(2), voters: vec![1, 2], learners: vec![3] };
     Head { term: Term::new(3), mark }.encode(&mut first);
@@ -14,7 +15,7 @@ pub(crate) fn payloads() -> Vec<(Kind, Vec<u8>)> {
 }
 
 /// Whatever is decoded is encoded to the same bytes.
-pub(crate) fn check(kind: Kind, payload: &[u8]) -> bool {
+pub fn check(kind: Kind, payload: &[u8]) -> bool {
     let mut again = Vec::new();
     let decoded = match kind {
         Kind::Head => Head::decode(payload).map(|head| head.encode(&mut again)),

@@ -7,10 +7,9 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
-
-use crate::cluster;
-use crate::log::{Index, SnapshotMark, Term};
-use crate::storage::{Row, Space};
+use kuorum_state::cluster;
+use kuorum_store::storage::{Row, Space};
+use kuorum_wal::{Index, SnapshotMark, Term};
 
 /// Members that may be named: far more than a cluster has.
 const MEMBERS_MAX: usize = 10_000;

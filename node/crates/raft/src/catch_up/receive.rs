@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::files::room;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::{info, metrics, warn};
+use kuorum_state::cluster::{self, Identity, MemberId};
+use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
+use kuorum_store::storage::{Row, Space, StorageError};
+use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
 
 use super::head::{self, Head};
-use crate::cluster::{self, Identity, MemberId};
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
-use crate::files::room;
-use crate::inbox::Inbox;
-use crate::log::{Index, SnapshotMark};
-use crate::metrics;
-use crate::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
-use crate::storage::{Row, Space, StorageError};
 use crate::transport::{Conversation, Kind};
 
 /// How long the sender may be silent: it reads its store meanwhile.
@@ -28,18 +28,18 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const ARRIVALS_KEPT: usize = 1;
 
 /// A store made of another member's rows, durable and open, that waits for raft's word.
-pub(crate) struct Arrival {
-    pub(crate) mark: SnapshotMark,
+pub struct Arrival {
+    pub mark: SnapshotMark,
     /// The name of its directory.
-    pub(crate) name: String,
-    pub(crate) store: Store,
-    pub(crate) writer: Writer,
-    pub(crate) applied: AppliedMark,
+    pub name: String,
+    pub store: Store,
+    pub writer: Writer,
+    pub applied: AppliedMark,
 }
 
 /// Where rows arrive. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Receiver(Arc<Inner>);
+pub struct Receiver(Arc<Inner>);
 
 struct Inner {
     /// The directory with the store in use.
@@ -63,7 +63,7 @@ struct State {
 }
 
 impl Receiver {
-    pub(crate) fn new(
+    pub fn new(
         dir: PathBuf,
         identity: Identity,
         compaction_rows_max: usize,
@@ -74,7 +74,7 @@ impl Receiver {
     }
 
     /// Takes what arrived as of this entry.
-    pub(crate) fn take(&self, index: Index) -> Option<Arrival> {
+    pub fn take(&self, index: Index) -> Option<Arrival> {
         let mut state = self.0.state.lock();
         let place = state.arrivals.iter().position(|arrival| arrival.mark.index == index)?;
         state.taken = index;
@@ -89,7 +89,7 @@ impl Receiver {
     }
 
     /// Takes in what another member sends, on the thread of its connection.
-    pub(crate) fn converse(&self, from: MemberId, mut connection: Conversation) {
+    pub fn converse(&self, from: MemberId, mut connection: Conversation) {
         {
             let mut state = self.0.state.lock();
             if state.receiving {
@@ -110,11 +110,7 @@ impl Receiver {
                 connection.send(Kind::Taken, |_| ()).ok();
             }
             Err(error) => {
-                crate::warn!(
-                    "a snapshot was not taken",
-                    "remote-peer-id" = from.to_string(),
-                    error = error.to_string()
-                );
+                warn!("a snapshot was not taken", "remote-peer-id" = from.to_string(), error = error.to_string());
                 connection.refuse(&error.to_string());
             }
         }
@@ -149,7 +145,7 @@ impl Receiver {
             self.clear(&name).ok();
         })?;
         fs::File::open(&self.0.dir)?.sync_all()?;
-        crate::info!(
+        info!(
             "received and saved database snapshot",
             "remote-peer-id" = from.to_string(),
             "snapshot-index" = mark.index.get()
@@ -193,7 +189,7 @@ impl Receiver {
 }
 
 /// Where the key index of a store is dumped, by the name of the store's directory.
-pub(crate) fn index_dump(store: &str) -> String {
+pub fn index_dump(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
@@ -256,11 +252,12 @@ impl Rows<'_> {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_state::cluster::ClusterId;
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::storage::Storage;
+    use kuorum_wal::Term;
+
     use super::*;
-    use crate::cluster::ClusterId;
-    use crate::log::Term;
-    use crate::mvcc::filter::Floor;
-    use crate::storage::Storage;
 
     fn arrival(dir: &std::path::Path, index: u64) -> Arrival {
         let name = format!("store-{index:x}");

@@ -4,18 +4,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kuorum_base::inbox::Inbox;
+use kuorum_base::{error, info, metrics, warn};
+use kuorum_state::cluster::{self, MemberId, Members};
+use kuorum_store::mvcc::{CurrentStore, Export};
+use kuorum_store::storage::Space;
+use kuorum_wal::SnapshotMark;
 use parking_lot::Mutex;
 
 use super::head::{self, Head};
-use crate::cluster::{self, MemberId, Members};
 use crate::consensus::effects::SendSnapshot;
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
-use crate::inbox::Inbox;
-use crate::log::SnapshotMark;
-use crate::metrics;
-use crate::mvcc::{CurrentStore, Export};
-use crate::storage::Space;
 use crate::transport::{Conversation, Kind, Peers};
 
 /// Bytes of rows in one frame, or one larger row.
@@ -35,7 +35,7 @@ const TAKEN_LOOK: Duration = Duration::from_secs(5);
 
 /// Sends rows when the raft thread says so. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Sender(Arc<Inner>);
+pub struct Sender(Arc<Inner>);
 
 struct Inner {
     store: CurrentStore,
@@ -47,12 +47,12 @@ struct Inner {
 }
 
 impl Sender {
-    pub(crate) fn new(store: CurrentStore, peers: Peers, shared: Arc<Shared>, inbox: Arc<Inbox<Event>>) -> Sender {
+    pub fn new(store: CurrentStore, peers: Peers, shared: Arc<Shared>, inbox: Arc<Inbox<Event>>) -> Sender {
         Sender(Arc::new(Inner { store, peers, shared, inbox, transfer: Mutex::default() }))
     }
 
     /// Makes rows ready on a thread of their own, and tells the raft thread, unless a transfer is under way.
-    pub(crate) fn prepare(&self) {
+    pub fn prepare(&self) {
         let mut transfer = self.0.transfer.lock();
         if transfer.is_some() {
             return;
@@ -72,12 +72,12 @@ impl Sender {
         });
         match started {
             Ok(_) => *transfer = Some(orders),
-            Err(error) => crate::warn!("a snapshot for a member gets no thread", error = error.to_string()),
+            Err(error) => warn!("a snapshot for a member gets no thread", error = error.to_string()),
         }
     }
 
     /// Sends the rows that are ready to a member.
-    pub(crate) fn send(&self, order: SendSnapshot) {
+    pub fn send(&self, order: SendSnapshot) {
         let to = Some(order.to);
         let transfer = self.0.transfer.lock();
         if transfer.as_ref().is_none_or(|transfer| transfer.try_send(order).is_err()) {
@@ -93,7 +93,7 @@ impl Sender {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
-                crate::error!("the store can't be read for a snapshot", error = error);
+                error!("the store can't be read for a snapshot", error = error);
                 return (None, Err(Duration::ZERO));
             }
         };
@@ -107,7 +107,7 @@ impl Sender {
         let transfers = metrics::get().transfers(metrics::Way::ToMember, &to.to_string());
         match transfers.count(|| self.stream(to, &head, export)) {
             Ok(bytes) => {
-                crate::info!(
+                info!(
                     "sent database snapshot",
                     "remote-peer-id" = to.to_string(),
                     "snapshot-index" = index.get(),
@@ -118,7 +118,7 @@ impl Sender {
             Err(error) => {
                 let error = error.to_string();
                 let pause = if error.contains(head::NO_ROOM) { NO_ROOM_PAUSE } else { FAILED_PAUSE };
-                crate::warn!(
+                warn!(
                     "failed to send database snapshot",
                     "remote-peer-id" = to.to_string(),
                     "snapshot-index" = index.get(),

@@ -17,12 +17,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use kuorum_state::apply::Answer;
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
-
-use crate::apply::Answer;
-use crate::refusal::Refusal;
 
 /// Requests that may wait on one shard. A bound against a client that never stops opening streams; the backlog rule of
 /// admission refuses long before.
@@ -32,7 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A place in a shard's table of waiting requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Ticket {
+pub struct Ticket {
     shard: u16,
     slot: u32,
     /// Tells this use of the slot from earlier ones: a request that gave up frees its slot, and its late answer must
@@ -42,7 +41,7 @@ pub(crate) struct Ticket {
 
 /// Who waits for an answer.
 #[derive(Clone, Debug)]
-pub(crate) enum Waiter {
+pub enum Waiter {
     /// A request on a shard.
     Shard(Ticket),
     /// A thread outside the shards, such as lease expiry.
@@ -52,7 +51,7 @@ pub(crate) enum Waiter {
 }
 
 /// A shard's letter box, shared between the shard and those who answer.
-pub(crate) struct Mailbox {
+pub struct Mailbox {
     // A lock, since three threads post here; held for a push or a swap.
     letters: Mutex<Vec<(Ticket, Answer)>>,
     posted: Notify,
@@ -60,15 +59,15 @@ pub(crate) struct Mailbox {
 
 /// The letter boxes of all shards, indexed by shard.
 #[derive(Clone)]
-pub(crate) struct PostOffice(Arc<Vec<Mailbox>>);
+pub struct PostOffice(Arc<Vec<Mailbox>>);
 
 impl PostOffice {
-    pub(crate) fn new(shards: u16) -> PostOffice {
+    pub fn new(shards: u16) -> PostOffice {
         let boxes = (0..shards).map(|_| Mailbox { letters: Mutex::new(Vec::new()), posted: Notify::new() });
         PostOffice(Arc::new(boxes.collect()))
     }
 
-    pub(crate) fn shards(&self) -> u16 {
+    pub fn shards(&self) -> u16 {
         u16::try_from(self.0.len()).expect("built from a u16")
     }
 
@@ -77,7 +76,7 @@ impl PostOffice {
     /// is given the chance to say why.
     ///
     /// To be spawned once on each shard's runtime before the shard serves.
-    pub(crate) async fn run_shard(self, shard: u16, patience: Duration) {
+    pub async fn run_shard(self, shard: u16, patience: Duration) {
         TABLE.with_borrow_mut(|table| table.shard = shard);
         let mailbox = &self.0[usize::from(shard)];
         // One more than fit: the first comes early.
@@ -104,18 +103,18 @@ impl PostOffice {
 }
 
 /// Answers on their way, sorted by shard.
-pub(crate) struct Delivery {
+pub struct Delivery {
     office: PostOffice,
     by_shard: Vec<Vec<(Ticket, Answer)>>,
 }
 
 impl Delivery {
-    pub(crate) fn new(office: PostOffice) -> Delivery {
+    pub fn new(office: PostOffice) -> Delivery {
         let by_shard = (0..office.shards()).map(|_| Vec::new()).collect();
         Delivery { office, by_shard }
     }
 
-    pub(crate) fn add(&mut self, waiter: Waiter, answer: Answer) {
+    pub fn add(&mut self, waiter: Waiter, answer: Answer) {
         match waiter {
             Waiter::Shard(ticket) => self.by_shard[usize::from(ticket.shard)].push((ticket, answer)),
             Waiter::Thread(sender) => {
@@ -127,7 +126,7 @@ impl Delivery {
     }
 
     /// Posts what was added; each shard with mail is woken once.
-    pub(crate) fn send(&mut self) {
+    pub fn send(&mut self) {
         for (mailbox, letters) in self.office.0.iter().zip(&mut self.by_shard) {
             if letters.is_empty() {
                 continue;
@@ -225,18 +224,18 @@ impl Slot {
 }
 
 /// A request's wait for its answer. To be polled on the shard that opened it.
-pub(crate) struct Pending(Ticket);
+pub struct Pending(Ticket);
 
 impl Pending {
     /// Takes a place in this shard's table.
     ///
     /// # Errors
     /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
-    pub(crate) fn open() -> Result<Pending, Refusal> {
+    pub fn open() -> Result<Pending, Refusal> {
         TABLE.with_borrow_mut(Table::open).map(Pending).ok_or(Refusal::TooManyRequests)
     }
 
-    pub(crate) fn waiter(&self) -> Waiter {
+    pub fn waiter(&self) -> Waiter {
         Waiter::Shard(self.0)
     }
 }

@@ -23,6 +23,11 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{EntryKind, HardState, Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, Ready, StateRole};
 use slog::{Discard, Logger, o};
@@ -30,16 +35,11 @@ use slog::{Discard, Logger, o};
 use self::elections::{Applying, Jitter, Transfer, Vacancy};
 use self::messages::Doubts;
 use self::snapshots::{Installing, Sending};
-use crate::apply::Reply;
-use crate::cluster::MemberId;
 use crate::consensus::effects::{Append, Committed, Effects};
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Declined, Payload, Place, Proposal, Proposals};
 use crate::consensus::read_index::Reads;
 use crate::consensus::tail::Tail;
-use crate::log::{EntryKind, HardState, Index, LogEntry, SnapshotMark, Term};
-use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 /// Entries committed and not yet applied past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
 const BACKLOG_ENTRIES_MAX: u64 = 5_000;
@@ -74,28 +74,28 @@ const LEAVE_AFTER_TICKS: u64 = 2;
 const FIRST_ELECTION_TICKS: u64 = 2;
 
 /// The facts that the driver is told at its start.
-pub(crate) struct Options {
-    pub(crate) member_id: MemberId,
-    pub(crate) tick_ms: u64,
-    pub(crate) election_ticks: u64,
-    pub(crate) pre_vote: bool,
+pub struct Options {
+    pub member_id: MemberId,
+    pub tick_ms: u64,
+    pub election_ticks: u64,
+    pub pre_vote: bool,
     /// Whether the first election need not wait a whole election timeout.
-    pub(crate) early_first_election: bool,
+    pub early_first_election: bool,
     /// Log entries applied since the last release after which the store is made durable and the head released.
-    pub(crate) snapshot_entries: u64,
+    pub snapshot_entries: u64,
     /// Entries kept behind the release point for members that lag a little.
-    pub(crate) catch_up_entries: u64,
+    pub catch_up_entries: u64,
     /// Index up to which the store holds the log's effects.
-    pub(crate) applied: Index,
+    pub applied: Index,
     /// Unlike in any earlier run of this member, so that read contexts never repeat.
-    pub(crate) boot_nonce: u64,
+    pub boot_nonce: u64,
     /// The seed of the election jitter.
-    pub(crate) seed: u64,
+    pub seed: u64,
     /// The time of day at the start, in milliseconds since 1970. Only terms that can't be honest are measured by it.
-    pub(crate) started_unix_ms: u64,
+    pub started_unix_ms: u64,
 }
 
-pub(crate) struct Driver {
+pub struct Driver {
     node: RawNode<Tail>,
     options: Options,
     now_ticks: u64,
@@ -209,15 +209,15 @@ impl Offer {
 
 /// The raft thread's view, for whoever asks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Standing {
-    pub(crate) leader: Option<MemberId>,
-    pub(crate) term: Term,
-    pub(crate) committed: Index,
-    pub(crate) is_leader: bool,
+pub struct Standing {
+    pub leader: Option<MemberId>,
+    pub term: Term,
+    pub committed: Index,
+    pub is_leader: bool,
     /// Leads, and everything that earlier leaders committed is applied here.
-    pub(crate) is_settled: bool,
+    pub is_settled: bool,
     /// Is the only member, and nobody can have heard from another of what is not applied here.
-    pub(crate) is_sole: bool,
+    pub is_sole: bool,
 }
 
 fn in_memory(ticks: u64) -> usize {
@@ -247,7 +247,7 @@ impl Driver {
     ///
     /// # Errors
     /// A sentence when log, commit and applied index contradict each other.
-    pub(crate) fn new(tail: Tail, options: Options) -> Result<Driver, String> {
+    pub fn new(tail: Tail, options: Options) -> Result<Driver, String> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             return Err(format!(
                 "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",
@@ -309,7 +309,7 @@ impl Driver {
     }
 
     /// Time passes by one tick: elections, heartbeats, and requests that run out of time.
-    pub(crate) fn tick(&mut self) {
+    pub fn tick(&mut self) {
         self.now_ticks += 1;
         if !self.leads() && !self.may_stand() {
             self.node.raft.election_elapsed = 0;
@@ -332,7 +332,7 @@ impl Driver {
     }
 
     /// Takes in one round of events. `applied` is how far the apply thread has come.
-    pub(crate) fn handle(&mut self, events: &mut Vec<Event>, applied: Index) {
+    pub fn handle(&mut self, events: &mut Vec<Event>, applied: Index) {
         let mut offers = Vec::new();
         for event in events.drain(..) {
             match event {
@@ -378,7 +378,7 @@ impl Driver {
     }
 
     /// Returns the effects that are due. The caller asks again until none of them changes the driver.
-    pub(crate) fn effects(&mut self) -> Effects {
+    pub fn effects(&mut self) -> Effects {
         loop {
             while self.node.has_ready() {
                 let ready = self.node.ready();
@@ -396,11 +396,11 @@ impl Driver {
     }
 
     /// Proposals of this member in the log that are not committed yet.
-    pub(crate) fn pending(&self) -> u64 {
+    pub fn pending(&self) -> u64 {
         self.proposals.pending()
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub fn standing(&self) -> Standing {
         let raft = &self.node.raft;
         let is_leader = raft.state == StateRole::Leader;
         // An entry of its own term follows all of theirs.
@@ -419,13 +419,13 @@ impl Driver {
     }
 
     /// Whether this member is the only voter.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub fn is_alone(&self) -> bool {
         self.node.store().conf_state().get_voters() == [self.options.member_id.0]
     }
 
     /// Who votes and who learns by raft, sorted; `None` while raft has not heard of every change that is handed on.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn in_force(&self) -> Option<(Vec<u64>, Vec<u64>)> {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn in_force(&self) -> Option<(Vec<u64>, Vec<u64>)> {
         let conf_state = self.node.store().conf_state();
         let sorted = |ids: &[u64]| {
             let mut ids = ids.to_vec();

@@ -1,22 +1,23 @@
 //! What must happen after the driver has looked at a round of events. The runner carries the parts out in field order.
 
 // The simulation names it too, and the crate `raft` is named here alone.
-pub(crate) use raft::eraftpb::Message;
+pub use raft::eraftpb::Message;
 
-use crate::apply::Answer;
-use crate::cluster::MemberId;
+use kuorum_state::apply::Answer;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
+
 use crate::consensus::answers::Waiter;
 use crate::consensus::older::Lacked;
 use crate::consensus::proposals::{Declined, Payload, Place, Placement};
-use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};
-use crate::refusal::Refusal;
 
 #[derive(Default)]
-pub(crate) struct Effects {
+pub struct Effects {
     /// Refusals, known at once.
-    pub(crate) answers: Vec<(Waiter, Answer)>,
+    pub answers: Vec<(Waiter, Answer)>,
     /// Messages to other members. Those that vouch for what the log holds are here only once it does.
-    pub(crate) messages: Vec<Message>,
+    pub messages: Vec<Message>,
     /// Commands for the leader to propose.
     pub(crate) forwards: Vec<Forward>,
     /// Placements of commands that other members sent, each with its receiver.
@@ -24,21 +25,21 @@ pub(crate) struct Effects {
     /// Appends to make durable, in this order; each is reported back by its number.
     pub(crate) appends: Vec<Append>,
     /// Entries to apply, in index order.
-    pub(crate) committed: Vec<Committed>,
+    pub committed: Vec<Committed>,
     /// A member needs more than the log holds: rows are to be made ready for it.
     pub(crate) snapshot_wanted: bool,
     /// Rows that were made ready are to be sent.
-    pub(crate) snapshot: Option<SendSnapshot>,
+    pub snapshot: Option<SendSnapshot>,
     /// A member lacks entries that are no longer in memory: they are to be read from the log.
-    pub(crate) lacked: Option<Lacked>,
+    pub lacked: Option<Lacked>,
     /// Rows that arrived, as of this entry, are to take the place of the store, after all that is committed above.
-    pub(crate) install: Option<Index>,
+    pub install: Option<Index>,
     /// Reads to answer once the index beside them is applied.
-    pub(crate) reads: Vec<(Index, Waiter)>,
+    pub reads: Vec<(Index, Waiter)>,
     /// The log may forget entries up to the mark's index, after the mark itself is written.
-    pub(crate) release: Option<Release>,
+    pub release: Option<Release>,
     /// This member must not go on; the sentence says why and what to do.
-    pub(crate) dead: Option<String>,
+    pub dead: Option<String>,
     /// Lines for the log about odd messages of other members.
     pub(crate) remarks: Vec<String>,
     /// This member leads and its disk writes nothing; another is asked to lead.
@@ -71,30 +72,30 @@ impl Effects {
 
 /// Commands for the leader.
 #[derive(Debug)]
-pub(crate) struct Forward {
-    pub(crate) to: MemberId,
-    pub(crate) entries: Vec<Payload>,
+pub struct Forward {
+    pub to: MemberId,
+    pub entries: Vec<Payload>,
 }
 
 /// The rows as of `mark`, for a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct SendSnapshot {
-    pub(crate) to: MemberId,
+pub struct SendSnapshot {
+    pub to: MemberId,
     /// In which the sender leads.
-    pub(crate) term: Term,
-    pub(crate) mark: SnapshotMark,
+    pub term: Term,
+    pub mark: SnapshotMark,
 }
 
 /// One write to the log.
 #[derive(Debug)]
-pub(crate) struct Append {
-    pub(crate) number: u64,
+pub struct Append {
+    pub number: u64,
     /// The store came from another member, up to here: what the log held is of no more use, and the entries follow this.
-    pub(crate) mark: Option<SnapshotMark>,
-    pub(crate) entries: Vec<LogEntry>,
-    pub(crate) hard_state: Option<HardState>,
+    pub mark: Option<SnapshotMark>,
+    pub entries: Vec<LogEntry>,
+    pub hard_state: Option<HardState>,
     /// A vote, a term or an entry is in it; without one the write may stay in the page cache.
-    pub(crate) sync: bool,
+    pub sync: bool,
 }
 
 impl Append {
@@ -103,12 +104,12 @@ impl Append {
         self.mark.is_none() && later.mark.is_none()
     }
 
-    pub(crate) fn payload_bytes(&self) -> usize {
+    pub fn payload_bytes(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len()).sum()
     }
 
     /// Makes one write of this append and the one that follows it.
-    pub(crate) fn join(&mut self, later: Append) {
+    pub fn join(&mut self, later: Append) {
         assert!(later.number > self.number, "append {} is joined to append {}", later.number, self.number);
         self.number = later.number;
         self.entries.extend(later.entries);
@@ -119,17 +120,17 @@ impl Append {
 
 /// A committed entry and who waits for it.
 #[derive(Debug)]
-pub(crate) struct Committed {
-    pub(crate) entry: LogEntry,
-    pub(crate) waiter: Waiter,
+pub struct Committed {
+    pub entry: LogEntry,
+    pub waiter: Waiter,
 }
 
 /// A truncation of the log's head.
 #[derive(Debug)]
-pub(crate) struct Release {
-    pub(crate) mark: SnapshotMark,
+pub struct Release {
+    pub mark: SnapshotMark,
     /// Entries up to here are no longer needed, not even for a member that lags.
-    pub(crate) through: Index,
+    pub through: Index,
     /// Entries up to here have left memory. Those after `through` are kept for members that lag, while the log is not too long.
     pub(crate) unloaded: Index,
 }
@@ -142,7 +143,7 @@ mod tests {
         let entry = |index: &u64| LogEntry {
             term: Term::new(1),
             index: Index::new(*index),
-            kind: crate::log::EntryKind::Normal,
+            kind: kuorum_wal::EntryKind::Normal,
             data: bytes::Bytes::new(),
         };
         let hard_state = commit.map(|commit| HardState { term: Term::new(1), vote: 1, commit: Index::new(commit) });

@@ -1,16 +1,16 @@
 //! Everything that can wake the driver.
 
 use bytes::Bytes;
+use kuorum_state::apply::Answer;
+use kuorum_state::cluster::{MemberId, Reconfiguration};
+use kuorum_wal::{Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::Message;
 
-use crate::apply::Answer;
-use crate::cluster::{MemberId, Reconfiguration};
 use crate::consensus::answers::Waiter;
 use crate::consensus::proposals::{Payload, Placement, Proposal};
-use crate::log::{Index, LogEntry, SnapshotMark, Term};
 
 #[derive(Debug)]
-pub(crate) enum Event {
+pub enum Event {
     /// A command that passed admission, encoded. The waiter is answered once the entry is applied here, or refused.
     Propose(Proposal),
     /// A command that only the leader of this term may propose; anyone else drops it.

@@ -1,11 +1,11 @@
 //! Fuzzes the payloads of peer frames that carry Raft messages and proposals.
 
+use kuorum_state::cluster::{Change, MemberId};
+use kuorum_wal::EntryKind;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::proposals::Payload;
 use super::wire;
-use crate::cluster::{Change, MemberId};
-use crate::log::EntryKind;
 use crate::transport::frame::Kind;
 
 fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
@@ -14,7 +14,7 @@ fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     out
 }
 
-pub(crate) fn payloads() -> Vec<(Kind, Vec<u8>)> {
+pub fn payloads() -> Vec<(Kind, Vec<u8>)> {
     let message = |kind, entries: std::ops::Range<u64>| {
         let mut message = Message { to: 1, from: 2, term: 3, index: 4, context: "read".into(), ..Message::default() };
         message.set_msg_type(kind);
@@ -38,7 +38,7 @@ pub(crate) fn payloads() -> Vec<(Kind, Vec<u8>)> {
 }
 
 /// Whatever is decoded comes back from its encoding.
-pub(crate) fn check(kind: Kind, payload: &[u8]) -> bool {
+pub fn check(kind: Kind, payload: &[u8]) -> bool {
     let checked = match kind {
         Kind::Message => wire::decode(payload).map(|message| {
             assert_eq!(encoded(|out| wire::encode(&message, out)), payload);

@@ -4,22 +4,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::admission::Admitted;
-use crate::apply::Answer;
-use crate::clock::Stopwatch;
-use crate::cluster::MemberId;
+use kuorum_base::clock::Stopwatch;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::metrics;
+use kuorum_state::admission::Admitted;
+use kuorum_state::apply::Answer;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{Index, Term};
+
 use crate::consensus::answers::{self, Pending, Waiter};
 use crate::consensus::driver::Standing;
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Payload, Proposal};
-use crate::inbox::Inbox;
-use crate::log::{Index, Term};
-use crate::metrics;
-use crate::refusal::Refusal;
 
 /// Written by the raft and apply threads, read by everyone.
 #[derive(Default)]
-pub(crate) struct Shared {
+pub struct Shared {
     leader: AtomicU64,
     term: AtomicU64,
     committed: AtomicU64,
@@ -36,13 +37,13 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// `first_number` is to be random.
-    pub(crate) fn new(applied: Index, first_number: u64) -> Shared {
+    pub fn new(applied: Index, first_number: u64) -> Shared {
         let (applied, numbers) = (AtomicU64::new(applied.get()), AtomicU64::new(first_number));
         Shared { applied, numbers, ..Shared::default() }
     }
 
     /// Returns whether leader or term changed.
-    pub(crate) fn publish(&self, standing: Standing) -> bool {
+    pub fn publish(&self, standing: Standing) -> bool {
         let leader = standing.leader.map_or(0, |leader| leader.0);
         // Nobody may see it beside a later term.
         self.is_settled.fetch_and(standing.is_settled, Ordering::AcqRel);
@@ -63,7 +64,7 @@ impl Shared {
         self.is_sole.store(false, Ordering::Release);
     }
 
-    pub(crate) fn leads_in(&self, term: Term) -> bool {
+    pub fn leads_in(&self, term: Term) -> bool {
         self.is_leader.load(Ordering::Acquire) && self.term.load(Ordering::Acquire) == term.get()
     }
 
@@ -83,7 +84,7 @@ impl Shared {
         self.is_applying.store(false, Ordering::Release);
     }
 
-    pub(crate) fn applied(&self) -> Index {
+    pub fn applied(&self) -> Index {
         Index::new(self.applied.load(Ordering::Acquire))
     }
 
@@ -94,18 +95,18 @@ impl Shared {
 
 /// This member's standing, for Status, health checks and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RaftStatus {
-    pub(crate) leader: Option<MemberId>,
-    pub(crate) term: Term,
-    pub(crate) committed: Index,
-    pub(crate) applied: Index,
-    pub(crate) is_leader: bool,
+pub struct RaftStatus {
+    pub leader: Option<MemberId>,
+    pub term: Term,
+    pub committed: Index,
+    pub applied: Index,
+    pub is_leader: bool,
     /// Leads, and everything that earlier leaders committed is applied here.
-    pub(crate) is_settled: bool,
+    pub is_settled: bool,
     /// Leaders seen since this process started.
-    pub(crate) leader_changes: u64,
+    pub leader_changes: u64,
     /// Proposals in the log that are not committed yet.
-    pub(crate) pending: u64,
+    pub pending: u64,
 }
 
 /// Counts a proposal with its time when it ends, be it that nobody waits for it any more.
@@ -146,20 +147,20 @@ impl Drop for Timed {
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub struct Handle {
     inbox: Arc<Inbox<Event>>,
     shared: Arc<Shared>,
 }
 
 impl Handle {
-    pub(crate) fn new(inbox: Arc<Inbox<Event>>, shared: Arc<Shared>) -> Handle {
+    pub fn new(inbox: Arc<Inbox<Event>>, shared: Arc<Shared>) -> Handle {
         Handle { inbox, shared }
     }
 
     /// Proposes the command; resolves when it is applied on this member. To be polled on a shard.
     ///
     /// A caller that gives up early has not undone anything: the command may still be applied.
-    pub(crate) async fn propose(&self, command: Admitted) -> Answer {
+    pub async fn propose(&self, command: Admitted) -> Answer {
         let mut timed = Timed::begin(&command);
         let pending = Pending::open()?;
         self.offer(self.proposal(command, pending.waiter()))?;
@@ -167,7 +168,7 @@ impl Handle {
     }
 
     /// Does the same as [`Handle::propose`], for a thread outside the shards. Waits at most `patience`.
-    pub(crate) fn propose_and_wait(&self, command: Admitted, patience: Duration) -> Answer {
+    pub fn propose_and_wait(&self, command: Admitted, patience: Duration) -> Answer {
         let mut timed = Timed::begin(&command);
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.offer(self.proposal(command, Waiter::Thread(sender)))?;
@@ -176,27 +177,27 @@ impl Handle {
 
     /// Proposes the command if this member still leads in `term` when it comes to that, and does not wait for what becomes
     /// of it. For what a leader decides by its own clock: a later leader has another.
-    pub(crate) fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
+    pub fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
         let (_, data) = command.into_entry(0);
         self.offer(Event::ProposeInTerm { data, term })
     }
 
     /// Hands leadership to this member, or to the one that has come furthest. Waits until another leads.
-    pub(crate) fn transfer_and_wait(&self, to: Option<MemberId>, patience: Duration) -> Answer {
+    pub fn transfer_and_wait(&self, to: Option<MemberId>, patience: Duration) -> Answer {
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.inbox.push(Event::Transfer { to, waiter: Waiter::Thread(sender) });
         receiver.recv_timeout(patience).map_err(|_| Refusal::TransferTimeout)?
     }
 
     /// Does the same as [`Handle::transfer_and_wait`], on a shard.
-    pub(crate) async fn transfer(&self, to: MemberId) -> Result<(), Refusal> {
+    pub async fn transfer(&self, to: MemberId) -> Result<(), Refusal> {
         let pending = Pending::open()?;
         self.offer(Event::Transfer { to: Some(to), waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
     /// Resolves when this member has applied everything that anybody was told of before the call. To be polled on a shard.
-    pub(crate) async fn read_barrier(&self) -> Result<(), Refusal> {
+    pub async fn read_barrier(&self) -> Result<(), Refusal> {
         if self.needs_no_barrier() {
             return Ok(());
         }
@@ -209,19 +210,19 @@ impl Handle {
 
     /// Whether this member alone tells clients what is done, and all of that can be read. A lease is known to be gone while
     /// its keys are still being deleted.
-    pub(crate) fn needs_no_barrier(&self) -> bool {
+    pub fn needs_no_barrier(&self) -> bool {
         self.shared.is_sole.load(Ordering::Acquire) && !self.shared.is_applying.load(Ordering::Acquire)
     }
 
     /// Does the same as [`Handle::read_barrier`], and always asks the raft thread: for whoever wants to know whether it works.
-    pub(crate) async fn confirm(&self) -> Result<(), Refusal> {
+    pub async fn confirm(&self) -> Result<(), Refusal> {
         let pending = Pending::open()?;
         self.offer(Event::Read { waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
     /// Does the same as [`Handle::confirm`], for a thread outside the shards. Waits at most `patience`.
-    pub(crate) fn confirm_and_wait(&self, patience: Duration) -> Result<(), Refusal> {
+    pub fn confirm_and_wait(&self, patience: Duration) -> Result<(), Refusal> {
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.offer(Event::Read { waiter: Waiter::Thread(sender) })?;
         receiver.recv_timeout(patience).map_err(|_| Refusal::Timeout)?.map(|_| ())
@@ -231,13 +232,13 @@ impl Handle {
     ///
     /// # Errors
     /// `LearnerNotReady` when it has not, `NotLeader`, or `MemberNotFound`.
-    pub(crate) async fn check_caught_up(&self, learner: MemberId) -> Result<(), Refusal> {
+    pub async fn check_caught_up(&self, learner: MemberId) -> Result<(), Refusal> {
         let pending = Pending::open()?;
         self.offer(Event::CaughtUp { learner, waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
-    pub(crate) fn status(&self) -> RaftStatus {
+    pub fn status(&self) -> RaftStatus {
         let leader = self.shared.leader.load(Ordering::Acquire);
         let applied = self.shared.applied();
         RaftStatus {
@@ -254,7 +255,7 @@ impl Handle {
     }
 
     /// The store is durable up to this entry; the log may let go of its head.
-    pub(crate) fn store_is_durable(&self, index: Index) {
+    pub fn store_is_durable(&self, index: Index) {
         self.inbox.push(Event::StoreDurable { index });
     }
 

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use kuorum_base::fatal;
+use kuorum_base::inbox::Inbox;
+use kuorum_state::cluster::MemberId;
+
 use crate::catch_up;
-use crate::cluster::MemberId;
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
-use crate::inbox::Inbox;
 use crate::transport::hello::Reason;
 use crate::transport::{self, Conversation, Kind};
 
@@ -17,7 +19,7 @@ use crate::transport::{self, Conversation, Kind};
 const REMOVALS_TOLD_MAX: u32 = 40;
 
 /// Where frames of other members go that ask something of this process rather than of its log.
-pub(crate) trait Questions: Send + Sync {
+pub trait Questions: Send + Sync {
     /// Takes in a question or an answer.
     ///
     /// # Errors
@@ -29,7 +31,7 @@ pub(crate) trait Questions: Send + Sync {
 }
 
 /// Hands frames to whom they concern.
-pub(crate) struct Inlet {
+pub struct Inlet {
     inbox: Arc<Inbox<Event>>,
     questions: Arc<dyn Questions>,
     snapshots: catch_up::Receiver,
@@ -40,7 +42,7 @@ pub(crate) struct Inlet {
 }
 
 impl Inlet {
-    pub(crate) fn new(
+    pub fn new(
         inbox: Arc<Inbox<Event>>,
         questions: Arc<dyn Questions>,
         snapshots: catch_up::Receiver,
@@ -125,14 +127,10 @@ impl transport::Inlet for Inlet {
         };
         if for_good && reason == Reason::Removed {
             // Start scripts wait for these words of etcd's.
-            crate::fatal!(
-                "the member has been permanently removed from the cluster",
-                by = by.to_string(),
-                reason = sentence
-            );
+            fatal!("the member has been permanently removed from the cluster", by = by.to_string(), reason = sentence);
         }
         if for_good {
-            crate::fatal!("another member refuses this one for good", by = by.to_string(), reason = sentence);
+            fatal!("another member refuses this one for good", by = by.to_string(), reason = sentence);
         }
     }
 }

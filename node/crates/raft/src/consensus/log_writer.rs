@@ -6,28 +6,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::clock::{Stopwatch, rest};
+use kuorum_base::{error, metrics, warn};
+use kuorum_state::admission::space::Room;
+use kuorum_wal::{AppendStats, Log, LogError};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::admission::space::Room;
-use crate::clock::{Stopwatch, rest};
 use crate::consensus::effects::{Append, Release};
-use crate::log::{AppendStats, Log, LogError};
-use crate::metrics;
 
 /// Bytes of payload past which an append is joined by no other: a write of more is no faster, and takes memory.
 const JOINED_BYTES_MAX: usize = 8 << 20;
 /// How long a write that found the disk full waits before it is tried again.
-pub(crate) const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
+pub const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// A piece of work for the log thread.
-pub(crate) enum Job {
+pub enum Job {
     Append(Append),
     Release(Release),
 }
 
 /// Joins the appends that wait behind `append` to it. `next` gives the job that waits, if there is one. Returns the first
 /// job that can't be joined.
-pub(crate) fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) -> Option<Job> {
+pub fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) -> Option<Job> {
     let mut bytes = append.payload_bytes();
     loop {
         match next()? {
@@ -44,23 +44,23 @@ pub(crate) fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option
 // The log sits behind a lock because a lone member's raft thread writes itself while the log thread is idle. The numbers of
 // the appends given and reported keep the two from ever wanting it at once.
 #[derive(Clone)]
-pub(crate) struct LogWriter {
+pub struct LogWriter {
     log: Arc<Mutex<Log>>,
     /// Told while a write waits for room on the disk.
     room: Room,
 }
 
 impl LogWriter {
-    pub(crate) fn new(log: Log, room: Room) -> LogWriter {
+    pub fn new(log: Log, room: Room) -> LogWriter {
         LogWriter { log: Arc::new(Mutex::new(log)), room }
     }
 
-    pub(crate) fn log(&self) -> MutexGuard<'_, Log> {
+    pub fn log(&self) -> MutexGuard<'_, Log> {
         self.log.lock()
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn waits_for_room(&self) -> bool {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn waits_for_room(&self) -> bool {
         self.room.log_waits()
     }
 
@@ -69,7 +69,7 @@ impl LogWriter {
     /// # Errors
     /// The disk does not hold what the member believes. The member must stop, and only a restart finds out the truth.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
-    pub(crate) fn write(&self, append: &Append) -> Result<bool, LogError> {
+    pub fn write(&self, append: &Append) -> Result<bool, LogError> {
         rest::note_write();
         let begun = Stopwatch::start();
         match self.append(append) {
@@ -85,7 +85,7 @@ impl LogWriter {
             }
             Err(error) if error.is_no_space() => {
                 if !self.room.set_log_waits(true) {
-                    crate::error!("the disk is full: writes wait until there is room", error = error.to_string());
+                    error!("the disk is full: writes wait until there is room", error = error.to_string());
                 }
                 Ok(false)
             }
@@ -114,14 +114,14 @@ impl LogWriter {
     ///
     /// # Errors
     /// The same as for [`LogWriter::write`].
-    pub(crate) fn release(&self, release: &Release) -> Result<(), LogError> {
+    pub fn release(&self, release: &Release) -> Result<(), LogError> {
         let mut log = self.log();
         let through =
             if release.unloaded > release.through && log.is_too_long() { release.unloaded } else { release.through };
         match log.mark_snapshot(&release.mark).and_then(|()| log.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
-                crate::warn!("no room to note that the log's head is no longer needed", error = error.to_string());
+                warn!("no room to note that the log's head is no longer needed", error = error.to_string());
                 Ok(())
             }
             Err(error) => Err(error),

@@ -5,10 +5,10 @@
 
 use std::cell::Cell;
 
+use kuorum_base::warn;
+use kuorum_wal::{EntryKind, Index, LogEntry, Reader, Term};
 use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, StorageError};
-
-use crate::log::{EntryKind, Index, LogEntry, Reader, Term};
 
 pub(super) struct Older {
     /// Where each term begins. The first place is that of the entry before the first that the log has.
@@ -24,7 +24,7 @@ pub(super) struct Older {
 }
 
 /// Entries that are to be read from the log.
-pub(crate) struct Lacked {
+pub struct Lacked {
     first: Index,
     last: Index,
     terms: Vec<(Index, Term)>,
@@ -122,14 +122,14 @@ impl Older {
 
 impl Lacked {
     /// Reads the first of them. Returns none if the log no longer has them.
-    pub(crate) fn read(&self, log: &mut Reader) -> Vec<LogEntry> {
+    pub fn read(&self, log: &mut Reader) -> Vec<LogEntry> {
         let is_valid = |entry: &LogEntry| {
             // A member that went on alone has emptied changes of the members, and its log has both entries, of one term.
             let is_change = entry.kind != EntryKind::Normal;
             term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.changes.contains(&entry.index)
         };
         log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
-            crate::warn!(
+            warn!(
                 "a member lacks entries that are no longer in the log, and gets the whole store",
                 index = self.first.get(),
                 error = error.to_string()
@@ -149,8 +149,9 @@ fn term_of(terms: &[(Index, Term)], index: Index) -> Option<Term> {
 mod tests {
     use std::sync::Arc;
 
+    use kuorum_wal::{Log, LogOptions, MemDisk, Metadata};
+
     use super::*;
-    use crate::log::{Log, LogOptions, MemDisk, Metadata};
 
     fn entry(index: u64) -> LogEntry {
         LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data: "data".into() }

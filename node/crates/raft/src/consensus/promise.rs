@@ -1,12 +1,11 @@
 //! What a message promises on behalf of its sender's disk, for the simulation: a crash must not make a lie of it.
 
+use kuorum_wal::{Index, Term};
 use raft::eraftpb::{Message, MessageType};
-
-use crate::log::{Index, Term};
 
 /// A promise, made in a term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Promise {
+pub enum Promise {
     /// The sender's vote is this candidate's.
     Vote { term: Term, to: u64 },
     /// The sender's log holds the leader's entries up to here.
@@ -14,7 +13,7 @@ pub(crate) enum Promise {
 }
 
 impl Promise {
-    pub(crate) fn of(message: &Message) -> Option<Promise> {
+    pub fn of(message: &Message) -> Option<Promise> {
         match message.get_msg_type() {
             MessageType::MsgRequestVoteResponse if !message.reject => {
                 Some(Promise::Vote { term: Term::new(message.term), to: message.to })

@@ -10,14 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_state::cluster::MemberId;
+use kuorum_state::command;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
-use crate::cluster::MemberId;
-use crate::command;
 use crate::consensus::answers::Waiter;
 use crate::consensus::effects::{Effects, Forward};
-use crate::log::{EntryKind, Index, LogEntry, Term};
-use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 /// Proposals held while there is no leader, and on their way to another. Past it they are refused: as many as the inbox
 /// takes from clients in one round.
@@ -27,18 +27,18 @@ const ELSEWHERE_BYTES_MAX: usize = 64 << 20;
 
 /// The content of a future entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Payload {
+pub struct Payload {
     /// Unlike that of any other proposal in flight, and in the bytes too.
-    pub(crate) number: u64,
-    pub(crate) kind: EntryKind,
-    pub(crate) data: Bytes,
+    pub number: u64,
+    pub kind: EntryKind,
+    pub data: Bytes,
 }
 
 /// A command to be put into the log.
 #[derive(Debug)]
-pub(crate) struct Proposal {
-    pub(crate) payload: Payload,
-    pub(crate) waiter: Waiter,
+pub struct Proposal {
+    pub payload: Payload,
+    pub waiter: Waiter,
 }
 
 #[derive(Default)]
@@ -82,10 +82,10 @@ struct Held {
 
 /// A leader's answer to proposals that another member sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Placement {
+pub struct Placement {
     /// In the order in which they were sent.
-    pub(crate) numbers: Vec<u64>,
-    pub(crate) outcome: Result<Place, Declined>,
+    pub numbers: Vec<u64>,
+    pub outcome: Result<Place, Declined>,
 }
 
 impl Placement {
@@ -101,14 +101,14 @@ impl Placement {
 
 /// Where the first of some proposals stands in the log; the others follow it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
-    pub(crate) index: Index,
-    pub(crate) term: Term,
+pub struct Place {
+    pub index: Index,
+    pub term: Term,
 }
 
 /// Why proposals are in no log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Declined {
+pub enum Declined {
     NotLeader,
     TooManyRequests,
     ReconfigurationPending,

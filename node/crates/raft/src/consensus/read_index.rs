@@ -5,13 +5,13 @@
 //! (member, boot nonce, counter): a resent one could be answered by an older round (etcd#20418). A read waits while there
 //! is no leader or the leader has not committed in its term; `raft` would drop it silently.
 
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{Index, Term};
 use raft::ReadState;
 
 use crate::consensus::answers::Waiter;
 use crate::consensus::effects::Effects;
-use crate::log::{Index, Term};
-use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 /// Reads that wait for a leader's word.
 #[derive(Default)]

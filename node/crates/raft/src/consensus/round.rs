@@ -18,11 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use kuorum_base::inbox::Inbox;
+use kuorum_base::metrics;
+use kuorum_base::warn;
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::MemberId;
+use kuorum_wal::Index;
 use raft::eraftpb::Message;
 
-use crate::apply::Reply;
 use crate::apply_thread;
-use crate::cluster::MemberId;
 use crate::consensus::answers::{Delivery, Waiter};
 use crate::consensus::driver::{Driver, Standing};
 use crate::consensus::effects::{Append, Committed, Effects, Forward, SendSnapshot};
@@ -32,9 +36,6 @@ use crate::consensus::log_writer::Job;
 use crate::consensus::older::Lacked;
 use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
-use crate::inbox::Inbox;
-use crate::log::Index;
-use crate::metrics;
 use crate::transport::{Kind, Stream};
 
 /// Entries in one append up to which a lone member's raft thread writes it itself.
@@ -43,7 +44,7 @@ const INLINE_ENTRIES_MAX: usize = 1;
 const CATCH_UP_TICKS_MAX: u32 = 3;
 
 /// The world around a round: connections, the log, and rows for other members.
-pub(crate) trait Outside {
+pub trait Outside {
     /// Takes note of a message of raft before it is sent.
     fn notice(&mut self, message: &Message);
 
@@ -76,28 +77,28 @@ pub(crate) trait Outside {
 
 /// A frame for another member.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Frame {
-    pub(crate) to: MemberId,
-    pub(crate) stream: Stream,
-    pub(crate) kind: Kind,
+pub struct Frame {
+    pub to: MemberId,
+    pub stream: Stream,
+    pub kind: Kind,
     /// Whether it overtakes others that wait.
-    pub(crate) is_urgent: bool,
+    pub is_urgent: bool,
 }
 
 /// Everything a round works with.
-pub(crate) struct Parts<O> {
-    pub(crate) driver: Driver,
-    pub(crate) inbox: Arc<Inbox<Event>>,
-    pub(crate) apply: apply_thread::Queue,
-    pub(crate) delivery: Delivery,
-    pub(crate) shared: Arc<Shared>,
+pub struct Parts<O> {
+    pub driver: Driver,
+    pub inbox: Arc<Inbox<Event>>,
+    pub apply: apply_thread::Queue,
+    pub delivery: Delivery,
+    pub shared: Arc<Shared>,
     /// Told when the store should be made durable so that the log can be released.
-    pub(crate) durability: Sender<()>,
-    pub(crate) tick: Duration,
-    pub(crate) outside: O,
+    pub durability: Sender<()>,
+    pub tick: Duration,
+    pub outside: O,
 }
 
-pub(crate) struct Round<O> {
+pub struct Round<O> {
     parts: Parts<O>,
     /// The numbers of the last append given to the log thread, and of the last that it reported back.
     given: u64,
@@ -107,17 +108,17 @@ pub(crate) struct Round<O> {
 }
 
 impl<O: Outside> Round<O> {
-    pub(crate) fn new(parts: Parts<O>) -> Round<O> {
+    pub fn new(parts: Parts<O>) -> Round<O> {
         let next_tick = parts.tick;
         Round { parts, given: 0, reported: 0, next_tick }
     }
 
-    pub(crate) fn outside_mut(&mut self) -> &mut O {
+    pub fn outside_mut(&mut self) -> &mut O {
         &mut self.parts.outside
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn outside(&self) -> &O {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn outside(&self) -> &O {
         &self.parts.outside
     }
 
@@ -125,8 +126,8 @@ impl<O: Outside> Round<O> {
         self.parts.outside
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn driver(&self) -> &Driver {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn driver(&self) -> &Driver {
         &self.parts.driver
     }
 
@@ -136,7 +137,7 @@ impl<O: Outside> Round<O> {
     }
 
     /// Takes in these events and the ticks that are due, and carries out what comes of them.
-    pub(crate) fn run(&mut self, events: &mut Vec<Event>, now: Duration) {
+    pub fn run(&mut self, events: &mut Vec<Event>, now: Duration) {
         for event in &*events {
             if let Event::Persisted { number } = event {
                 assert!(
@@ -160,7 +161,7 @@ impl<O: Outside> Round<O> {
     }
 
     /// Carries out the driver's effects until it has none; an append written on the spot may commit more.
-    pub(crate) fn carry_out(&mut self) {
+    pub fn carry_out(&mut self) {
         loop {
             let effects = self.parts.driver.effects();
             if !self.parts.driver.standing().is_sole {
@@ -198,10 +199,10 @@ impl<O: Outside> Round<O> {
             self.parts.outside.end(why);
         }
         for remark in effects.remarks {
-            crate::warn!("a message of another member is dropped", reason = remark);
+            warn!("a message of another member is dropped", reason = remark);
         }
         if effects.disk_stands_still {
-            crate::warn!("the disk of the leader stands still; another member is asked to lead");
+            warn!("the disk of the leader stands still; another member is asked to lead");
         }
         for (waiter, answer) in effects.answers {
             self.parts.delivery.add(waiter, answer);
@@ -294,7 +295,7 @@ impl<O: Outside> Round<O> {
     }
 
     /// The newest commit index, for a last write before a clean stop. Everything given to the log has to be there before.
-    pub(crate) fn last_append(&mut self) -> Option<Append> {
+    pub fn last_append(&mut self) -> Option<Append> {
         let hard_state = self.parts.driver.unsaved_commit()?;
         Some(Append { number: 0, mark: None, entries: Vec::new(), hard_state: Some(hard_state), sync: true })
     }

@@ -14,14 +14,18 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_base::inbox::Inbox;
+use kuorum_base::metrics;
+use kuorum_base::{fatal, info};
+use kuorum_state::admission::space::Room;
+use kuorum_state::apply;
+use kuorum_state::cluster::{Facts, MemberId};
+use kuorum_state::command::TXN_STACK_BYTES;
+use kuorum_wal::{Log, LogError, Reader};
 use raft::eraftpb::{Message, MessageType};
 
-use crate::admission::space::Room;
-use crate::apply;
 use crate::apply_thread;
 use crate::catch_up;
-use crate::cluster::{Facts, MemberId};
-use crate::command::TXN_STACK_BYTES;
 use crate::consensus::answers::Delivery;
 use crate::consensus::driver::{Driver, Standing};
 use crate::consensus::effects::{Append, SendSnapshot};
@@ -30,34 +34,31 @@ use crate::consensus::handle::Shared;
 use crate::consensus::log_writer::{self, DISK_FULL_RETRY, Job, LogWriter};
 use crate::consensus::older::Lacked;
 use crate::consensus::round::{self, Frame, Outside, Round};
-use crate::inbox::Inbox;
-use crate::log::{Log, LogError, Reader};
-use crate::metrics;
 use crate::transport::Peers;
 
 /// A heartbeat not answered for so long is taken for lost.
 const HEARTBEAT_LOST_AFTER: Duration = Duration::from_secs(3);
 
 /// Everything the raft thread works with.
-pub(crate) struct Parts {
-    pub(crate) driver: Driver,
-    pub(crate) inbox: Arc<Inbox<Event>>,
-    pub(crate) log: Log,
-    pub(crate) apply: apply_thread::Queue,
-    pub(crate) delivery: Delivery,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) facts: Arc<Facts>,
-    pub(crate) peers: Peers,
-    pub(crate) snapshots: catch_up::Sender,
-    pub(crate) tick: Duration,
+pub struct Parts {
+    pub driver: Driver,
+    pub inbox: Arc<Inbox<Event>>,
+    pub log: Log,
+    pub apply: apply_thread::Queue,
+    pub delivery: Delivery,
+    pub shared: Arc<Shared>,
+    pub facts: Arc<Facts>,
+    pub peers: Peers,
+    pub snapshots: catch_up::Sender,
+    pub tick: Duration,
     /// Told while a log write waits for room on the disk.
-    pub(crate) room: Room,
+    pub room: Room,
     /// Told when the store should be made durable so that the log can be released: index and term.
-    pub(crate) durability: Sender<()>,
+    pub durability: Sender<()>,
 }
 
 /// The two running threads.
-pub(crate) struct Running {
+pub struct Running {
     inbox: Arc<Inbox<Event>>,
     stopping: Arc<AtomicBool>,
     raft: JoinHandle<()>,
@@ -65,7 +66,7 @@ pub(crate) struct Running {
 
 impl Running {
     /// Refuses what still waits, writes what is left to write, and ends both threads.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         self.stopping.store(true, Ordering::Release);
         self.inbox.push(Event::Stop);
         self.inbox.close_to_peers();
@@ -74,7 +75,7 @@ impl Running {
 }
 
 /// Starts the raft thread and the log thread.
-pub(crate) fn start(parts: Parts) -> std::io::Result<Running> {
+pub fn start(parts: Parts) -> std::io::Result<Running> {
     // The driver bounds what waits here, in bytes. A bound of the queue's own would make the raft thread wait.
     let (jobs, for_log) = crossbeam_channel::unbounded();
     let Parts { driver, inbox, log, apply, delivery, shared, facts, peers, snapshots, tick, room, durability } = parts;
@@ -125,7 +126,7 @@ fn start_rereading(mut log: Reader, inbox: Arc<Inbox<Event>>) -> std::io::Result
 
 /// Ends the process: what the disk holds is not what the member believes, and only a restart finds out the truth.
 fn stop_for(error: &LogError) -> ! {
-    crate::fatal!("the log can't be written; the member stops so that nothing is lost", error = error.to_string())
+    fatal!("the log can't be written; the member stops so that nothing is lost", error = error.to_string())
 }
 
 struct LogThread {
@@ -303,7 +304,7 @@ impl Outside for Surroundings {
         // A member that leads again was silent by right.
         self.pulse.last.clear();
         self.facts.set_raft_term(standing.term);
-        crate::info!(
+        info!(
             "raft leader changed",
             leader = standing.leader.map_or_else(|| "0".to_owned(), |leader| leader.to_string()),
             term = standing.term.get(),
@@ -312,7 +313,7 @@ impl Outside for Surroundings {
     }
 
     fn end(&mut self, why: String) {
-        crate::fatal!("this member must not go on", reason = why);
+        fatal!("this member must not go on", reason = why);
     }
 }
 

@@ -7,17 +7,17 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
+use kuorum_state::cluster::Members;
+use kuorum_wal::{self as wal, EntryKind, Index, LogEntry, Recovered, SnapshotMark, Term};
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::cluster::Members;
 use crate::consensus::older::{Lacked, Older};
-use crate::log::{self, EntryKind, Index, LogEntry, Recovered, SnapshotMark, Term};
 
 /// Memory for an entry beside its payload: here, on its way to the log and to apply, and for the one who waits.
 const ENTRY_BYTES: u64 = 256;
 
-pub(crate) struct Tail {
+pub struct Tail {
     entries: VecDeque<Entry>,
     /// Index and term of the entry before the first one held.
     before: (Index, Term),
@@ -37,7 +37,7 @@ pub(crate) struct Tail {
 
 impl Tail {
     /// A tail that starts after the entry `before` (index, term).
-    pub(crate) fn new(before: (Index, Term), hard_state: &log::HardState, voters: &[u64], learners: &[u64]) -> Tail {
+    pub fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Tail {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let conf_state = (&SnapshotMark { voters, learners, ..SnapshotMark::default() }).into();
         Tail {
@@ -55,7 +55,7 @@ impl Tail {
     }
 
     /// The tail of a log as recovered, with the members that the store holds as of the entry `applied`.
-    pub(crate) fn recovered(recovered: Recovered, members: &Members, applied: Index) -> Tail {
+    pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> Tail {
         let mut hard_state = recovered.hard_state;
         // What is applied was committed; the log may not have heard of it when the process died.
         hard_state.commit = hard_state.commit.max(applied);
@@ -67,21 +67,21 @@ impl Tail {
     }
 
     /// Takes in the entries recovered from the log.
-    pub(crate) fn extend(&mut self, entries: Vec<LogEntry>) {
+    pub fn extend(&mut self, entries: Vec<LogEntry>) {
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         self.append(&entries);
     }
 
-    pub(crate) fn first(&self) -> Index {
+    pub fn first(&self) -> Index {
         self.before.0.next()
     }
 
-    pub(crate) fn last(&self) -> Index {
+    pub fn last(&self) -> Index {
         self.before.0 + self.entries.len() as u64
     }
 
     /// The commit index as last saved.
-    pub(crate) fn committed(&self) -> Index {
+    pub fn committed(&self) -> Index {
         Index::new(self.hard_state.commit)
     }
 
@@ -91,7 +91,7 @@ impl Tail {
     }
 
     /// Memory for all entries here.
-    pub(crate) fn held_bytes(&self) -> u64 {
+    pub fn held_bytes(&self) -> u64 {
         self.held_bytes
     }
 
@@ -108,7 +108,7 @@ impl Tail {
         }
     }
 
-    pub(crate) fn conf_state(&self) -> &ConfState {
+    pub fn conf_state(&self) -> &ConfState {
         &self.conf_state
     }
 
@@ -117,7 +117,7 @@ impl Tail {
     }
 
     /// Begins anew after what another member's rows hold.
-    pub(crate) fn restore(&mut self, mark: &SnapshotMark) {
+    pub fn restore(&mut self, mark: &SnapshotMark) {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
         (self.before, self.applied) = ((mark.index, mark.term), mark.index);
@@ -127,7 +127,7 @@ impl Tail {
     }
 
     /// Rows as of this entry can be sent, once; `None` takes that back.
-    pub(crate) fn prepare(&mut self, mark: Option<SnapshotMark>) {
+    pub fn prepare(&mut self, mark: Option<SnapshotMark>) {
         self.prepared.set(mark);
     }
 
@@ -141,7 +141,7 @@ impl Tail {
     }
 
     /// Adds entries after dropping those at or past the first index given: a new leader's entries replace old ones.
-    pub(crate) fn append(&mut self, entries: &[Entry]) {
+    pub fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let first = Index::new(first.index);
         assert!(
@@ -162,7 +162,7 @@ impl Tail {
     }
 
     /// Forgets entries up to `through`. What is gone already stays gone.
-    pub(crate) fn release(&mut self, through: Index) {
+    pub fn release(&mut self, through: Index) {
         self.unload(through);
         self.older.release(through.min(self.before.0));
     }
@@ -186,7 +186,7 @@ impl Tail {
     }
 
     /// The entries that are to be read from the log for a member that lacks them.
-    pub(crate) fn lacked(&mut self) -> Option<Lacked> {
+    pub fn lacked(&mut self) -> Option<Lacked> {
         self.older.lacked(self.before.0)
     }
 
@@ -310,8 +310,8 @@ impl From<&Snapshot> for SnapshotMark {
     }
 }
 
-impl From<&log::HardState> for HardState {
-    fn from(state: &log::HardState) -> HardState {
+impl From<&wal::HardState> for HardState {
+    fn from(state: &wal::HardState) -> HardState {
         let mut raft_state = HardState::default();
         raft_state.set_term(state.term.get());
         raft_state.set_vote(state.vote);
@@ -320,9 +320,9 @@ impl From<&log::HardState> for HardState {
     }
 }
 
-impl From<&HardState> for log::HardState {
-    fn from(state: &HardState) -> log::HardState {
-        log::HardState { term: Term::new(state.term), vote: state.vote, commit: Index::new(state.commit) }
+impl From<&HardState> for wal::HardState {
+    fn from(state: &HardState) -> wal::HardState {
+        wal::HardState { term: Term::new(state.term), vote: state.vote, commit: Index::new(state.commit) }
     }
 }
 
@@ -374,7 +374,7 @@ mod tests {
 
     /// After entry 5 of term 1, entries 6 to 10 of term 2, ten bytes each.
     fn tail() -> Tail {
-        let mut tail = Tail::new((Index::new(5), Term::new(1)), &log::HardState::default(), &[1], &[]);
+        let mut tail = Tail::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
         tail.extend(entries(6..=10, 2, 10));
         tail
     }

@@ -16,11 +16,11 @@
 //! other and the message's index. What only the receiver's own log can tell is looked at by the driver.
 
 use bytes::{Buf, BufMut, Bytes};
+use kuorum_state::cluster::Change;
+use kuorum_wal::{EntryKind, Index, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use crate::cluster::Change;
 use crate::consensus::proposals::{Declined, Payload, Place, Placement};
-use crate::log::{EntryKind, Index, Term};
 
 /// The place in a placement of commands that are in no log.
 const NOWHERE: Place = Place { index: Index::new(0), term: Term::new(0) };
@@ -46,12 +46,12 @@ const KINDS: [(MessageType, u8); 11] = [
 ];
 
 /// Whether the message may not wait behind a long append: losing a leader or a read for want of it would cost more.
-pub(crate) fn is_urgent(kind: MessageType) -> bool {
+pub fn is_urgent(kind: MessageType) -> bool {
     !matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse | MessageType::MsgSnapshot)
 }
 
 /// Bytes that [`encode`] adds.
-pub(crate) fn encoded_len(message: &Message) -> usize {
+pub fn encoded_len(message: &Message) -> usize {
     let entries: usize = message.entries.iter().map(|entry| ENTRY_HEAD_BYTES + entry.data.len()).sum();
     HEAD_BYTES + 2 + message.context.len() + 4 + entries
 }
@@ -60,7 +60,7 @@ pub(crate) fn encoded_len(message: &Message) -> usize {
 ///
 /// # Panics
 /// When the message is of a kind that stays within a member.
-pub(crate) fn encode(message: &Message, out: &mut Vec<u8>) {
+pub fn encode(message: &Message, out: &mut Vec<u8>) {
     let kind = KINDS.iter().find(|(kind, _)| *kind == message.get_msg_type());
     let (_, code) = kind.expect("raft sends only kinds that belong on a wire");
     out.reserve(encoded_len(message));
@@ -100,7 +100,7 @@ pub(crate) fn encode(message: &Message, out: &mut Vec<u8>) {
 ///
 /// # Errors
 /// What is wrong with it, in a few words.
-pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
+pub fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
     let bytes = &mut bytes;
     if bytes.remaining() < HEAD_BYTES + 2 {
         return Err("cut short");
@@ -285,8 +285,9 @@ pub(crate) fn decode_placement(mut bytes: &[u8]) -> Result<Placement, &'static s
 
 #[cfg(test)]
 mod tests {
+    use kuorum_state::cluster::MemberId;
+
     use super::*;
-    use crate::cluster::MemberId;
 
     fn append() -> Message {
         let mut message = Message::default();

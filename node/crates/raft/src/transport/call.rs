@@ -8,6 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kuorum_config::{Scheme, Url};
+use kuorum_net::tls::Credentials;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout};
 use rustls::pki_types::ServerName;
 use socket2::{Domain, Type};
@@ -16,8 +18,6 @@ use super::DEAD_AFTER;
 use super::frame::{self, Kind, Reader};
 use super::hello::{self, Hello, MAGIC, Reason};
 use super::socket::Socket;
-use crate::config::{Scheme, Url};
-use crate::tls::Credentials;
 
 /// How long connecting may take, and each answer until the greeting is over.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@ use super::socket::Socket;
 const WRITE_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A connection that has been greeted.
-pub(crate) struct Conversation {
+pub struct Conversation {
     connection: Reader<Socket>,
     buffer: Vec<u8>,
     /// Whether the other side is known as a member. Strangers leave no series in the metrics.
@@ -24,7 +24,7 @@ impl Conversation {
 
     /// # Errors
     /// What the connection reports; it is of no more use then.
-    pub(crate) fn send(&mut self, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    pub fn send(&mut self, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.buffer.clear();
         frame::write(&mut self.buffer, kind, write);
         let socket = self.connection.source();
@@ -37,13 +37,13 @@ impl Conversation {
     ///
     /// # Errors
     /// What the connection reports; it is of no more use then. Or that nothing came in time.
-    pub(crate) fn receive(&mut self, patience: Duration) -> io::Result<(Kind, &[u8])> {
+    pub fn receive(&mut self, patience: Duration) -> io::Result<(Kind, &[u8])> {
         self.connection.source().set_read_patience(patience)?;
         self.connection.next()
     }
 
     /// Ends the conversation with a sentence.
-    pub(crate) fn refuse(mut self, sentence: &str) {
+    pub fn refuse(mut self, sentence: &str) {
         // The other side may be gone; then nobody needs to know.
         self.send(Kind::Refused, |out| out.extend_from_slice(sentence.as_bytes())).ok();
         self.connection.source().finish();

@@ -21,7 +21,7 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 
 /// The subject of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// Nothing: the sender is still there.
     Ping,
     /// A message of Raft.

@@ -1,11 +1,12 @@
 //! Fuzzes frames and greetings. The input is what a peer sends behind the magic bytes.
 
+use kuorum_state::cluster::{ClusterId, MemberId};
+
 use super::frame::{self, Kind, Reader};
 use super::hello::{self, Hello, Reason, Stream};
-use crate::cluster::{ClusterId, MemberId};
 
 /// Makes a seed of each payload, and one of a greeting and its refusal.
-pub(crate) fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
+pub fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
     let (cluster, from, to) = (ClusterId(1), MemberId(2), MemberId(3));
     let greeting =
         Hello { stream: Stream::Messages, cluster, from, to, data_dir: 4, peer_urls: vec!["http://a:1".into()] };
@@ -19,7 +20,7 @@ pub(crate) fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
 }
 
 /// `check_payload` gets the frames whose content other modules read.
-pub(crate) fn check(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
+pub fn check(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
     // The whole input as one frame, with its length and checksum made right.
     if let Some(body) = input.get(8..) {
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);

@@ -7,11 +7,10 @@
 //! ```
 
 use bytes::{Buf, BufMut};
-
-use crate::cluster::{ClusterId, MemberId};
+use kuorum_state::cluster::{ClusterId, MemberId};
 
 /// Starts every connection between members; no HTTP request begins like this.
-pub(crate) const MAGIC: [u8; 8] = *b"kuorum\0\x01";
+pub const MAGIC: [u8; 8] = *b"kuorum\0\x01";
 /// The protocol that both sides must speak.
 const PROTOCOL: u16 = 2;
 /// Bytes of a greeting without the URLs.
@@ -23,7 +22,7 @@ pub(super) const GREETING_BYTES_MAX: usize = 1 + HELLO_BYTES + URLS_BYTES_MAX;
 
 /// The purpose of a connection. Each pair of members has one of each, in each direction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Stream {
+pub enum Stream {
     /// Messages of Raft.
     Messages,
     /// Questions of one member to another on behalf of clients, and the answers.
@@ -33,25 +32,25 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    pub(crate) const ALL: [Stream; 3] = [Stream::Messages, Stream::Requests, Stream::Snapshot];
+    pub const ALL: [Stream; 3] = [Stream::Messages, Stream::Requests, Stream::Snapshot];
 }
 
 /// Who calls whom, and what for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Hello {
-    pub(crate) stream: Stream,
-    pub(crate) cluster: ClusterId,
-    pub(crate) from: MemberId,
-    pub(crate) to: MemberId,
+pub struct Hello {
+    pub stream: Stream,
+    pub cluster: ClusterId,
+    pub from: MemberId,
+    pub to: MemberId,
     /// The number of the caller's data directory; 0 when it does not know.
-    pub(crate) data_dir: u64,
+    pub data_dir: u64,
     /// Where the caller is to be answered by a member that does not know it yet.
-    pub(crate) peer_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
 }
 
 /// Why a connection is refused, so that the caller knows whether to call again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reason {
+pub enum Reason {
     /// The caller belongs to another cluster, or took this member for another.
     Stranger,
     /// The caller was removed from the cluster for good.

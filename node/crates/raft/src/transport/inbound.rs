@@ -5,6 +5,8 @@ use std::io::{self, Read as _, Write as _};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kuorum_base::warn;
+use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
 use super::conversation::Conversation;
@@ -12,7 +14,6 @@ use super::frame::{self, FRAME_BYTES_MAX, Kind, Reader};
 use super::hello::{self, GREETING_BYTES_MAX, Hello, MAGIC, Reason, Stream};
 use super::socket::{Closer, Socket};
 use super::{DEAD_AFTER, Inlet, Inner, Peers};
-use crate::cluster::MemberId;
 
 /// Connections that may be waiting for their greeting, fewer than may be open on the peer URL. Whoever opens one and does not get on
 /// with it has it for [`GREETING_TIMEOUT`], or until so many others have come.
@@ -76,13 +77,13 @@ impl Inbound {
             match greeted {
                 Ok(Some((connection, hello))) => inbound.serve(connection, &hello),
                 Ok(None) => {}
-                Err(error) => crate::warn!("a connection to the peer URL is no member's", error = error.to_string()),
+                Err(error) => warn!("a connection to the peer URL is no member's", error = error.to_string()),
             }
             drop(guest);
         });
         if let Err(error) = thread {
             self.open.lock().end_greeting(serial);
-            crate::warn!("a peer's connection gets no thread", error = error.to_string());
+            warn!("a peer's connection gets no thread", error = error.to_string());
         }
     }
 
@@ -125,7 +126,7 @@ impl Inbound {
                 Ok(Some((reader, hello)))
             }
             Err((_, sentence)) => {
-                crate::warn!("refused a connection on the peer URL", reason = sentence);
+                warn!("refused a connection on the peer URL", reason = sentence);
                 Ok(None)
             }
         }
@@ -174,7 +175,7 @@ impl Inbound {
         let stopping = open.stopping;
         drop(open);
         if !stopping && hello.stream != Stream::Snapshot {
-            crate::warn!(
+            warn!(
                 "lost TCP streaming connection with remote peer",
                 "remote-peer-id" = hello.from.to_string(),
                 stream = format!("{:?}", hello.stream),

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use kuorum_base::{info, metrics, warn};
 use parking_lot::{Condvar, Mutex};
 
 use super::Inlet;
@@ -19,7 +20,6 @@ use super::call::{Call, Failure, Place};
 use super::frame::{self, Kind, Reader};
 use super::hello::Stream;
 use super::socket::{Closer, Socket};
-use crate::metrics;
 
 /// Bytes that may wait to be written. Beyond it frames are dropped and Raft probes until the member keeps up again.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -326,7 +326,7 @@ impl Dialer {
         let said = &mut self.said[usize::from(self.is_claimed)];
         if *said != what {
             what.clone_into(said);
-            crate::warn!(
+            warn!(
                 "a peer can't be reached",
                 "remote-peer-id" = self.call.hello.to.to_string(),
                 stream = format!("{:?}", self.call.hello.stream),
@@ -363,7 +363,7 @@ impl Dialer {
         if let Some(counts) = self.shared.counts.get().filter(|_| self.call.hello.stream == Stream::Messages) {
             counts.active.set(1.0);
         }
-        crate::info!(
+        info!(
             "established TCP streaming connection with remote peer",
             "remote-peer-id" = self.call.hello.to.to_string(),
             stream = format!("{:?}", self.call.hello.stream)

@@ -6,20 +6,19 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::clock::Stopwatch;
+use kuorum_net::tls::{self, Credentials};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, ClientConnection, Connection, Error, ServerConnection};
 
-use crate::clock::Stopwatch;
-use crate::tls::{self, Credentials};
-
 /// The name of the members' protocol in TLS (ALPN).
-pub(crate) const PROTOCOL: &[u8] = b"kuorum";
+pub const PROTOCOL: &[u8] = b"kuorum";
 
 /// A connection and its one owner.
-pub(crate) struct Socket {
+pub struct Socket {
     tcp: Arc<TcpStream>,
     /// `None` without TLS.
     tls: Option<Box<Connection>>,
@@ -49,7 +48,7 @@ impl Socket {
     }
 
     /// A connection that another member has opened, and that has been secured.
-    pub(crate) fn accepted(tcp: TcpStream, tls: ServerConnection) -> Socket {
+    pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> Socket {
         Socket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), hurry: None }
     }
 

@@ -4,8 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Mutex;
 
+use kuorum_state::cluster::{Change, ClusterId, Member};
+
 use super::*;
-use crate::cluster::{Change, ClusterId, Member};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

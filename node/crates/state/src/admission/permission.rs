@@ -11,7 +11,7 @@ use crate::auth::{Access, Author, Refused, Rights, State};
 use crate::lease::{LeaseId, Leases};
 
 /// One request's author, looked up when the first key is asked for. A request that names no key is anybody's.
-pub(crate) struct Check<'a> {
+pub struct Check<'a> {
     state: &'a State,
     author: &'a Author,
     leases: &'a Leases,
@@ -19,24 +19,24 @@ pub(crate) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    pub(crate) fn new(state: &'a State, author: &'a Author, leases: &'a Leases) -> Check<'a> {
+    pub fn new(state: &'a State, author: &'a Author, leases: &'a Leases) -> Check<'a> {
         Check { state, author, leases, rights: OnceCell::new() }
     }
 
-    pub(crate) fn put(&self, request: &PutRequest) -> Result<(), Refused> {
+    pub fn put(&self, request: &PutRequest) -> Result<(), Refused> {
         self.keys(Access::Write, &request.key, &[])?;
         // Whoever can't end a lease must not bind a key to it.
         self.lease(Access::Write, LeaseId(request.lease))?;
         if request.prev_kv { self.keys(Access::Read, &request.key, &[]) } else { Ok(()) }
     }
 
-    pub(crate) fn delete(&self, request: &DeleteRangeRequest) -> Result<(), Refused> {
+    pub fn delete(&self, request: &DeleteRangeRequest) -> Result<(), Refused> {
         self.keys(Access::Write, &request.key, &request.range_end)?;
         if request.prev_kv { self.keys(Access::Read, &request.key, &request.range_end) } else { Ok(()) }
     }
 
     /// Checks both branches at every depth, whichever will be taken, and the compares, which tell of keys as well.
-    pub(crate) fn txn(&self, request: &TxnRequest) -> Result<(), Refused> {
+    pub fn txn(&self, request: &TxnRequest) -> Result<(), Refused> {
         for compare in &request.compare {
             self.keys(Access::Read, &compare.key, &compare.range_end)?;
         }
@@ -53,7 +53,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    pub(crate) fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Refused> {
+    pub fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Refused> {
         match self.rights()? {
             Rights::All => Ok(()),
             Rights::Some(permissions) if permissions.permit(access, key, range_end) => Ok(()),
@@ -62,7 +62,7 @@ impl<'a> Check<'a> {
     }
 
     /// Checks every key that is attached to a lease. One without keys, or that does not exist, is anybody's.
-    pub(crate) fn lease(&self, access: Access, lease: LeaseId) -> Result<(), Refused> {
+    pub fn lease(&self, access: Access, lease: LeaseId) -> Result<(), Refused> {
         if lease.0 == 0 || !self.leases.has_keys(lease) {
             return Ok(());
         }

@@ -4,15 +4,15 @@
 
 use std::collections::HashSet;
 
+use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, alarm_request, range_request,
     request_op,
 };
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::key_ranges::KeyRanges;
+use kuorum_store::mvcc::query::{RangeQuery, SortOrder, SortTarget};
 
-use crate::bounds::KEY_BYTES_MAX;
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::key_ranges::KeyRanges;
-use crate::mvcc::query::{RangeQuery, SortOrder, SortTarget};
 use crate::refusal::Refusal;
 
 pub(crate) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
@@ -31,7 +31,7 @@ pub(crate) fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     Ok(())
 }
 
-pub(crate) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
+pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), Refusal> {
     if request.key.is_empty() {
         return Err(Refusal::EmptyKey);
     }
@@ -46,7 +46,7 @@ pub(crate) fn check_alarm(request: &AlarmRequest) -> Result<(), Refusal> {
 }
 
 /// Checks a read and turns it into a query.
-pub(crate) fn range_query(request: RangeRequest) -> Result<RangeQuery, Refusal> {
+pub fn range_query(request: RangeRequest) -> Result<RangeQuery, Refusal> {
     if request.key.is_empty() {
         return Err(Refusal::EmptyKey);
     }
@@ -81,7 +81,7 @@ pub(crate) fn range_query(request: RangeRequest) -> Result<RangeQuery, Refusal> 
 }
 
 /// Checks a transaction at every depth. Checks both branches.
-pub(crate) fn check_txn(request: &TxnRequest, operations_max: usize) -> Result<(), Refusal> {
+pub fn check_txn(request: &TxnRequest, operations_max: usize) -> Result<(), Refusal> {
     check_operations(request, operations_max)?;
     // The count is checked first, so the search for overlaps has little to do.
     check_overlaps(&request.success)?;
@@ -193,13 +193,13 @@ fn check_overlaps(operations: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
 
 /// Returns true when every operation is a read. A nested transaction counts as a write even if it only reads, as in
 /// etcd.
-pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
+pub fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|operation| matches!(&operation.request, Some(request_op::Request::RequestRange(_))))
 }
 
 /// Returns true when the client is content with what this member knows: it reads, and says so of each read. What only
 /// compares, such as a look at who holds a lock, says nothing of the kind.
-pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
+pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = operations(request).peekable();
     let is_content = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestRange(range)) => range.serializable,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use kuorum_base::{error, info};
 use kuorum_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
 /// etcd's estimate for a lease, in bytes (quota.go: leaseOverhead).
@@ -12,7 +13,7 @@ const KEY_COST: u64 = 256;
 
 /// The last known sizes of the store and its disk. Upkeep measures them. Cheap to clone and to read.
 #[derive(Clone, Default)]
-pub(crate) struct Sizes(Arc<SizesState>);
+pub struct Sizes(Arc<SizesState>);
 
 #[derive(Default)]
 struct SizesState {
@@ -23,31 +24,31 @@ struct SizesState {
 }
 
 impl Sizes {
-    pub(crate) fn set_allocated_bytes(&self, bytes: u64) {
+    pub fn set_allocated_bytes(&self, bytes: u64) {
         self.0.allocated_bytes.store(bytes, Ordering::Release);
     }
 
     /// Sets how many allocated bytes a defragmentation under way frees. 0 once it has ended.
-    pub(crate) fn set_superfluous_bytes(&self, bytes: u64) {
+    pub fn set_superfluous_bytes(&self, bytes: u64) {
         self.0.superfluous_bytes.store(bytes, Ordering::Release);
     }
 
     /// Sets the free space of the store's disk.
-    pub(crate) fn set_disk_free_bytes(&self, bytes: u64) {
+    pub fn set_disk_free_bytes(&self, bytes: u64) {
         self.0.disk_free_bytes.store(bytes, Ordering::Release);
     }
 
-    pub(crate) fn disk_free_bytes(&self) -> u64 {
+    pub fn disk_free_bytes(&self) -> u64 {
         self.0.disk_free_bytes.load(Ordering::Acquire)
     }
 
     /// Adds bytes that were just written to disk. This is an estimate until the next measurement.
-    pub(crate) fn add_allocated_bytes(&self, bytes: u64) {
+    pub fn add_allocated_bytes(&self, bytes: u64) {
         self.0.allocated_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
     /// The size of the store, without what a defragmentation under way frees.
-    pub(crate) fn allocated_bytes(&self) -> u64 {
+    pub fn allocated_bytes(&self) -> u64 {
         // Once the old tables are replaced they are left out twice, until the defragmentation has ended. That admits a little more.
         let superfluous_bytes = self.0.superfluous_bytes.load(Ordering::Acquire);
         self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(superfluous_bytes)
@@ -56,7 +57,7 @@ impl Sizes {
 
 /// The room on the disk. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Room(Arc<RoomState>);
+pub struct Room(Arc<RoomState>);
 
 struct RoomState {
     /// Free bytes above the reserve, as last measured.
@@ -89,18 +90,18 @@ const WRITTEN_TIMES: u64 = 3;
 
 impl Room {
     /// Takes in a new measurement of the disk.
-    pub(crate) fn look(&self, free_bytes: u64, reserve_bytes: u64) {
+    pub fn look(&self, free_bytes: u64, reserve_bytes: u64) {
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
         self.0.admitted_bytes.store(0, Ordering::Release);
         self.0.asked.store(false, Ordering::Release);
         self.0.spare_bytes.store(spare_bytes, Ordering::Release);
         if spare_bytes > reserve_bytes && self.0.said.swap(false, Ordering::AcqRel) {
-            crate::info!("there is room on the disk again", free_bytes = free_bytes);
+            info!("there is room on the disk again", free_bytes = free_bytes);
         }
     }
 
     /// Returns true when a request of this cost still fits.
-    pub(crate) fn fits(&self, cost_bytes: u64) -> bool {
+    pub fn fits(&self, cost_bytes: u64) -> bool {
         if self.log_waits() {
             return false;
         }
@@ -108,7 +109,7 @@ impl Room {
         let spare_bytes = self.0.spare_bytes.load(Ordering::Acquire);
         let fits = admitted.saturating_mul(WRITTEN_TIMES) < spare_bytes;
         if !fits && !self.0.said.swap(true, Ordering::AcqRel) {
-            crate::error!(
+            error!(
                 "writes are refused: the disk is nearly full; make room, then disarm the alarm if there is one",
                 spare_bytes = spare_bytes
             );
@@ -121,16 +122,16 @@ impl Room {
     }
 
     /// Counts the cost of a request that is about to be proposed. It counts until the next measurement.
-    pub(crate) fn take(&self, cost_bytes: u64) {
+    pub fn take(&self, cost_bytes: u64) {
         self.0.admitted_bytes.fetch_add(cost_bytes, Ordering::AcqRel);
     }
 
     /// Sets whether a write of the log waits for room on the full disk. Returns the old value.
-    pub(crate) fn set_log_waits(&self, waits: bool) -> bool {
+    pub fn set_log_waits(&self, waits: bool) -> bool {
         self.0.log_waits.swap(waits, Ordering::AcqRel)
     }
 
-    pub(crate) fn log_waits(&self) -> bool {
+    pub fn log_waits(&self) -> bool {
         self.0.log_waits.load(Ordering::Acquire)
     }
 }

@@ -1,6 +1,9 @@
 //! Changes of users and roles, and whether an entry's author may have what it asks for. The rules are `auth`'s.
 
 use kuorum_proto::etcdserverpb::RequestHeader;
+use kuorum_store::mvcc::Store;
+use kuorum_store::storage::StorageError;
+use kuorum_wal::Index;
 
 use super::{Applier, Failure, Reply};
 use crate::admission::permission::Check;
@@ -9,10 +12,7 @@ use crate::auth::token::Tokens;
 use crate::auth::{Access, Auth, Author, ROWS, Refused, RowChange, State, Writer};
 use crate::command::Command;
 use crate::lease::LeaseId;
-use crate::log::Index;
-use crate::mvcc::Store;
 use crate::refusal::Refusal;
-use crate::storage::StorageError;
 
 /// Users and roles, and the tokens of those who have logged in.
 pub(super) struct Users {
@@ -41,7 +41,7 @@ pub(super) fn author_of(header: RequestHeader) -> Author {
 
 impl Applier {
     /// Has requests judged by these users and roles from now on, and their changes shown there.
-    pub(crate) fn guarded_by(self, auth: &Auth, tokens: Option<Tokens>) -> Applier {
+    pub fn guarded_by(self, auth: &Auth, tokens: Option<Tokens>) -> Applier {
         Applier { users: Users { writer: auth.writer(), tokens }, ..self }
     }
 
@@ -100,7 +100,7 @@ impl Applier {
 ///
 /// # Errors
 /// When a row can't be read.
-pub(crate) fn recover(store: &Store, auth: &Auth) -> Result<(), StorageError> {
+pub fn recover(store: &Store, auth: &Auth) -> Result<(), StorageError> {
     if auth.recover(store.sys_scan(ROWS)?) { Ok(()) } else { Err(DAMAGED) }
 }
 
@@ -113,6 +113,10 @@ mod tests {
         AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         AuthUserRevokeRoleRequest, InternalAuthenticateRequest, PutRequest,
     };
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::storage::Storage;
+    use kuorum_wal::{EntryKind, LogEntry, Term};
 
     use super::*;
     use crate::alarm::Alarms;
@@ -121,11 +125,7 @@ mod tests {
     use crate::cluster::Members;
     use crate::command::Judgement;
     use crate::lease::Leases;
-    use crate::log::{EntryKind, LogEntry, Term};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{self, AppliedMark, MvccOptions};
     use crate::policy::plugins::Registry;
-    use crate::storage::Storage;
 
     struct Member {
         _dir: tempfile::TempDir,

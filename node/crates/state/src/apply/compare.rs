@@ -8,12 +8,12 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, compare, request_op};
+use kuorum_store::mvcc::WriteTxn;
+use kuorum_store::mvcc::found::{Found, Sink};
+use kuorum_store::mvcc::key_index::Extremes;
+use kuorum_store::mvcc::key_range::KeyRange;
 
 use crate::apply::Failure;
-use crate::mvcc::WriteTxn;
-use crate::mvcc::found::{Found, Sink};
-use crate::mvcc::key_index::Extremes;
-use crate::mvcc::key_range::KeyRange;
 use crate::refusal::Refusal;
 
 /// Keys that the compares of one transaction may look at one by one. Some 33 ms of the apply thread.
@@ -181,12 +181,12 @@ fn is_met(compare: &Compare, order: Ordering) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Writer};
+    use kuorum_store::storage::Storage;
 
     use super::compare::{CompareResult, CompareTarget, TargetUnion};
     use super::*;
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{self, AppliedMark, MvccOptions, Writer};
-    use crate::storage::Storage;
 
     const KEYS: usize = 1_000;
 

@@ -2,13 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 use kuorum_proto::kuorum::v1::{PluginCommand, plugin_command};
+use kuorum_store::mvcc::Store;
+use kuorum_store::storage::StorageError;
 
 use super::{Applier, Failure, Reply};
-use crate::mvcc::Store;
 use crate::policy::epoch;
 use crate::policy::plugins::{self, COMPONENTS_ROW, PLUGIN_ROWS, State};
 use crate::refusal::Refusal;
-use crate::storage::StorageError;
 
 /// Whether a command brings more into the store. The others go on in a full one, so that an operator can help it.
 pub(super) fn needs_space(command: &PluginCommand) -> bool {
@@ -43,7 +43,7 @@ impl Applier {
 ///
 /// # Errors
 /// When a row can't be read.
-pub(crate) fn read(store: &Store) -> Result<State, StorageError> {
+pub fn read(store: &Store) -> Result<State, StorageError> {
     let components = store.sys_get(COMPONENTS_ROW)?;
     let state = State::from_rows(components.as_deref(), store.sys_scan(PLUGIN_ROWS)?);
     state.ok_or(StorageError::Damaged { what: "a plugin's row" })
@@ -53,7 +53,7 @@ pub(crate) fn read(store: &Store) -> Result<State, StorageError> {
 ///
 /// # Errors
 /// When a row can't be read.
-pub(crate) fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
+pub fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
     let mut component = BytesMut::new();
     for number in 0..plugins::chunk_count(bytes) {
         let Some(piece) = store.sys_get(&plugins::chunk_row(sha256, number))? else { return Ok(None) };

@@ -5,14 +5,14 @@
 
 use kuorum_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest, request_op};
 use kuorum_proto::kuorum::v1::{QuotaCommand, QuotaDecision, quota_command};
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::limits::Outline;
+use kuorum_store::storage::StorageError;
 
 use super::{Applier, Failure, Reply};
 use crate::alarm;
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::limits::Outline;
 use crate::policy::quota;
 use crate::refusal::Refusal;
-use crate::storage::StorageError;
 
 impl Applier {
     pub(super) fn quota(&mut self, command: QuotaCommand) -> Result<Reply, Failure> {
@@ -29,7 +29,7 @@ impl Applier {
                     return Err(Refusal::StalePolicy.into());
                 }
                 let prefixes = decision.limits.iter().map(|limit| &limit.prefix[..]);
-                crate::bounds::check_prefix_limits(prefixes).map_err(Refusal::Invalid)?;
+                kuorum_base::bounds::check_prefix_limits(prefixes).map_err(Refusal::Invalid)?;
                 self.decide(Some(decision))?;
             }
             None => return Err(Refusal::Invalid("a change of the quota that this version does not know".into()).into()),

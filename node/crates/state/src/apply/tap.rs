@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use kuorum_base::clock::unix_ms;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::{EntryKind, Index, LogEntry, Refused};
 use parking_lot::Mutex;
 
 use crate::apply::Answer;
-use crate::clock::unix_ms;
-use crate::log::{EntryKind, Index, LogEntry, Refused};
-use crate::mvcc::revision::Revision;
 
 /// Bytes of entries that may wait.
 const WAITING_BYTES_MAX: usize = 16 << 20;
@@ -28,24 +28,24 @@ const PIECES_MAX: usize = 72_000;
 
 /// The entries of some batches, one after the other. None of them was applied long before the others.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Applied {
+pub struct Applied {
     /// The entry before the first batch.
-    pub(crate) after: Index,
+    pub after: Index,
     /// The last entry of the last batch.
-    pub(crate) through: Index,
+    pub through: Index,
     /// The store's revision after the last batch.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     /// When the last batch was applied, in milliseconds since 1970.
-    pub(crate) at_ms: u64,
+    pub at_ms: u64,
     /// Index and content of each entry that was carried out. Refused ones are missing, and so are those of raft.
-    pub(crate) entries: Vec<(Index, Bytes)>,
+    pub entries: Vec<(Index, Bytes)>,
     /// True if `entries` is left empty, and they have to be read from the WAL.
-    pub(crate) is_in_wal: bool,
+    pub is_in_wal: bool,
 }
 
 /// The place where entries wait. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Tap(Arc<Shared>);
+pub struct Tap(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -74,13 +74,13 @@ pub(super) struct Batch {
 }
 
 /// Whether backups have a use for an entry, if it is carried out.
-pub(crate) fn is_command(entry: &LogEntry) -> bool {
+pub fn is_command(entry: &LogEntry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
 impl Tap {
     /// Makes an open tap for a store that stands at this entry. The first piece has what the process before applied.
-    pub(crate) fn new(refused: Refused, through: Index, revision: Revision) -> Tap {
+    pub fn new(refused: Refused, through: Index, revision: Revision) -> Tap {
         let (after, at_ms) = (refused.after(), unix_ms());
         let first = Applied { after, through, revision, at_ms, entries: Vec::new(), is_in_wal: true };
         let waiting = Mutex::new(Waiting { pieces: vec![first], ..Waiting::default() });
@@ -88,28 +88,28 @@ impl Tap {
     }
 
     /// Keeps entries from now on.
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.0.is_open.store(true, Ordering::Release);
     }
 
     /// Drops what waits, and keeps no more.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         // First: a list on disk must not outlast the noting of refusals.
         self.0.refused.close();
         self.0.is_open.store(false, Ordering::Release);
         *self.0.waiting.lock() = Waiting::default();
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.0.is_open.load(Ordering::Acquire)
     }
 
-    pub(crate) fn refused(&self) -> &Refused {
+    pub fn refused(&self) -> &Refused {
         &self.0.refused
     }
 
     /// Takes all that waits, the oldest first.
-    pub(crate) fn take(&self) -> Vec<Applied> {
+    pub fn take(&self) -> Vec<Applied> {
         std::mem::take(&mut *self.0.waiting.lock()).pieces
     }
 
@@ -190,9 +190,10 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_wal::Term;
+
     use super::*;
     use crate::apply::Reply;
-    use crate::log::Term;
     use crate::refusal::Refusal;
 
     fn applied(tap: &Tap, indexes: std::ops::RangeInclusive<u64>, bytes: usize) {

@@ -6,24 +6,24 @@
 
 use std::ops::ControlFlow;
 
+use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
     ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
 };
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::limits::Outline;
+use kuorum_store::mvcc::query::{self, RangeAnswer, RangeQuery};
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{Meter, ReadError, Store, WriteTxn};
+use kuorum_store::storage::StorageError;
 
 use crate::admission::shape;
 use crate::apply::compare::{self, Allowance, Seen};
 use crate::apply::unread::Shown;
 use crate::apply::{Failure, header, header_in, quota};
 use crate::lease::{LeaseId, Leases};
-use crate::metrics;
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::limits::Outline;
-use crate::mvcc::query::{self, RangeAnswer, RangeQuery};
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{Meter, ReadError, Store, WriteTxn};
 use crate::refusal::Refusal;
-use crate::storage::StorageError;
 
 /// How often a read-only transaction starts over because a compaction overtook the revision it reads at.
 const READ_ATTEMPTS_MAX: usize = 8;
@@ -350,11 +350,11 @@ fn respond(response: response_op::Response) -> ResponseOp {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::storage::Storage;
 
     use super::*;
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{self, AppliedMark, MvccOptions};
-    use crate::storage::Storage;
 
     #[test]
     fn reads_of_one_transaction_share_what_they_may_look_at() {

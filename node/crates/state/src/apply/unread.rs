@@ -12,18 +12,18 @@ use kuorum_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, response_op,
 };
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::query::{Previous, RangeAnswer, RangeQuery};
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
+use kuorum_store::mvcc::{Meter, Moment, ReadError, WriteTxn};
 
 use crate::apply::{Reply, header};
-use crate::mvcc::query::{Previous, RangeAnswer, RangeQuery};
-use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::{Meter, Moment, ReadError, WriteTxn};
 
 /// Values that one answer takes from memory: a few of the usual size. They are copied on the shard.
 const AT_HAND_BYTES_MAX: usize = 64 << 10;
 
 /// Where somebody waits for what an entry answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Asked {
+pub enum Asked {
     /// On this member.
     Here,
     /// On another, or nowhere: the log is replayed.
@@ -122,7 +122,7 @@ impl Shown {
 
 /// An answer some of which is still to be read. What the write changed is committed.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Unread {
+pub struct Unread {
     reply: Reply,
     reads: Vec<Read>,
     moment: Moment,
@@ -133,7 +133,7 @@ impl Unread {
     ///
     /// # Errors
     /// `Large` and `TooLarge` where the meter allows no more.
-    pub(crate) fn read(&self, meter: &mut Meter) -> Result<Reply, ReadError> {
+    pub fn read(&self, meter: &mut Meter) -> Result<Reply, ReadError> {
         let reads = self.reads.iter().peekable();
         let mut reader = Reader { moment: &self.moment, reads, operation: 0, meter };
         let mut reply = self.reply.clone();
@@ -199,6 +199,10 @@ impl Reader<'_> {
 #[cfg(test)]
 mod tests {
     use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store};
+    use kuorum_store::storage::Storage;
+    use kuorum_wal::{EntryKind, LogEntry, Term};
 
     use super::*;
     use crate::alarm::Alarms;
@@ -206,11 +210,7 @@ mod tests {
     use crate::cluster::Members;
     use crate::command::{Command, Judgement};
     use crate::lease::Leases;
-    use crate::log::{EntryKind, LogEntry, Term};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{self, AppliedMark, MvccOptions, Store};
     use crate::policy::plugins::Registry;
-    use crate::storage::Storage;
 
     const ALL: &[u8] = &[0];
 

@@ -5,29 +5,29 @@ use super::{ROOT, Refused, State};
 
 /// Who asks for something, as an entry of the log names them. By default that is nobody.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub(crate) struct Author {
-    pub(crate) user: String,
+pub struct Author {
+    pub user: String,
     /// The auth revision at which the user was known; 0 for nobody.
-    pub(crate) revision: u64,
+    pub revision: u64,
 }
 
 /// The revision of an author who may do something at any auth revision.
-pub(crate) const ANY_REVISION: u64 = u64::MAX;
+pub const ANY_REVISION: u64 = u64::MAX;
 
 impl Author {
     /// The cluster itself, which may do everything at any auth revision: a lease has to end even while users change.
-    pub(crate) fn cluster() -> Author {
+    pub fn cluster() -> Author {
         Author { user: ROOT.to_owned(), revision: ANY_REVISION }
     }
 
-    pub(crate) fn is_nobody(&self) -> bool {
+    pub fn is_nobody(&self) -> bool {
         self.user.is_empty()
     }
 }
 
 /// The rights of a user on keys.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Rights<'a> {
+pub enum Rights<'a> {
     All,
     Some(&'a Permissions),
 }
@@ -37,7 +37,7 @@ impl State {
     ///
     /// # Errors
     /// `NoName`, `OldRevision`, or `Denied` for a user who is no more.
-    pub(crate) fn rights(&self, author: &Author) -> Result<Rights<'_>, Refused> {
+    pub fn rights(&self, author: &Author) -> Result<Rights<'_>, Refused> {
         if !self.is_enabled {
             return Ok(Rights::All);
         }
@@ -53,7 +53,7 @@ impl State {
     }
 
     /// Whether an author may do what only root may. The auth revision does not matter, in etcd as here.
-    pub(crate) fn check_root(&self, author: &Author) -> Result<(), Refused> {
+    pub fn check_root(&self, author: &Author) -> Result<(), Refused> {
         if !self.is_enabled {
             return Ok(());
         }
@@ -65,17 +65,17 @@ impl State {
     }
 
     /// Whether an author is anybody at all.
-    pub(crate) fn check_named(&self, author: &Author) -> Result<(), Refused> {
+    pub fn check_named(&self, author: &Author) -> Result<(), Refused> {
         if self.is_enabled && author.revision == 0 { Err(Refused::NoName) } else { Ok(()) }
     }
 
     /// Whether an author may see which roles a user has: users see their own.
-    pub(crate) fn check_sees_user(&self, author: &Author, user: &str) -> Result<(), Refused> {
+    pub fn check_sees_user(&self, author: &Author, user: &str) -> Result<(), Refused> {
         self.check_root(author).or_else(|refused| if author.user == user { Ok(()) } else { Err(refused) })
     }
 
     /// Whether an author may see what a role permits: users see that of their own.
-    pub(crate) fn check_sees_role(&self, author: &Author, role: &str) -> Result<(), Refused> {
+    pub fn check_sees_role(&self, author: &Author, role: &str) -> Result<(), Refused> {
         let has_role = || self.users.get(&author.user).is_some_and(|user| user.has(role));
         self.check_root(author).or_else(|refused| if has_role() { Ok(()) } else { Err(refused) })
     }

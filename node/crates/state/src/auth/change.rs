@@ -20,7 +20,7 @@ use super::{Author, NAME_BYTES_MAX, ROLE_ROWS, ROOT, Refused, RowChange, STATE_R
 
 /// A change of users or roles, or a login. The messages are etcd's, and never hold a password in plain text.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Change {
+pub enum Change {
     Enable,
     Disable,
     /// Gives a user a token. No row changes.
@@ -38,7 +38,7 @@ pub(crate) enum Change {
 
 /// Whose tokens end with a change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Ended {
+pub enum Ended {
     Nobody,
     User(String),
     All,
@@ -46,9 +46,9 @@ pub(crate) enum Ended {
 
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Changed {
-    pub(crate) rows: Vec<RowChange>,
-    pub(crate) ended: Ended,
+pub struct Changed {
+    pub rows: Vec<RowChange>,
+    pub ended: Ended,
 }
 
 impl Changed {
@@ -78,7 +78,7 @@ impl Change {
     }
 
     /// The name that etcd's metrics have for it.
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         match self {
             Change::Enable => "AuthEnable",
             Change::Disable => "AuthDisable",
@@ -117,7 +117,7 @@ impl Change {
     }
 
     /// Bytes of the request in the entry.
-    pub(crate) fn encoded_len(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         use prost::Message as _;
         let mut request = InternalRaftRequest::default();
         self.clone().put_into(&mut request);

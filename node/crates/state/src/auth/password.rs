@@ -11,7 +11,7 @@ use super::Refused;
 const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The hash of a password at a cost from 4 to 31. The salt must be random.
-pub(crate) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, Refused> {
+pub fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, Refused> {
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(Refused::PasswordTooLong);
     }
@@ -20,12 +20,12 @@ pub(crate) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, 
 }
 
 /// A hash that no password fits and that takes as long to compare as others.
-pub(crate) fn decoy(cost: u32) -> Bytes {
+pub fn decoy(cost: u32) -> Bytes {
     format!("$2a${cost:02}${}", ".".repeat(53)).into()
 }
 
 /// Whether a password has this hash. Nothing has a hash that can't be read.
-pub(crate) fn verify(password: &str, hash: &[u8]) -> bool {
+pub fn verify(password: &str, hash: &[u8]) -> bool {
     std::str::from_utf8(hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false))
 }
 

@@ -6,21 +6,21 @@
 use std::sync::Arc;
 
 use kuorum_proto::authpb::{Permission, permission};
+use kuorum_store::mvcc::key_range::KeyRange;
+use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet};
 
 use super::role::Role;
-use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::key_ranges::{KeyRanges, KeySet};
 
 /// A kind of access to keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Access {
+pub enum Access {
     Read,
     Write,
 }
 
 /// The permissions of a user. A request may span ranges that meet, also those of several roles.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Permissions(Vec<Arc<Role>>);
+pub struct Permissions(Vec<Arc<Role>>);
 
 /// The keys to which a user has one kind of access.
 struct Permitted<'a> {
@@ -41,11 +41,11 @@ impl Permissions {
     }
 
     /// Whether all keys that a request names may be used so.
-    pub(crate) fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+    pub fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         self.keys(access).covers(range_of(key, range_end))
     }
 
-    pub(crate) fn keys(&self, access: Access) -> impl KeySet {
+    pub fn keys(&self, access: Access) -> impl KeySet {
         Permitted { roles: &self.0, access }
     }
 }

@@ -1,7 +1,7 @@
 //! Why users and roles are not changed, or a request is not allowed.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Refused {
+pub enum Refused {
     // Who asks.
     /// Nobody is named, or a user without a name.
     NoName,

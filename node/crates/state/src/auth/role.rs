@@ -10,7 +10,7 @@ use super::Refused;
 use super::permission::RoleKeys;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Role {
+pub struct Role {
     kept: authpb::Role,
     /// The permissions, joined at the first check after a change. So a series of grants joins them once.
     keys: OnceLock<Arc<RoleKeys>>,
@@ -33,7 +33,7 @@ impl Role {
     }
 
     /// In the order of their keys.
-    pub(crate) fn permissions(&self) -> &[Permission] {
+    pub fn permissions(&self) -> &[Permission] {
         &self.kept.key_permission
     }
 

@@ -40,8 +40,7 @@ fn rows_that_can_not_be_read_are_seen() {
 #[test]
 fn users_share_the_permissions_of_a_role_and_see_its_changes() {
     use kuorum_proto::etcdserverpb as pb;
-
-    use crate::mvcc::key_ranges::KeySet as _;
+    use kuorum_store::mvcc::key_ranges::KeySet as _;
 
     let mut state = State::default();
     let grant = |role: &str, key, end| {

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kuorum_wal::Index;
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 
 use super::change::Ended;
-use crate::log::Index;
 
 /// Tokens that a member keeps: some 20 MB. The oldest makes room, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
@@ -24,14 +24,14 @@ pub(crate) const WORD_LETTERS: usize = 16;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 /// A word made of random numbers, each of which gives a letter.
-pub(crate) fn word(random: [u32; WORD_LETTERS]) -> String {
+pub fn word(random: [u32; WORD_LETTERS]) -> String {
     // 2^32 is no multiple of 52, which makes some letters likelier than others by a hundred-millionth.
     random.iter().map(|number| char::from(LETTERS[*number as usize % LETTERS.len()])).collect()
 }
 
 /// The user that a token stands for.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Known {
+pub enum Known {
     User(Arc<str>),
     /// Its entry may not be applied here yet.
     NotYet,
@@ -40,7 +40,7 @@ pub(crate) enum Known {
 
 /// The purpose for which a token is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Lookup {
+pub enum Lookup {
     /// A client sent it, which makes it last longer.
     Use,
     /// The member checks that it has not ended.
@@ -50,7 +50,7 @@ pub(crate) enum Lookup {
 /// The tokens of this member. Cheap to clone.
 // A lock, since every shard looks tokens up while apply adds them; held for map operations.
 #[derive(Clone)]
-pub(crate) struct Tokens(Arc<RwLock<Table>>);
+pub struct Tokens(Arc<RwLock<Table>>);
 
 struct Table {
     ttl_ms: u64,
@@ -67,14 +67,14 @@ struct Token {
 }
 
 impl Tokens {
-    pub(crate) fn new(ttl_ms: u64) -> Tokens {
+    pub fn new(ttl_ms: u64) -> Tokens {
         Tokens(Arc::new(RwLock::new(Table { ttl_ms, tokens: BTreeMap::new(), next_look_ms: 0 })))
     }
 
     // ---- applied commands
 
     /// Keeps the token of a login and returns it as the client is to send it.
-    pub(crate) fn add(&self, index: Index, word: String, user: &str) -> String {
+    pub fn add(&self, index: Index, word: String, user: &str) -> String {
         let text = format!("{word}.{index}");
         let mut table = self.0.write();
         if table.tokens.len() == TOKENS_MAX {
@@ -84,7 +84,7 @@ impl Tokens {
         text
     }
 
-    pub(crate) fn end(&self, ended: &Ended) {
+    pub fn end(&self, ended: &Ended) {
         match ended {
             Ended::Nobody => {}
             Ended::User(user) => self.0.write().tokens.retain(|_, token| *token.user != **user),
@@ -100,7 +100,7 @@ impl Tokens {
     // ---- requests
 
     /// Looks a token up. `applied` is the last entry that this member has applied.
-    pub(crate) fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: Lookup) -> Known {
+    pub fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: Lookup) -> Known {
         let Some((word, index)) = text.split_once('.') else { return Known::Nobody };
         let Ok(index) = index.parse().map(Index::new) else { return Known::Nobody };
         let table = self.0.read();
@@ -119,7 +119,7 @@ impl Tokens {
     }
 
     /// Starts the time of new tokens and forgets those that have ended. For a thread with a clock to call now and then.
-    pub(crate) fn look(&self, now_ms: u64) {
+    pub fn look(&self, now_ms: u64) {
         if now_ms < self.0.read().next_look_ms {
             return;
         }

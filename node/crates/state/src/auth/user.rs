@@ -8,7 +8,7 @@ use super::permission::Permissions;
 use super::{ROOT, Refused};
 
 #[derive(Clone, Debug)]
-pub(crate) struct User {
+pub struct User {
     kept: authpb::User,
     /// The sum of what the roles permit.
     permissions: Permissions,
@@ -33,7 +33,7 @@ impl User {
     }
 
     /// In order.
-    pub(crate) fn roles(&self) -> &[String] {
+    pub fn roles(&self) -> &[String] {
         &self.kept.roles
     }
 

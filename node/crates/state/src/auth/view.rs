@@ -22,7 +22,7 @@ const DISABLED: u64 = 0;
 
 /// Users and roles as of the last commit. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Auth(Arc<Shown>);
+pub struct Auth(Arc<Shown>);
 
 #[derive(Default)]
 struct Shown {
@@ -34,7 +34,7 @@ struct Shown {
 
 /// A state that was shown, for one request.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub struct Seen {
     state: Arc<State>,
 }
 
@@ -47,7 +47,7 @@ impl std::ops::Deref for Seen {
 }
 
 /// Changes users and roles, entry by entry. There is one, and apply has it.
-pub(crate) struct Writer {
+pub struct Writer {
     shown: Auth,
     state: Arc<State>,
     is_changed: bool,
@@ -55,28 +55,28 @@ pub(crate) struct Writer {
 
 impl Auth {
     /// Whether anybody is asked for a name. Also true while it is being switched off.
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.0.stamp.load(Ordering::Acquire) != DISABLED
     }
 
-    pub(crate) fn see(&self) -> Seen {
+    pub fn see(&self) -> Seen {
         Seen { state: Arc::clone(&self.0.state.read()) }
     }
 
     /// Whether what was seen before a read was in force until its end.
-    pub(crate) fn still_counts(&self, seen: &Seen) -> bool {
+    pub fn still_counts(&self, seen: &Seen) -> bool {
         self.0.stamp.load(Ordering::Acquire) == stamp_of(seen)
     }
 
     /// Takes up users and roles from a store's rows. Returns false, changing nothing, when one can't be read.
-    pub(crate) fn recover(&self, rows: Vec<(Bytes, Bytes)>) -> bool {
+    pub fn recover(&self, rows: Vec<(Bytes, Bytes)>) -> bool {
         let Some(state) = State::from_rows(rows) else { return false };
         self.show(Arc::new(state));
         true
     }
 
     /// For apply, which goes on from what is shown.
-    pub(crate) fn writer(&self) -> Writer {
+    pub fn writer(&self) -> Writer {
         Writer { shown: self.clone(), state: self.see().state, is_changed: false }
     }
 
@@ -93,12 +93,12 @@ fn stamp_of(state: &State) -> u64 {
 
 impl Writer {
     /// Users and roles as of the last entry.
-    pub(crate) fn state(&self) -> &State {
+    pub fn state(&self) -> &State {
         &self.state
     }
 
     /// Carries out a change for its author, or refuses it as every member does.
-    pub(crate) fn change(&mut self, change: &Change, author: &Author) -> Result<Changed, Refused> {
+    pub fn change(&mut self, change: &Change, author: &Author) -> Result<Changed, Refused> {
         self.state.check_change(change, author)?;
         let changed = Arc::make_mut(&mut self.state).change(change)?;
         self.is_changed |= !changed.rows.is_empty();
@@ -121,7 +121,7 @@ impl Writer {
     }
 
     /// Goes on with another store's rows. `show` has requests read that store. Returns false when a row can't be read.
-    pub(crate) fn replace(&mut self, rows: Vec<(Bytes, Bytes)>, show: impl FnOnce()) -> bool {
+    pub fn replace(&mut self, rows: Vec<(Bytes, Bytes)>, show: impl FnOnce()) -> bool {
         let Some(state) = State::from_rows(rows) else { return false };
         (self.state, self.is_changed) = (Arc::new(state), true);
         // Nobody may read the new store with the rights that they had in the old one.

@@ -7,15 +7,15 @@
 
 use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
+use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
 use super::{Member, MemberId, MemberList};
-use crate::log::{EntryKind, Index, LogEntry, Term};
 
 /// A change of the members.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
+pub enum Change {
     /// Adds a member that has not started yet. A learner is added only while there are fewer than `learners_max`.
     Add {
         id: MemberId,
@@ -34,7 +34,7 @@ pub(crate) enum Change {
 
 /// The reason why a change is refused. Every member refuses the same changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Refused {
+pub enum Refused {
     MemberNotFound,
     MemberExists,
     MemberNotLearner,
@@ -52,7 +52,7 @@ pub(crate) enum Refused {
 
 /// The effect of an applied change on the voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reconfiguration {
+pub enum Reconfiguration {
     Voter(MemberId),
     Learner(MemberId),
     Gone(MemberId),
@@ -81,14 +81,14 @@ struct Context {
 
 impl Change {
     /// The member that the change is about.
-    pub(crate) fn id(&self) -> MemberId {
+    pub fn id(&self) -> MemberId {
         match self {
             Change::Add { id, .. } | Change::Promote(id) | Change::Remove(id) | Change::Update { id, .. } => *id,
         }
     }
 
     /// Encodes the log entry. The proposer finds it again by `number`.
-    pub(crate) fn encode(&self, number: u64) -> Bytes {
+    pub fn encode(&self, number: u64) -> Bytes {
         let id = self.id().0;
         let context = match self {
             Change::Add { peer_urls, is_learner, learners_max, .. } => {
@@ -116,7 +116,7 @@ impl Change {
     ///
     /// # Errors
     /// Returns a description of the fault.
-    pub(crate) fn decode(payload: &[u8]) -> Result<Change, String> {
+    pub fn decode(payload: &[u8]) -> Result<Change, String> {
         let change = ConfChange::decode(payload).map_err(|error| error.to_string())?;
         let id = MemberId(change.node_id.unwrap_or(0));
         if id.0 == 0 {
@@ -145,14 +145,14 @@ impl Change {
 }
 
 /// The term of the entries that found a cluster, as in etcd.
-pub(crate) const FOUNDING_TERM: Term = Term::new(1);
+pub const FOUNDING_TERM: Term = Term::new(1);
 
 /// The first term of a cluster that starts from a snapshot. It differs from [`FOUNDING_TERM`], so the log of a member
 /// that was started without the snapshot does not fit. The leader then sends that member the store.
-pub(crate) const RESTORED_TERM: Term = Term::new(2);
+pub const RESTORED_TERM: Term = Term::new(2);
 
 /// The first entries of a new cluster's log. They add the members one by one.
-pub(crate) fn founding_entries(members: &[Member]) -> Vec<LogEntry> {
+pub fn founding_entries(members: &[Member]) -> Vec<LogEntry> {
     let entry = |(index, member): (u64, &Member)| {
         let (id, peer_urls) = (member.id, member.peer_urls.clone());
         let change = Change::Add { id, peer_urls, is_learner: false, learners_max: 0 };

@@ -13,7 +13,7 @@ use super::Refused;
 
 /// A version without its patch, since members agree on no more. It is shown with a patch of 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) struct Version {
+pub struct Version {
     major: u64,
     minor: u64,
 }
@@ -22,7 +22,7 @@ impl Version {
     /// The version of this release, as etcd counts.
     pub(crate) const OWN: Version = Version::new(3, 7);
 
-    pub(crate) const fn new(major: u64, minor: u64) -> Version {
+    pub const fn new(major: u64, minor: u64) -> Version {
         Version { major, minor }
     }
 
@@ -30,7 +30,7 @@ impl Version {
     ///
     /// # Errors
     /// `NoVersion`.
-    pub(crate) fn parse(text: &str) -> Result<Version, Refused> {
+    pub fn parse(text: &str) -> Result<Version, Refused> {
         let whole = |text: &str| {
             let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
             let (text, pre_release) = text.split_once('-').map_or((text, None), |(text, rest)| (text, Some(rest)));
@@ -46,7 +46,7 @@ impl Version {
     }
 
     /// Without the patch, as Downgrade and metrics show it.
-    pub(crate) fn short(self) -> String {
+    pub fn short(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
 }
@@ -58,15 +58,15 @@ impl fmt::Display for Version {
 }
 
 /// Name of the row in the store's `sys` space; missing before the first change.
-pub(crate) const VERSIONS_ROW: &[u8] = b"versions";
+pub const VERSIONS_ROW: &[u8] = b"versions";
 
 /// The versions as of the last applied entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Versions {
+pub struct Versions {
     /// The version the cluster works at, and that of its storage.
-    pub(crate) cluster: Version,
+    pub cluster: Version,
     /// Where a downgrade leads, if one is enabled.
-    pub(crate) target: Option<Version>,
+    pub target: Option<Version>,
 }
 
 impl Default for Versions {
@@ -77,7 +77,7 @@ impl Default for Versions {
 
 /// A change of the versions, as it stands in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum VersionChange {
+pub enum VersionChange {
     Cluster(Version),
     /// Enables a downgrade, or cancels it.
     Downgrade(Option<Version>),
@@ -96,12 +96,12 @@ impl VersionChange {
 
 impl Versions {
     /// Encodes the row.
-    pub(crate) fn to_row(self) -> Vec<u8> {
+    pub fn to_row(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("numbers are always JSON")
     }
 
     /// Whether the cluster can be downgraded to this version.
-    pub(crate) fn check_downgrade(&self, target: Version) -> Result<(), Refused> {
+    pub fn check_downgrade(&self, target: Version) -> Result<(), Refused> {
         let Version { major, minor } = self.cluster;
         if (target.major, Some(target.minor)) != (major, minor.checked_sub(1)) {
             return Err(Refused::WrongTarget);
@@ -110,7 +110,7 @@ impl Versions {
     }
 
     /// The version that the cluster is to work at, if that is another.
-    pub(crate) fn due(&self) -> Option<Version> {
+    pub fn due(&self) -> Option<Version> {
         let wanted = self.target.unwrap_or(Version::OWN);
         (wanted != self.cluster).then_some(wanted)
     }

@@ -6,7 +6,7 @@ use kuorum_proto::kuorum::v1::{PluginChunk, plugin_command};
 use super::*;
 use crate::cluster::MemberId;
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     use request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
     let put = PutRequest { key: "key".into(), value: "value".into(), lease: 7, ..PutRequest::default() };
     let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
@@ -50,7 +50,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// A command comes back from its encoding. Our decoder of transactions agrees with prost, as far as prost goes.
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     let payload = Bytes::copy_from_slice(input);
     number(&payload);
     is_txn_too_large(&payload, 3, 3);

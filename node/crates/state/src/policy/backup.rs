@@ -37,36 +37,36 @@ const DOUBT_MS: u64 = 43_200_000;
 
 /// A whole backup that is there.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Existing {
+pub struct Existing {
     /// Sorts by the time that the clock showed when the backup was taken, and always behind its base.
-    pub(crate) id: String,
+    pub id: String,
     /// The backup that this one goes on from. `None` for a full one.
-    pub(crate) base: Option<String>,
-    pub(crate) revision: i64,
+    pub base: Option<String>,
+    pub revision: i64,
     /// The last log entry in it.
-    pub(crate) index: u64,
+    pub index: u64,
     /// Tells clusters apart that have the same id.
-    pub(crate) history: u64,
-    pub(crate) taken_ms: u64,
-    pub(crate) bytes: u64,
+    pub history: u64,
+    pub taken_ms: u64,
+    pub bytes: u64,
     /// True once it was restored and compared.
-    pub(crate) is_verified: bool,
+    pub is_verified: bool,
 }
 
 impl Existing {
     /// The place of a backup in its history, whatever the clock said.
-    pub(crate) fn order(&self) -> (i64, u64, &str) {
+    pub fn order(&self) -> (i64, u64, &str) {
         (self.revision, self.index, &self.id)
     }
 
-    pub(crate) fn is_misdated(&self, clock_ms: u64) -> bool {
+    pub fn is_misdated(&self, clock_ms: u64) -> bool {
         self.taken_ms > clock_ms.saturating_add(MISDATED_MS_MAX)
     }
 }
 
 /// The age of a backup by the monotonic clock. The machine's clock counts only when the backup is first seen.
 #[derive(Default)]
-pub(crate) struct Age {
+pub struct Age {
     id: Option<String>,
     /// The monotonic time at which it was first seen, and its age then.
     seen_ms: u64,
@@ -75,7 +75,7 @@ pub(crate) struct Age {
 
 impl Age {
     /// Follows a backup. `since_ms` is the monotonic time of the last list, which did not have it.
-    pub(crate) fn follow(&mut self, backup: Option<&Existing>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
+    pub fn follow(&mut self, backup: Option<&Existing>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
         let Some(backup) = backup else { return *self = Age::default() };
         if self.id.as_ref() == Some(&backup.id) {
             return;
@@ -86,20 +86,20 @@ impl Age {
     }
 
     /// The age at a monotonic time. Endless without a backup.
-    pub(crate) fn at(&self, now_ms: u64) -> u64 {
+    pub fn at(&self, now_ms: u64) -> u64 {
         if self.id.is_some() { self.age_ms.saturating_add(now_ms - self.seen_ms) } else { u64::MAX }
     }
 }
 
 /// The ages of the newest full backup, and of the last backup in its chain.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ages {
-    pub(crate) full_ms: u64,
-    pub(crate) tip_ms: u64,
+pub struct Ages {
+    pub full_ms: u64,
+    pub tip_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Action {
+pub enum Action {
     Full,
     /// An increment that goes on from this backup.
     Increment(String),
@@ -107,7 +107,7 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    pub(crate) fn as_str(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Action::Full => "full",
             Action::Increment(_) => "increment",
@@ -117,17 +117,17 @@ impl Action {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Plan {
-    pub(crate) action: Action,
-    pub(crate) delete: Vec<String>,
-    pub(crate) next_call_in_ms: u32,
-    pub(crate) reason: String,
+pub struct Plan {
+    pub action: Action,
+    pub delete: Vec<String>,
+    pub next_call_in_ms: u32,
+    pub reason: String,
 }
 
 impl Plan {
     /// Holds a plugin's plan within the rails: it can't have the cluster back up all the time, and deletes nothing while the
     /// clock is in doubt.
-    pub(crate) fn within_rails(self, ages: Ages, ageing: &Ageing) -> Plan {
+    pub fn within_rails(self, ages: Ages, ageing: &Ageing) -> Plan {
         let action = if ages.tip_ms < PAUSE_MS_MIN { Action::Nothing } else { self.action };
         let delete = if ageing.is_in_doubt() { Vec::new() } else { self.delete };
         Plan { action, delete, ..self }
@@ -144,9 +144,9 @@ impl Plan {
 /// So a clock that is ahead for some seconds deletes no history, and one that is ahead for a day deletes another day of it.
 /// After a member was down for long, old backups go little by little.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct Ageing {
+pub struct Ageing {
     /// Milliseconds since 1970.
-    pub(crate) time_ms: u64,
+    pub time_ms: u64,
     /// The monotonic time of the last look.
     looked_ms: u64,
     /// The monotonic time since when the machine's clock has been ahead.
@@ -155,12 +155,12 @@ pub(crate) struct Ageing {
 
 impl Ageing {
     /// Goes on from the time that an earlier process came to.
-    pub(crate) fn from(time_ms: u64) -> Ageing {
+    pub fn from(time_ms: u64) -> Ageing {
         Ageing { time_ms, ..Ageing::default() }
     }
 
     /// Looks at the machine's clock. `monotonic_ms` is the time since the process started.
-    pub(crate) fn look(&mut self, monotonic_ms: u64, clock_ms: u64, keep_ms: u64, existing: &[Existing]) {
+    pub fn look(&mut self, monotonic_ms: u64, clock_ms: u64, keep_ms: u64, existing: &[Existing]) {
         let passed_ms = monotonic_ms.saturating_sub(self.looked_ms);
         self.looked_ms = monotonic_ms;
         let is_believed = self.time_ms == 0 || (self.ahead_since_ms.is_some() && !self.is_in_doubt());
@@ -182,15 +182,15 @@ impl Ageing {
 
 /// The native schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Schedule {
-    pub(crate) full_interval_ms: u64,
-    pub(crate) increment_interval_ms: u64,
-    pub(crate) keep_ms: u64,
+pub struct Schedule {
+    pub full_interval_ms: u64,
+    pub increment_interval_ms: u64,
+    pub keep_ms: u64,
 }
 
 impl Schedule {
     /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is sorted.
-    pub(crate) fn plan(&self, ages: Ages, ageing: &Ageing, has_changes: bool, existing: &[Existing]) -> Plan {
+    pub fn plan(&self, ages: Ages, ageing: &Ageing, has_changes: bool, existing: &[Existing]) -> Plan {
         let is_full = existing.len() >= BACKUPS_MAX;
         let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
         let action = match tip(existing) {
@@ -212,7 +212,7 @@ impl Schedule {
 }
 
 /// Returns those of `delete` that may go, in the order in which to delete them: a backup before its base.
-pub(crate) fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
+pub fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
     // Mostly there is nothing to delete, and this is asked each second.
     if delete.is_empty() {
         return Vec::new();
@@ -237,19 +237,19 @@ pub(crate) fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String>
 }
 
 /// The backups from a full one to this one. `None` if one of them is missing. Here and below, `existing` is sorted by id.
-pub(crate) fn chain<'a>(existing: &'a [Existing], id: &str) -> Option<Vec<&'a Existing>> {
+pub fn chain<'a>(existing: &'a [Existing], id: &str) -> Option<Vec<&'a Existing>> {
     let mut chain: Vec<&Existing> = bases(existing, find(existing, id)?).collect();
     chain.reverse();
     chain.first().is_some_and(|first| first.base.is_none()).then_some(chain)
 }
 
 /// The newest backup of the chain that the newest full backup begins.
-pub(crate) fn tip(existing: &[Existing]) -> Option<&Existing> {
+pub fn tip(existing: &[Existing]) -> Option<&Existing> {
     chain_from(existing, newest_full(existing)?).pop()
 }
 
 /// A full backup and the increments that follow it.
-pub(crate) fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Vec<&'a Existing> {
+pub fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Vec<&'a Existing> {
     let later = &existing[existing.partition_point(|backup| backup.id <= full.id)..];
     let followers = later.iter().filter_map(|backup| Some((backup.base.as_deref()?, backup)));
     // Of several, the newest counts.
@@ -264,12 +264,12 @@ pub(crate) fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Ve
 }
 
 /// The number of backups that are not dated in the future. The others come last.
-pub(crate) fn count_until(existing: &[Existing], now_ms: u64) -> usize {
+pub fn count_until(existing: &[Existing], now_ms: u64) -> usize {
     existing.partition_point(|backup| backup.taken_ms <= now_ms.saturating_add(CLOCKS_APART_MS_MAX))
 }
 
 /// The last full backup of one history.
-pub(crate) fn newest_full(existing: &[Existing]) -> Option<&Existing> {
+pub fn newest_full(existing: &[Existing]) -> Option<&Existing> {
     existing.iter().filter(|backup| backup.base.is_none()).max_by_key(|backup| backup.order())
 }
 

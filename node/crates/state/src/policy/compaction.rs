@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::mvcc::revision::Revision;
+use kuorum_store::mvcc::revision::Revision;
 
 /// How often the revision mode looks (etcd: revInterval, five minutes).
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1_000;
@@ -13,7 +13,7 @@ const SAMPLES_PER_INTERVAL: u64 = 10;
 
 /// etcd's --auto-compaction-mode and --auto-compaction-retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Mode {
+pub enum Mode {
     Off,
     /// Keep this much time of history.
     Periodic {
@@ -26,7 +26,7 @@ pub(crate) enum Mode {
 }
 
 /// Decides when to compact. The caller may ask as often as it likes.
-pub(crate) struct Schedule {
+pub struct Schedule {
     mode: Mode,
     /// The revision at the start of each past sample interval, oldest first. At most retention / sample interval + 1.
     samples: VecDeque<Revision>,
@@ -38,7 +38,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    pub(crate) fn new(mode: Mode, now_ms: u64) -> Schedule {
+    pub fn new(mode: Mode, now_ms: u64) -> Schedule {
         let next_ms = match mode {
             Mode::Off => u64::MAX,
             Mode::Periodic { .. } => now_ms,
@@ -55,7 +55,7 @@ impl Schedule {
     }
 
     /// The revision to compact to now, if any.
-    pub(crate) fn due(&mut self, now_ms: u64, current: Revision) -> Option<Revision> {
+    pub fn due(&mut self, now_ms: u64, current: Revision) -> Option<Revision> {
         if now_ms < self.next_ms {
             return None;
         }
@@ -76,7 +76,7 @@ impl Schedule {
     }
 
     /// Notes that the last compaction that was due was not done, so that it may be due again.
-    pub(crate) fn put_off(&mut self) {
+    pub fn put_off(&mut self) {
         self.last = None;
         self.last_compaction_ms = self.before_last_ms;
     }

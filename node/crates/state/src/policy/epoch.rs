@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Name of the row in the store's `sys` space. The row is missing while the epoch is 0.
-pub(crate) const ROW: &[u8] = b"policy-epoch";
+pub const ROW: &[u8] = b"policy-epoch";
 
 /// The epoch as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]
-pub(crate) struct Epoch(Arc<AtomicU64>);
+pub struct Epoch(Arc<AtomicU64>);
 
 impl Epoch {
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Acquire)
     }
 
     /// Puts another epoch in force. Returns the row that keeps it.
-    pub(crate) fn set(&self, epoch: u64) -> Vec<u8> {
+    pub fn set(&self, epoch: u64) -> Vec<u8> {
         self.0.store(epoch, Ordering::Release);
         epoch.to_be_bytes().to_vec()
     }
 
     /// Reads the epoch from its row. Returns false and changes nothing if the row is damaged.
-    pub(crate) fn recover(&self, row: Option<&[u8]>) -> bool {
+    pub fn recover(&self, row: Option<&[u8]>) -> bool {
         let epoch = row.map_or(Some(0), |row| row.try_into().ok().map(u64::from_be_bytes));
         epoch.inspect(|epoch| self.0.store(*epoch, Ordering::Release)).is_some()
     }

@@ -6,19 +6,20 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_wal::Term;
+
 use crate::cluster::MemberId;
-use crate::log::Term;
-use crate::mvcc::revision::Revision;
 
 /// The newest history, which no plugin may compact. A client that reads page by page, or whose watch lost its
 /// connection, has this long to go on where it was.
-pub(crate) const HISTORY_MS_MIN: u64 = 60_000;
+pub const HISTORY_MS_MIN: u64 = 60_000;
 /// The shortest and the longest pause that a plugin may choose before its next call.
 const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 /// The pause after long work is so many times as long as the work. So a plugin takes no more than a tenth of a core.
 const REST_PER_WORK: u64 = 10;
 /// The pause before a plugin that failed is asked again.
-pub(crate) const RETRY_MS: u64 = 60_000;
+pub const RETRY_MS: u64 = 60_000;
 /// The time over which the mean of writes is taken.
 const WRITES_MS: u64 = 60_000;
 /// The time over which the mean of the store's growth is taken, and the least time that a growth counts for. What a new
@@ -31,44 +32,44 @@ const GROWTH_MS_MIN: u64 = 10_000;
 /// Each new leader has to find this out first, because the schedule may keep less history than the plugin would, and
 /// compacted history is gone. So the value is the term in which a leader found it out, or 0 for none.
 #[derive(Clone, Default)]
-pub(crate) struct StandIn(Arc<AtomicU64>);
+pub struct StandIn(Arc<AtomicU64>);
 
 impl StandIn {
-    pub(crate) fn begin(&self, term: Term) {
+    pub fn begin(&self, term: Term) {
         self.0.store(term.get(), Ordering::Release);
     }
 
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         self.begin(Term::new(0));
     }
 
-    pub(crate) fn stands_in(&self, term: Term) -> bool {
+    pub fn stands_in(&self, term: Term) -> bool {
         self.0.load(Ordering::Acquire) == term.get()
     }
 }
 
 /// The bounds of a compaction.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rails {
-    pub(crate) compacted: Revision,
-    pub(crate) applied: Revision,
+pub struct Rails {
+    pub compacted: Revision,
+    pub applied: Revision,
     /// The newest revision that is known to be older than [`HISTORY_MS_MIN`].
-    pub(crate) old: Option<Revision>,
+    pub old: Option<Revision>,
     /// The lowest revision that a running backup needs.
-    pub(crate) backup_floor: Option<Revision>,
+    pub backup_floor: Option<Revision>,
 }
 
 /// A planned compaction after the rails were applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Within {
-    pub(crate) to: Option<Revision>,
+pub struct Within {
+    pub to: Option<Revision>,
     /// The rail that lowered the target, for the log.
-    pub(crate) clamped_by: Option<&'static str>,
+    pub clamped_by: Option<&'static str>,
 }
 
 impl Rails {
     /// Lowers the revision that a plugin asked for to what the rails allow.
-    pub(crate) fn hold(&self, asked: Option<Revision>) -> Within {
+    pub fn hold(&self, asked: Option<Revision>) -> Within {
         let Some(asked) = asked.filter(|asked| *asked > self.compacted) else {
             return Within { to: None, clamped_by: None };
         };
@@ -85,26 +86,26 @@ impl Rails {
 }
 
 /// The pause before the next call, in milliseconds. It is the plugin's wish, held within [`NEXT_CALL_MS`].
-pub(crate) fn next_call_ms(asked_ms: u32) -> u64 {
+pub fn next_call_ms(asked_ms: u32) -> u64 {
     u64::from(asked_ms).clamp(*NEXT_CALL_MS.start(), *NEXT_CALL_MS.end())
 }
 
 /// The shortest pause after work that took so long, in milliseconds. An hour at most.
-pub(crate) fn rest_ms(worked_ms: u64) -> u64 {
+pub fn rest_ms(worked_ms: u64) -> u64 {
     worked_ms.saturating_mul(REST_PER_WORK).min(*NEXT_CALL_MS.end())
 }
 
 /// The members to defragment, and those that are left out.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Round {
+pub struct Round {
     /// One is defragmented at a time, in this order.
-    pub(crate) members: Vec<MemberId>,
+    pub members: Vec<MemberId>,
     /// Members that the plan names and that are left out, each with the reason.
-    pub(crate) skipped: Vec<(MemberId, &'static str)>,
+    pub skipped: Vec<(MemberId, &'static str)>,
 }
 
 /// Picks the members that a plan names, each once and the leader last. `check` returns the reason to leave one out.
-pub(crate) fn round(
+pub fn round(
     asked: impl IntoIterator<Item = MemberId>,
     leader: MemberId,
     check: impl Fn(MemberId) -> Result<(), &'static str>,
@@ -123,7 +124,7 @@ pub(crate) fn round(
 }
 
 /// The pace at which a number changes.
-pub(crate) struct Pace {
+pub struct Pace {
     /// The time over which the mean is taken.
     window_ms: u64,
     /// The least time that a change counts for.
@@ -134,17 +135,17 @@ pub(crate) struct Pace {
 
 impl Pace {
     /// The pace of revisions.
-    pub(crate) fn of_writes() -> Pace {
+    pub fn of_writes() -> Pace {
         Pace { window_ms: WRITES_MS, window_ms_min: 1, samples: VecDeque::new() }
     }
 
     /// The pace of bytes in use.
-    pub(crate) fn of_growth() -> Pace {
+    pub fn of_growth() -> Pace {
         Pace { window_ms: GROWTH_MS, window_ms_min: GROWTH_MS_MIN, samples: VecDeque::new() }
     }
 
     /// Adds the number as of now. Returns its mean change in a second.
-    pub(crate) fn look(&mut self, now_ms: u64, number: i64) -> i64 {
+    pub fn look(&mut self, now_ms: u64, number: i64) -> i64 {
         self.samples.push_back((now_ms, number));
         // One sample that is as old as the window stays. The mean begins with it.
         while self.samples.get(1).is_some_and(|(at_ms, _)| at_ms + self.window_ms <= now_ms) {

@@ -29,9 +29,9 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginCommand, PluginComponent, PluginCom
 use parking_lot::RwLock;
 use prost::Message as _;
 
-pub(crate) use change::{Changed, Outcome, check_json, check_load, check_name};
-pub(crate) use refused::{Lacking, Refused};
-pub(crate) use signature::{TrustedKeys, keys_of_pem};
+pub use change::{Changed, Outcome, check_json, check_load, check_name};
+pub use refused::{Lacking, Refused};
+pub use signature::{TrustedKeys, keys_of_pem};
 
 use crate::cluster::{Member, MemberId};
 use crate::policy::epoch::Epoch;
@@ -41,23 +41,23 @@ use crate::policy::timeline::Timeline;
 /// Plugins that a cluster may have. Admission asks each that matches, one after the other.
 pub(crate) const PLUGINS_MAX: usize = 32;
 /// Bytes of a component. Components made from JavaScript and Python have 12 to 18 MB.
-pub(crate) const COMPONENT_BYTES_MAX: u64 = 64 << 20;
+pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of all components together. They are in every snapshot that one member sends another.
 pub(crate) const COMPONENTS_BYTES_MAX: u64 = 256 << 20;
 /// Components that no revision refers to, whole or partly uploaded. The oldest makes room for a new one.
 pub(crate) const UNUSED_COMPONENTS_MAX: usize = 4;
 /// Bytes of each piece of a component but the last. One piece is one entry of the log, small enough that writes beside
 /// an upload wait for only a millisecond or two.
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-pub(crate) const CONFIG_BYTES_MAX: usize = 64 << 10;
+pub const CHUNK_BYTES: usize = 256 << 10;
+pub const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// Prefixes that one revision may be granted to read.
 pub(crate) const GRANTS_MAX: usize = 64;
 /// Bytes of one granted prefix, and of each text of another grant.
 pub(crate) const GRANT_BYTES_MAX: usize = 1_024;
 /// Bytes of the text that says why a member could not prepare a revision.
-pub(crate) const FAILURE_BYTES_MAX: usize = 1_024;
+pub const FAILURE_BYTES_MAX: usize = 1_024;
 /// Bytes of a plugin's name. A name is a small letter, followed by small letters, digits and hyphens.
-pub(crate) const NAME_BYTES_MAX: usize = 63;
+pub const NAME_BYTES_MAX: usize = 63;
 
 /// Bytes of the reference that says where a component came from.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1_024;
@@ -67,7 +67,7 @@ pub(crate) const CHANGES_MAX: usize = 16;
 
 const SHA256_BYTES: usize = 32;
 /// Bytes of an Ed25519 signature.
-pub(crate) const SIGNATURE_BYTES: usize = 64;
+pub const SIGNATURE_BYTES: usize = 64;
 
 /// Name of the row in the `sys` space that lists the components.
 pub(crate) const COMPONENTS_ROW: &[u8] = b"plugin-components";
@@ -92,14 +92,14 @@ pub(crate) fn chunk_count(component_bytes: u64) -> u32 {
 
 /// A revision in force. Its mode says whether it is enforced or in shadow.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct InForce {
-    pub(crate) name: String,
-    pub(crate) revision: PluginRevision,
+pub struct InForce {
+    pub name: String,
+    pub revision: PluginRevision,
 }
 
 /// All plugins and components as of one entry of the log.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub(crate) struct State {
+pub struct State {
     plugins: BTreeMap<String, Plugin>,
     /// Oldest first, those of unfinished uploads too.
     components: Vec<PluginComponent>,
@@ -107,10 +107,7 @@ pub(crate) struct State {
 
 impl State {
     /// Reads the state from the rows that keep it. Returns `None` if one of them is damaged.
-    pub(crate) fn from_rows(
-        components: Option<&[u8]>,
-        plugins: impl IntoIterator<Item = (Bytes, Bytes)>,
-    ) -> Option<State> {
+    pub fn from_rows(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
         let plugin = |(_, row): (Bytes, Bytes)| {
             let plugin = Plugin::decode(row).ok()?;
@@ -120,7 +117,7 @@ impl State {
     }
 
     /// Every revision that is kept, with its plugin's name.
-    pub(crate) fn revisions(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
+    pub fn revisions(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
         self.plugins.values().flat_map(revisions_of)
     }
 
@@ -148,7 +145,7 @@ impl State {
 }
 
 /// Every revision that is kept of a plugin, with the plugin's name.
-pub(crate) fn revisions_of(plugin: &Plugin) -> impl Iterator<Item = (&str, &PluginRevision)> {
+pub fn revisions_of(plugin: &Plugin) -> impl Iterator<Item = (&str, &PluginRevision)> {
     let slots = [&plugin.current, &plugin.candidate, &plugin.previous];
     slots.into_iter().flatten().map(|revision| (plugin.name.as_str(), revision))
 }
@@ -158,14 +155,14 @@ fn is_whole(component: &PluginComponent) -> bool {
 }
 
 /// Whether this member has prepared the revision.
-pub(crate) fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
+pub fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
     revision.acks.iter().any(|ack| ack.member_id == member.0 && ack.failure.is_empty())
 }
 
 /// The plugins, the policy epoch, the timeline and the quota as of the last applied entry. Cheap to clone. Only apply changes it.
 // A lock, since every shard reads while apply writes. It is held for the copy of one answer.
 #[derive(Clone, Default)]
-pub(crate) struct Registry {
+pub struct Registry {
     epoch: Epoch,
     timeline: Timeline,
     quota: Quota,
@@ -180,36 +177,36 @@ pub(crate) struct Registry {
 type Observer = Box<dyn Fn(&[InForce]) + Send + Sync>;
 
 impl Registry {
-    pub(crate) fn epoch(&self) -> Epoch {
+    pub fn epoch(&self) -> Epoch {
         self.epoch.clone()
     }
 
     /// The times of revisions, for policies that keep history by its age.
-    pub(crate) fn timeline(&self) -> &Timeline {
+    pub fn timeline(&self) -> &Timeline {
         &self.timeline
     }
 
     /// The quota that the members agree on, and what a plugin decided about it.
-    pub(crate) fn quota(&self) -> &Quota {
+    pub fn quota(&self) -> &Quota {
         &self.quota
     }
 
     /// Bytes of components in the store, those of unfinished uploads too.
-    pub(crate) fn pieces_bytes(&self) -> u64 {
+    pub fn pieces_bytes(&self) -> u64 {
         self.pieces_bytes.load(Ordering::Relaxed)
     }
 
     /// Every plugin, sorted by name.
-    pub(crate) fn list(&self) -> Vec<Plugin> {
+    pub fn list(&self) -> Vec<Plugin> {
         self.state.read().plugins.values().cloned().collect()
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<Plugin> {
+    pub fn get(&self, name: &str) -> Option<Plugin> {
         self.state.read().plugins.get(name).cloned()
     }
 
     /// The revision of a plugin that is enforced, if one is.
-    pub(crate) fn enforced_revision(&self, name: &str) -> Option<u64> {
+    pub fn enforced_revision(&self, name: &str) -> Option<u64> {
         let state = self.state.read();
         let current = state.plugins.get(name)?.current.as_ref()?;
         (current.mode() == PluginMode::Enforce).then_some(current.number)
@@ -217,19 +214,19 @@ impl Registry {
 
     /// Every revision in force.
     #[cfg(test)]
-    pub(crate) fn in_force(&self) -> Vec<InForce> {
+    pub fn in_force(&self) -> Vec<InForce> {
         self.state.read().asked()
     }
 
     /// Calls `observer` on each change of the revisions in force, on the thread that made the change. There can be one
     /// observer.
-    pub(crate) fn observe(&self, observer: impl Fn(&[InForce]) + Send + Sync + 'static) {
+    pub fn observe(&self, observer: impl Fn(&[InForce]) + Send + Sync + 'static) {
         assert!(self.observer.set(Box::new(observer)).is_ok(), "the registry has an observer already");
         self.notify_observer();
     }
 
     /// Calls the observer as if the revisions in force had changed.
-    pub(crate) fn notify_observer(&self) {
+    pub fn notify_observer(&self) {
         self.notify_observer_of(&self.state.read());
     }
 
@@ -240,12 +237,12 @@ impl Registry {
     }
 
     /// Whether a component is uploaded whole.
-    pub(crate) fn has_component(&self, sha256: &[u8]) -> bool {
+    pub fn has_component(&self, sha256: &[u8]) -> bool {
         self.component_bytes(sha256).is_some()
     }
 
     /// The size of a component in bytes. `None` unless it is uploaded whole.
-    pub(crate) fn component_bytes(&self, sha256: &[u8]) -> Option<u64> {
+    pub fn component_bytes(&self, sha256: &[u8]) -> Option<u64> {
         self.state.read().component_bytes(sha256)
     }
 
@@ -258,7 +255,7 @@ impl Registry {
 
     /// Carries out a change, or refuses it. Every member comes to the same result. The caller writes the rows that are
     /// returned.
-    pub(crate) fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<Changed, Refused> {
+    pub fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<Changed, Refused> {
         let mut state = self.state.write();
         let changed = state.change(command, self.epoch.get(), members)?;
         self.pieces_bytes.store(state.pieces_bytes(), Ordering::Relaxed);
@@ -269,7 +266,7 @@ impl Registry {
     }
 
     /// Replaces everything that was known by a state that was read from the store.
-    pub(crate) fn replace(&self, state: State) {
+    pub fn replace(&self, state: State) {
         let mut kept = self.state.write();
         *kept = state;
         self.pieces_bytes.store(kept.pieces_bytes(), Ordering::Relaxed);

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, QuotaSize, QuotaState};
+use kuorum_store::mvcc::{self, Limits};
 use parking_lot::RwLock;
 use prost::Message as _;
 
-use crate::mvcc::{self, Limits};
-
 /// Name of the row in the store's `sys` space. The row is missing until something is set or decided.
-pub(crate) const ROW: &[u8] = b"quota";
+pub const ROW: &[u8] = b"quota";
 /// The smallest quota that can be set. A smaller one is a slip of the pen, and would stop all writes.
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. Clients are told of it as a signed number.
@@ -21,7 +20,7 @@ const SIZE_BYTES_MAX: u64 = i64::MAX.cast_unsigned();
 
 /// The state as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]
-pub(crate) struct Quota(Arc<Inner>);
+pub struct Quota(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
@@ -36,39 +35,39 @@ struct Inner {
 impl Quota {
     /// The quota that is set for all members, in bytes. `None` if each goes by its own flag.
     #[inline]
-    pub(crate) fn size_bytes(&self) -> Option<u64> {
+    pub fn size_bytes(&self) -> Option<u64> {
         Some(self.0.size_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
     }
 
     /// Whether any prefix has a limit.
     #[inline]
-    pub(crate) fn has_limits(&self) -> bool {
+    pub fn has_limits(&self) -> bool {
         self.0.has_limits.load(Ordering::Acquire)
     }
 
-    pub(crate) fn decision(&self) -> Option<QuotaDecision> {
+    pub fn decision(&self) -> Option<QuotaDecision> {
         self.0.state.read().decision.clone()
     }
 
     /// The limits of the decision in force, as the store takes them.
-    pub(crate) fn limits(&self) -> Limits {
+    pub fn limits(&self) -> Limits {
         let state = self.0.state.read();
         let limits = state.decision.iter().flat_map(|decision| &decision.limits);
         Limits::new(limits.map(limit_of).collect())
     }
 
     /// Sets the size. Returns the row that keeps it.
-    pub(crate) fn resize(&self, size: QuotaSize) -> Vec<u8> {
+    pub fn resize(&self, size: QuotaSize) -> Vec<u8> {
         self.change(|state| state.size = Some(size).filter(|size| size.bytes.is_some()))
     }
 
     /// Puts a decision in the place of the one before. Returns the row that keeps it.
-    pub(crate) fn decide(&self, decision: Option<QuotaDecision>) -> Vec<u8> {
+    pub fn decide(&self, decision: Option<QuotaDecision>) -> Vec<u8> {
         self.change(|state| state.decision = decision)
     }
 
     /// Reads the state from its row. Returns false and changes nothing if the row is damaged.
-    pub(crate) fn recover(&self, row: &[u8]) -> bool {
+    pub fn recover(&self, row: &[u8]) -> bool {
         let Ok(read) = QuotaState::decode(row) else { return false };
         self.change(|state| *state = read);
         true
@@ -91,18 +90,18 @@ fn limit_of(limit: &PrefixLimit) -> mvcc::PrefixLimit {
 }
 
 /// Whether a decision says that the store is full.
-pub(crate) fn is_full(decision: Option<&QuotaDecision>) -> bool {
+pub fn is_full(decision: Option<&QuotaDecision>) -> bool {
     decision.is_some_and(|decision| decision.alarm() == QuotaAlarm::Nospace)
 }
 
 /// The time until a member reaches the quota at this pace, in seconds. `None` if it never does.
-pub(crate) fn full_in_s(quota_bytes: u64, db_bytes: u64, growth_bytes_per_s: i64) -> Option<u64> {
+pub fn full_in_s(quota_bytes: u64, db_bytes: u64, growth_bytes_per_s: i64) -> Option<u64> {
     let growth = u64::try_from(growth_bytes_per_s).ok()?;
     quota_bytes.saturating_sub(db_bytes).checked_div(growth)
 }
 
 /// Checks that a quota can have this size. The error is a sentence.
-pub(crate) fn check_size(size: QuotaSize) -> Result<(), String> {
+pub fn check_size(size: QuotaSize) -> Result<(), String> {
     match size.bytes {
         Some(bytes) if !(SIZE_BYTES_MIN..=SIZE_BYTES_MAX).contains(&bytes) => {
             Err(format!("a quota has {SIZE_BYTES_MIN} to {SIZE_BYTES_MAX} bytes, not {bytes}"))

@@ -18,13 +18,12 @@
 use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{Timeline as Row, TimelineMark};
+use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
 use prost::Message as _;
 
-use crate::mvcc::revision::Revision;
-
 /// Name of the row in the store's `sys` space. The row is missing while there is no mark.
-pub(crate) const ROW: &[u8] = b"timeline";
+pub const ROW: &[u8] = b"timeline";
 /// The number of marks that are kept, as the interface promises plugins. The row then has 16 KiB.
 const MARKS_MAX: usize = 1_024;
 /// The shortest time between two marks. Plugins are promised one a minute. Finer marks serve policies that keep only a
@@ -34,17 +33,17 @@ const MARK_INTERVAL_MS: u64 = 10_000;
 /// The marks as of the last applied entry. Cheap to clone. Only apply changes them.
 // A lock, since the thread that asks plugins reads while apply writes. It is held for a copy of the marks.
 #[derive(Clone, Default)]
-pub(crate) struct Timeline(Arc<RwLock<Marks>>);
+pub struct Timeline(Arc<RwLock<Marks>>);
 
 impl Timeline {
     /// Adds a mark. Returns the row that keeps the marks if anything changed.
-    pub(crate) fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
+    pub fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
         let mut marks = self.0.write();
         marks.add(mark, current, compacted).then(|| Row { marks: marks.0.clone() }.encode_to_vec())
     }
 
     /// Reads the marks from their row. Returns false and changes nothing if the row is damaged.
-    pub(crate) fn recover(&self, row: &[u8]) -> bool {
+    pub fn recover(&self, row: &[u8]) -> bool {
         match Row::decode(row) {
             Ok(row) => {
                 *self.0.write() = Marks(row.marks);
@@ -55,7 +54,7 @@ impl Timeline {
     }
 
     /// All marks, ascending in revision and time.
-    pub(crate) fn marks(&self) -> Vec<TimelineMark> {
+    pub fn marks(&self) -> Vec<TimelineMark> {
         self.0.read().0.clone()
     }
 
@@ -105,21 +104,21 @@ impl Marks {
 }
 
 /// The newest revision that is known to have existed at this time. `None` if no mark is that old.
-pub(crate) fn revision_at(marks: &[TimelineMark], at_ms: u64) -> Option<Revision> {
+pub fn revision_at(marks: &[TimelineMark], at_ms: u64) -> Option<Revision> {
     let mark = marks.iter().rev().find(|mark| mark.at_ms <= at_ms)?;
     Some(Revision(mark.revision))
 }
 
 /// Tells the leader when to propose a mark.
 #[derive(Default)]
-pub(crate) struct Marker {
+pub struct Marker {
     /// The earliest time of the next mark, by the process' clock.
     next_ms: u64,
 }
 
 impl Marker {
     /// The mark to propose now, if one is due. `unix_ms` is called only then.
-    pub(crate) fn due(
+    pub fn due(
         &mut self,
         timeline: &Timeline,
         current: Revision,

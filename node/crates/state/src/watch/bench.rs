@@ -1,16 +1,15 @@
-//! The benches' access to this module, whose core is private. `crate::bench` exports it.
+//! The benches' access to this module, whose core is private. `kuorum::bench` exports it.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::query::ChangeKind;
+use kuorum_store::mvcc::{Committed, Store};
 
-use crate::bench::{Changes, Member};
-use crate::budget::Budget;
 use crate::cluster::{ClusterId, Facts, MemberId};
-use crate::mvcc::Committed;
-use crate::mvcc::query::ChangeKind;
 use crate::watch::core::{Core, Event};
 use crate::watch::outbox::Outbox;
 use crate::watch::{Options, encode};
@@ -38,10 +37,10 @@ pub struct Watchers {
 pub struct Responses(Vec<Outbox>);
 
 impl Watchers {
-    /// Makes an empty set of watchers over this member's store.
-    pub fn new(member: &Member) -> Watchers {
+    /// Makes an empty set of watchers over this store.
+    pub fn new(store: Store) -> Watchers {
         let facts = Arc::new(Facts::new(ClusterId(1), MemberId(1)));
-        Watchers { core: Core::new(member.store.clone(), facts, options()), responses: Responses::default() }
+        Watchers { core: Core::new(store, facts, options()), responses: Responses::default() }
     }
 
     pub fn watch(&mut self, key: Bytes, range_end: Bytes) {
@@ -59,8 +58,8 @@ impl Watchers {
     }
 
     /// Matches changes with watchers and puts the encoded responses into the outboxes.
-    pub fn publish(&mut self, changes: Changes) {
-        let Committed { revision, compacted, changes } = changes.0;
+    pub fn publish(&mut self, changes: Committed) {
+        let Committed { revision, compacted, changes } = changes;
         self.core.handle(Event::Published { revision, compacted, changes });
     }
 }

@@ -20,15 +20,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kuorum_base::budget::Budget;
+use kuorum_base::sabotage::{Sabotage, is_on};
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::query::Change;
+use kuorum_store::mvcc::revision::Revision;
 
 use self::behind::{BYTES_PER_TURN, Rounds};
-use crate::budget::Budget;
 use crate::cluster::Facts;
-use crate::mvcc::Store;
-use crate::mvcc::query::Change;
-use crate::mvcc::revision::Revision;
-use crate::sabotage::{Sabotage, is_on};
 use crate::watch::excerpt::{Excerpt, Past};
 use crate::watch::groups::{Groups, Place, trim};
 use crate::watch::outbox::{EventsOf, Outbox};
@@ -43,11 +43,11 @@ const COPIED_BYTES_MAX: usize = 1 << 10;
 const WATCHED_BYTES_MAX: usize = 512 << 20;
 /// How many watchers of closed streams one turn forgets. That takes a millisecond or two, and everyone else waits.
 /// Tests use small bounds here and below, so that they reach them.
-const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 4_096 };
+const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 /// How many progress notices one turn sends.
-const NOTICES_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 4_096 };
+const NOTICES_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 /// How many streams one turn takes events back from.
-const TAKEN_BACK_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 2 } else { 64 };
+const TAKEN_BACK_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 
 /// The core's input.
 pub(super) enum Event {
@@ -564,12 +564,13 @@ fn in_step(watcher: &Watcher, revision: Revision) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::{AppliedMark, MvccOptions};
+    use kuorum_store::storage::Storage;
+
     use super::behind::{REVISIONS_PER_TURN, ROWS_PER_TURN};
     use super::*;
     use crate::cluster::{ClusterId, MemberId};
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{AppliedMark, MvccOptions};
-    use crate::storage::Storage;
     use crate::watch::model;
 
     /// Makes a core over a store whose key `k` was put `puts` times.
@@ -578,7 +579,7 @@ mod tests {
         let floor = Floor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
-            crate::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
+            kuorum_store::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
         for _ in 0..puts {
             let mut txn = writer.txn();
             txn.put("k".into(), Bytes::new(), 0);

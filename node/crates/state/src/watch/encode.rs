@@ -4,10 +4,9 @@
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use kuorum_proto::mvccpb::{Event, KeyValue, event};
+use kuorum_store::mvcc::query::ChangeKind;
 use prost::Message;
 use prost::encoding::{WireType, decode_varint, encode_key, encode_varint, encoded_len_varint};
-
-use crate::mvcc::query::ChangeKind;
 
 /// The field number of `events` in `WatchResponse`.
 const EVENTS_TAG: u32 = 11;
@@ -17,7 +16,7 @@ const HEAD_BYTES_MAX: usize = 2 + 4 * 11 + 11 + 2;
 
 /// A `WatchResponse` in two parts, its head and its events.
 #[derive(Clone, Debug)]
-pub(crate) struct Response {
+pub struct Response {
     head: [u8; HEAD_BYTES_MAX],
     head_bytes: u8,
     rest: Bytes,
@@ -37,15 +36,15 @@ impl Response {
         Response { head: bytes, head_bytes, rest: events }
     }
 
-    pub(crate) fn head(&self) -> &[u8] {
+    pub fn head(&self) -> &[u8] {
         &self.head[..usize::from(self.head_bytes)]
     }
 
-    pub(crate) fn rest(&self) -> &Bytes {
+    pub fn rest(&self) -> &Bytes {
         &self.rest
     }
 
-    pub(crate) fn decode(&self) -> WatchResponse {
+    pub fn decode(&self) -> WatchResponse {
         let bytes = [self.head(), self.rest()].concat();
         WatchResponse::decode(&bytes[..]).expect("it was encoded here")
     }

@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::revision::Revision;
 
-use crate::mvcc::Store;
-use crate::mvcc::revision::Revision;
 use crate::watch::encode;
 use crate::watch::recent::Recorded;
 use crate::watch::watcher::Wants;

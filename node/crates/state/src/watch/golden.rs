@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use goldenscript::{Argument, Command, Context, Runner};
+use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, LeaseCheckpoint, LeaseCheckpointRequest,
     LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -25,6 +26,11 @@ use kuorum_proto::kuorum::v1::{
     plugin_command, quota_command,
 };
 use kuorum_proto::mvccpb::{KeyValue, event};
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::query::{RangeAnswer, RangeQuery, SortOrder, SortTarget};
+use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, ReadError, Store, Usage};
+use kuorum_store::storage::{Space, Storage};
+use kuorum_wal::{EntryKind, LogEntry, Term};
 use prost::Message as _;
 use tempfile::TempDir;
 
@@ -32,17 +38,11 @@ use crate::admission::space::{Room, Sizes};
 use crate::admission::{Gate, Limits, Write};
 use crate::alarm::Alarms;
 use crate::apply::{self, Applier, Asked, Reply, Unread};
-use crate::budget::Budget;
 use crate::cluster::{Change, ClusterId, Facts, Member, MemberId, Members};
 use crate::command::{self, TXN_DEPTH_MAX, TXN_STACK_BYTES};
 use crate::lease::{LeaseId, Leases, Renewal};
-use crate::log::{EntryKind, LogEntry, Term};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::query::{RangeAnswer, RangeQuery, SortOrder, SortTarget};
-use crate::mvcc::{self, AppliedMark, MvccOptions, ReadError, Store, Usage};
 use crate::policy::plugins::{self, Registry};
 use crate::refusal::Refusal;
-use crate::storage::{Space, Storage};
 use crate::watch::Options;
 use crate::watch::core::{Core, Counts, Event};
 use crate::watch::outbox::Outbox;
@@ -725,7 +725,7 @@ fn show_reply(reply: &Reply) -> String {
     let at = |header: &Option<kuorum_proto::etcdserverpb::ResponseHeader>| header.unwrap_or_default().revision;
     match reply {
         Reply::Empty => "applied".to_owned(),
-        Reply::Unread(unread) => show_reply(&unread.read(&mut crate::mvcc::Meter::UNBOUNDED.clone()).unwrap()),
+        Reply::Unread(unread) => show_reply(&unread.read(&mut kuorum_store::mvcc::Meter::UNBOUNDED.clone()).unwrap()),
         Reply::Put(put) => {
             let previous = put.prev_kv.as_ref().map(|kv| format!(", before: {}", show_kv(kv))).unwrap_or_default();
             format!("revision {}{previous}", at(&put.header))

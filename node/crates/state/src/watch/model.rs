@@ -4,8 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create_request::FilterType};
 use kuorum_proto::mvccpb::{self, event::EventType};
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{self, AppliedMark, Committed, MvccOptions, Store, Writer};
+use kuorum_store::storage::Storage;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
@@ -13,12 +18,7 @@ use tempfile::TempDir;
 use super::Options;
 use super::core::{Core, Event};
 use super::outbox::Outbox;
-use crate::budget::Budget;
 use crate::cluster::{ClusterId, Facts, MemberId};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{self, AppliedMark, Committed, MvccOptions, Store, Writer};
-use crate::storage::Storage;
 
 const SEEDS: u64 = 30;
 const STEPS: usize = 400;

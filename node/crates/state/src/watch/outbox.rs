@@ -5,10 +5,10 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
+use kuorum_base::budget::{Held, Use};
+use kuorum_store::mvcc::revision::Revision;
 use parking_lot::Mutex;
 
-use crate::budget::{Held, Use};
-use crate::mvcc::revision::Revision;
 use crate::watch::Options;
 use crate::watch::encode::Response;
 
@@ -262,10 +262,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use kuorum_base::budget::Budget;
     use kuorum_proto::etcdserverpb::WatchResponse;
 
     use super::*;
-    use crate::budget::Budget;
     use crate::watch::model;
 
     /// Makes a response of about `bytes` bytes. `events` gives the watcher, the first revision and whether it

@@ -7,10 +7,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::query::{Change, ChangeKind, Previous};
+use kuorum_store::mvcc::revision::Revision;
 
-use crate::mvcc::Store;
-use crate::mvcc::query::{Change, ChangeKind, Previous};
-use crate::mvcc::revision::Revision;
 use crate::watch::encode;
 use crate::watch::excerpt::Past;
 

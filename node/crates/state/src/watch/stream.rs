@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use kuorum_store::mvcc::revision::Revision;
 
-use crate::mvcc::revision::Revision;
 use crate::watch::Options;
 use crate::watch::encode::Response;
 use crate::watch::outbox::{EventsOf, Outbox, Queued};

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, watch_create_request};
+use kuorum_store::mvcc::query::ChangeKind;
+use kuorum_store::mvcc::revision::Revision;
 
-use crate::mvcc::query::ChangeKind;
-use crate::mvcc::revision::Revision;
 use crate::watch::groups::Place;
 use crate::watch::intervals::End;
 use crate::watch::recent::Recorded;

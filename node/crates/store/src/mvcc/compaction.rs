@@ -17,12 +17,12 @@ use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kuorum_base::sabotage::{Sabotage, is_on};
 
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::row::{self, RevRow, Version};
 use crate::mvcc::store::{KvHash, Sizes, Store, WHOLE};
 use crate::mvcc::{hash, long_scan};
-use crate::sabotage::{Sabotage, is_on};
 use crate::storage::{Batch, Space, StorageError, View};
 
 /// Room on the disk to flush what is in memory, with the journal beside it.
@@ -34,12 +34,12 @@ pub(super) const KEPT_ROW: &[u8] = b"changes-kept";
 
 /// The work of one pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CompactionDone {
+pub struct CompactionDone {
     /// Versions made superfluous, tombstones among them.
-    pub(crate) rows_removed: u64,
-    pub(crate) bytes_freed: u64,
+    pub rows_removed: u64,
+    pub bytes_freed: u64,
     /// Rows of versions that were read on the way.
-    pub(crate) rows_read: u64,
+    pub rows_read: u64,
 }
 
 /// The `sys` row [`DONE_ROW`].
@@ -66,11 +66,7 @@ impl Done {
 impl Store {
     /// Carries out the compaction to `to`, which must not be above the compacted revision. Blocks; for the disk thread.
     /// `pause` is called between batches of rows.
-    pub(crate) fn compact_physically(
-        &self,
-        to: Revision,
-        pause: &mut dyn FnMut(),
-    ) -> Result<CompactionDone, StorageError> {
+    pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionDone, StorageError> {
         assert!(
             to <= self.compacted(),
             "history is readable down to {}, not to be removed up to {to}",
@@ -116,7 +112,7 @@ impl Store {
     }
 
     /// Rewrites the store without what is dead in it, while it serves.
-    pub(crate) fn defragment(&self) -> Result<(), StorageError> {
+    pub fn defragment(&self) -> Result<(), StorageError> {
         self.0.storage.rewrite(self.in_use_bytes())?;
         // Nothing superfluous is left, so the next look tells exactly.
         self.0.taken.store(WHOLE, Ordering::Release);
@@ -126,7 +122,7 @@ impl Store {
     }
 
     /// About how many bytes [`Store::defragment`] would free.
-    pub(crate) fn superfluous_bytes(&self) -> u64 {
+    pub fn superfluous_bytes(&self) -> u64 {
         let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
         let other_bytes = allocated_bytes.saturating_sub(in_use_bytes);
         // Some of what lasted goes later, such as the changes of a history that was compacted since.

@@ -16,12 +16,12 @@ type Rows = Box<dyn Iterator<Item = Result<Row, StorageError>> + Send>;
 
 /// All rows as of one commit, in the order in which [`import`] takes them. What the store drops or writes meanwhile does not
 /// show. To be dropped or read soon: it keeps in memory what is written meanwhile.
-pub(crate) struct Export {
+pub struct Export {
     /// The last entry whose effects are in it.
-    pub(crate) applied: AppliedMark,
-    pub(crate) revision: Revision,
+    pub applied: AppliedMark,
+    pub revision: Revision,
     /// -1 before the first compaction.
-    pub(crate) compacted: Revision,
+    pub compacted: Revision,
     pub(super) view: View,
     /// All are opened at the beginning: an open one keeps the tables as they were.
     spaces: Vec<(Space, Rows)>,
@@ -29,7 +29,7 @@ pub(crate) struct Export {
 
 impl Store {
     /// The rows as of the last commit.
-    pub(crate) fn export(&self) -> Result<Export, StorageError> {
+    pub fn export(&self) -> Result<Export, StorageError> {
         let view = self.0.storage.settled_view();
         let spaces = Space::ALL.into_iter().map(|space| (space, view.all(space))).collect();
         let state = match view.get(Space::Sys, STATE_ROW)? {
@@ -49,18 +49,18 @@ impl Store {
 
 impl Export {
     /// A row of the `sys` space.
-    pub(crate) fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.view.get(Space::Sys, name)
     }
 
     /// The rows of the `sys` space whose names begin so.
-    pub(crate) fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<Row>, StorageError> {
+    pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<Row>, StorageError> {
         let rows = self.view.scan(Space::Sys, (Bound::Included(prefix), Bound::Unbounded));
         rows.take_while(|row| row.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
     /// All rows. Whoever reads them may take as long as he likes: they keep nothing that is written meanwhile.
-    pub(crate) fn into_rows(self) -> impl Iterator<Item = Result<(Space, Row), StorageError>> {
+    pub fn into_rows(self) -> impl Iterator<Item = Result<(Space, Row), StorageError>> {
         let of_space = |(space, rows): (Space, Rows)| rows.map(move |row| row.map(|row| (space, row)));
         self.spaces.into_iter().flat_map(of_space)
     }
@@ -76,7 +76,7 @@ impl Export {
 ///
 /// # Errors
 /// What the source or the disk reports, and what is wrong with the rows.
-pub(crate) fn import(
+pub fn import(
     path: &Path,
     own_row: (&'static [u8], Vec<u8>),
     options: MvccOptions,
@@ -93,11 +93,12 @@ pub(crate) fn import(
 
 #[cfg(test)]
 mod tests {
+    use kuorum_base::position::{Index, Term};
+
     use super::*;
     use crate::mvcc::HistoryLimit;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::revision::Revision;
-    use crate::position::{Index, Term};
 
     fn opened(dir: &Path) -> (Store, Writer, AppliedMark) {
         let floor = Floor::new();

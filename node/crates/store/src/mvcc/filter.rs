@@ -13,19 +13,19 @@ use crate::storage::{MakeRowFilter, RowFilter};
 
 /// The main revision at or below which superseded versions may go; raised by compaction once nobody needs them.
 #[derive(Clone)]
-pub(crate) struct Floor(Arc<AtomicI64>);
+pub struct Floor(Arc<AtomicI64>);
 
 impl Floor {
-    pub(crate) fn new() -> Floor {
+    pub fn new() -> Floor {
         Floor(Arc::new(AtomicI64::new(0)))
     }
 
-    pub(crate) fn raise(&self, to: i64) {
+    pub fn raise(&self, to: i64) {
         self.0.fetch_max(to, Ordering::AcqRel);
     }
 
     /// Makes filters that use the floor as it is when a compaction of the engine begins.
-    pub(crate) fn filters(&self) -> MakeRowFilter {
+    pub fn filters(&self) -> MakeRowFilter {
         let floor = Arc::clone(&self.0);
         Arc::new(move || Box::new(Superseded { floor: floor.load(Ordering::Acquire), key: Vec::new(), covered: false }))
     }

@@ -10,17 +10,17 @@ use crate::mvcc::revision::Revision;
 
 /// One key as a read found it, borrowed from its source. Fields that the query does not need are empty or zero.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Found<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) created: Revision,
-    pub(crate) modified: Revision,
-    pub(crate) version: i64,
-    pub(crate) lease: i64,
-    pub(crate) value: &'a [u8],
+pub struct Found<'a> {
+    pub key: &'a [u8],
+    pub created: Revision,
+    pub modified: Revision,
+    pub version: i64,
+    pub lease: i64,
+    pub value: &'a [u8],
 }
 
 impl<'a> Found<'a> {
-    pub(crate) fn of(kv: &'a KeyValue) -> Found<'a> {
+    pub fn of(kv: &'a KeyValue) -> Found<'a> {
         Found {
             key: &kv.key,
             created: Revision(kv.create_revision),
@@ -32,7 +32,7 @@ impl<'a> Found<'a> {
     }
 
     /// Copies the key and value. A slice would keep a block of the engine in memory as long as the answer lives.
-    pub(crate) fn to_owned(self) -> KeyValue {
+    pub fn to_owned(self) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(self.key),
             create_revision: self.created.0,
@@ -49,13 +49,13 @@ impl<'a> Found<'a> {
         Found { key, created, modified, version, lease: 0, value: &[] }
     }
 
-    pub(crate) fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> Found<'a> {
+    pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> Found<'a> {
         Found { lease: state.lease, value, ..Found::key_only(key, state) }
     }
 }
 
 /// Receives the keys that a read finds, in key order.
-pub(crate) trait Sink {
+pub trait Sink {
     /// Forgets all keys so far. The read starts over, because a compaction has overtaken it.
     fn restart(&mut self);
     /// Receives a key. Breaks when it wants no more.
@@ -81,11 +81,11 @@ impl Sink for Vec<KeyValue> {
 
 /// The end of a read whose keys went to a [`Sink`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RangeEnd {
+pub struct RangeEnd {
     /// True when the limit left out keys of the range.
-    pub(crate) more: bool,
+    pub more: bool,
     /// The number of keys in the range at the revision read, whatever the limit.
-    pub(crate) count: i64,
+    pub count: i64,
     /// The store's revision at the time of the read. This is not the revision read at.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
 }

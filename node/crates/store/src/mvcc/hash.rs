@@ -65,7 +65,7 @@ enum Kept {
 /// The purpose of a hash. A compaction keeps a tombstone exactly at its revision, a read at that revision does not
 /// see one; so the two differ in whether anything at all is kept (etcd: keyIndex.compact and keyIndex.keep).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
+pub enum Purpose {
     Read,
     Compaction,
 }

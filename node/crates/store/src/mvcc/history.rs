@@ -14,20 +14,20 @@ use crate::storage::{Space, StorageError, View};
 
 /// Bounds of one read of the history. Whole revisions are read, and one at least.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct HistoryLimit {
+pub struct HistoryLimit {
     /// Revisions with a change that is kept.
-    pub(crate) revisions_max: usize,
+    pub revisions_max: usize,
     /// Bytes of keys and values kept.
-    pub(crate) bytes_max: usize,
+    pub bytes_max: usize,
     /// Changes looked at, kept or not.
-    pub(crate) rows_max: usize,
+    pub rows_max: usize,
 }
 
 /// Changes in order, and the revision from which to read on.
 #[derive(Debug)]
-pub(crate) struct History {
-    pub(crate) changes: Vec<Change>,
-    pub(crate) next: Revision,
+pub struct History {
+    pub changes: Vec<Change>,
+    pub next: Revision,
 }
 
 impl Store {
@@ -36,7 +36,7 @@ impl Store {
     ///
     /// # Errors
     /// `Compacted` when `from` is below the compacted revision, before the read or by its end.
-    pub(crate) fn history(
+    pub fn history(
         &self,
         from: Revision,
         through: Revision,

@@ -31,34 +31,34 @@ mod varint;
 
 use std::ops::ControlFlow;
 
-pub(crate) use self::bulk::KeyIndexBuilder;
-pub(crate) use self::dump::{DumpHeader, DumpWriter};
-pub(crate) use self::extremes::Extremes;
+pub use self::bulk::KeyIndexBuilder;
+pub use self::dump::{DumpHeader, DumpWriter};
+pub use self::extremes::Extremes;
 use self::inner::Inner;
 use self::leaf::Entry;
 use self::separators::Separators;
-pub(crate) use self::state::KeyState;
+pub use self::state::KeyState;
 use super::key_range::KeyRange;
 use super::row;
 use super::usage::Usage;
 
-pub(crate) struct KeyIndex {
+pub struct KeyIndex {
     root: Inner,
     len: usize,
 }
 
 impl KeyIndex {
     #[cfg(test)]
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         KeyIndex { root: Inner::empty(), len: 0 }
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<KeyState> {
+    pub fn get(&self, key: &[u8]) -> Option<KeyState> {
         self.root.get(key)
     }
 
     /// Sets the state of `key`. Returns its old state.
-    pub(crate) fn insert(&mut self, key: &[u8], state: KeyState) -> Option<KeyState> {
+    pub fn insert(&mut self, key: &[u8], state: KeyState) -> Option<KeyState> {
         let bytes = state.pair_bytes(row::escapes(key));
         let previous = self.root.insert(Entry { key, value: state.pack().as_slice(), bytes });
         if previous.is_none() {
@@ -73,7 +73,7 @@ impl KeyIndex {
     }
 
     /// Removes `key`. Returns its state.
-    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<KeyState> {
+    pub fn remove(&mut self, key: &[u8]) -> Option<KeyState> {
         let previous = self.root.remove(key)?;
         self.len -= 1;
         self.tidy_root();
@@ -106,12 +106,12 @@ impl KeyIndex {
     }
 
     /// The number of keys.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 
     /// The number of keys in `range`. Takes time logarithmic in the number of all keys.
-    pub(crate) fn count(&self, range: KeyRange<'_>) -> usize {
+    pub fn count(&self, range: KeyRange<'_>) -> usize {
         match range {
             KeyRange::One(key) => usize::from(self.get(key).is_some()),
             KeyRange::Span(start, end) => self.root.rank(end).saturating_sub(self.root.rank(start)),
@@ -120,7 +120,7 @@ impl KeyIndex {
     }
 
     /// The space that the keys in `range` take. Takes time logarithmic in the number of all keys.
-    pub(crate) fn usage(&self, range: KeyRange<'_>) -> Usage {
+    pub fn usage(&self, range: KeyRange<'_>) -> Usage {
         let bytes = match range {
             KeyRange::One(key) => self.get(key).map_or(0, |state| state.pair_bytes(row::escapes(key))),
             KeyRange::Span(start, end) => self.root.bytes_before(end).saturating_sub(self.root.bytes_before(start)),
@@ -131,7 +131,7 @@ impl KeyIndex {
 
     /// The least and greatest values of the keys in `range`. `None` when there are no keys. A repeated call takes
     /// time logarithmic in the number of keys, and a look at the leaves that have changed.
-    pub(crate) fn extremes(&self, range: KeyRange<'_>) -> Option<Extremes> {
+    pub fn extremes(&self, range: KeyRange<'_>) -> Option<Extremes> {
         match range {
             KeyRange::One(key) => self.get(key).map(Extremes::from),
             KeyRange::Span(start, end) if end <= start => None,
@@ -141,7 +141,7 @@ impl KeyIndex {
     }
 
     /// Calls `f` with each key in `range`, in ascending order, until `f` breaks.
-    pub(crate) fn visit(&self, range: KeyRange<'_>, f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
+    pub fn visit(&self, range: KeyRange<'_>, f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
         // A break only ends the scan, so the result has no meaning here.
         let (ControlFlow::Continue(()) | ControlFlow::Break(())) = self.scan(range, f);
     }

@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 /// etcd's three forms of a range. They are one key, `[key, end)`, and every key from `key` on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum KeyRange<'a> {
+pub enum KeyRange<'a> {
     One(&'a [u8]),
     /// Empty when the end is not above the start.
     Span(&'a [u8], &'a [u8]),
@@ -17,14 +17,14 @@ pub(crate) enum KeyRange<'a> {
 
 impl<'a> KeyRange<'a> {
     /// Every key.
-    pub(crate) const ALL: KeyRange<'static> = KeyRange::From(&[]);
+    pub const ALL: KeyRange<'static> = KeyRange::From(&[]);
 
     /// Reads the pair of `key` and `range_end` from the wire.
     ///
     /// A range end of one zero byte means no end. If the key is one zero byte too, the smallest key that a client can
     /// write, the range has every key. A range end at or below the key gives an empty span, because etcd answers such
     /// a range with no keys.
-    pub(crate) fn from_wire(key: &'a [u8], range_end: &'a [u8]) -> Self {
+    pub fn from_wire(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => KeyRange::One(key),
             [0] if key == [0] => KeyRange::ALL,
@@ -35,13 +35,13 @@ impl<'a> KeyRange<'a> {
     }
 
     /// The first key that may be in the range.
-    pub(crate) fn start(&self) -> &'a [u8] {
+    pub fn start(&self) -> &'a [u8] {
         match *self {
             KeyRange::One(key) | KeyRange::Span(key, _) | KeyRange::From(key) => key,
         }
     }
 
-    pub(crate) fn end(&self) -> Bound<&'a [u8]> {
+    pub fn end(&self) -> Bound<&'a [u8]> {
         match *self {
             KeyRange::One(key) => Bound::Included(key),
             KeyRange::Span(_, end) => Bound::Excluded(end),
@@ -49,11 +49,11 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         matches!(self, KeyRange::Span(start, end) if end <= start)
     }
 
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         self.start() <= key && self.ends_at_or_after(key)
     }
 
@@ -67,7 +67,7 @@ impl<'a> KeyRange<'a> {
 }
 
 /// The range end behind all keys with this prefix, as on the wire. One zero byte stands for the end of all keys.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
     match kept {
         None => vec![0],

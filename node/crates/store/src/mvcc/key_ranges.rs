@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::mvcc::key_range::KeyRange;
 
 /// A set of keys that consists of ranges. The ranges may meet or overlap.
-pub(crate) trait KeySet {
+pub trait KeySet {
     /// The exclusive end of a range that a key is in: `None` when it is in none, `Some(None)` when that has no end.
     fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>>;
 
@@ -43,14 +43,14 @@ pub(crate) trait KeySet {
 
 /// Ranges by their start, each with its exclusive end. `None` means no end. No two ranges meet.
 #[derive(Default, Debug)]
-pub(crate) struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
+pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn insert(&mut self, range: KeyRange<'_>) {
+    pub fn insert(&mut self, range: KeyRange<'_>) {
         if range.is_empty() {
             return;
         }
@@ -74,23 +74,23 @@ impl KeyRanges {
     }
 
     /// Adds all ranges of another set.
-    pub(crate) fn append(&mut self, mut other: KeyRanges) {
+    pub fn append(&mut self, mut other: KeyRanges) {
         if other.0.len() > self.0.len() {
             std::mem::swap(self, &mut other);
         }
         other.iter().for_each(|range| self.insert(range));
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
+    pub fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
         self.0.iter().map(|(start, end)| end.as_ref().map_or(KeyRange::From(start), |end| KeyRange::Span(start, end)))
     }
 
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+    pub fn contains(&self, key: &[u8]) -> bool {
         self.end_around(key).is_some()
     }
 
     /// The parts of `range` that are not in the set, in order. `range` must not be a single key.
-    pub(crate) fn rest<'a>(&'a self, range: KeyRange<'a>) -> Vec<KeyRange<'a>> {
+    pub fn rest<'a>(&'a self, range: KeyRange<'a>) -> Vec<KeyRange<'a>> {
         let (mut from, end) = (range.start(), range.end());
         let ends_by = |key: &[u8]| matches!(end, Bound::Excluded(end) if end <= key);
         let mut rest = Vec::new();

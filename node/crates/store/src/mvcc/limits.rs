@@ -20,16 +20,16 @@ use crate::mvcc::usage::Usage;
 
 /// The most that may lie below a prefix. `None` means no limit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct PrefixLimit {
-    pub(crate) prefix: Bytes,
-    pub(crate) keys_max: Option<u64>,
+pub struct PrefixLimit {
+    pub prefix: Bytes,
+    pub keys_max: Option<u64>,
     /// Bytes of keys and values together.
-    pub(crate) bytes_max: Option<u64>,
+    pub bytes_max: Option<u64>,
 }
 
 /// All limits in force, sorted by prefix.
 #[derive(Default, Debug)]
-pub(crate) struct Limits(Vec<Row>);
+pub struct Limits(Vec<Row>);
 
 #[derive(Debug)]
 struct Row {
@@ -54,16 +54,16 @@ impl Row {
 
 /// The keys that a request puts and deletes, as far as limits are concerned. It puts no key twice.
 #[derive(Default)]
-pub(crate) struct Outline<'a> {
+pub struct Outline<'a> {
     /// Keys that are put, with the bytes of their values.
-    pub(crate) puts: Vec<(&'a [u8], usize)>,
-    pub(crate) deleted_keys: BTreeSet<&'a [u8]>,
-    pub(crate) deleted_ranges: KeyRanges,
+    pub puts: Vec<(&'a [u8], usize)>,
+    pub deleted_keys: BTreeSet<&'a [u8]>,
+    pub deleted_ranges: KeyRanges,
 }
 
 impl Outline<'_> {
     /// Leaves out what the request deletes again: a transaction may delete what one nested in it has put.
-    pub(crate) fn leave_out_deleted(&mut self) {
+    pub fn leave_out_deleted(&mut self) {
         let Outline { puts, deleted_keys, deleted_ranges } = self;
         puts.retain(|(key, _)| !deleted_keys.contains(key) && !deleted_ranges.contains(key));
     }
@@ -71,7 +71,7 @@ impl Outline<'_> {
 
 /// A request that would go beyond a limit.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct OverLimit {
+pub struct OverLimit {
     limit: PrefixLimit,
     now: Usage,
     then: Usage,
@@ -79,12 +79,12 @@ pub(crate) struct OverLimit {
 }
 
 impl OverLimit {
-    pub(crate) fn prefix(&self) -> &[u8] {
+    pub fn prefix(&self) -> &[u8] {
         &self.limit.prefix
     }
 
     /// Leaves the usage out of the text, for a user who may not read all keys below the prefix.
-    pub(crate) fn hide_usage(&mut self) {
+    pub fn hide_usage(&mut self) {
         self.shows_usage = false;
     }
 }
@@ -127,7 +127,7 @@ impl Change {
 }
 
 impl Limits {
-    pub(crate) fn new(mut limits: Vec<PrefixLimit>) -> Limits {
+    pub fn new(mut limits: Vec<PrefixLimit>) -> Limits {
         limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
         let mut rows: Vec<Row> = Vec::with_capacity(limits.len());
         for limit in limits {
@@ -142,7 +142,7 @@ impl Limits {
         Limits(rows)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

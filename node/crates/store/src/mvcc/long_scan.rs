@@ -7,8 +7,8 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use kuorum_base::clock::rest;
 
-use crate::clock::rest;
 use crate::storage::{Space, Storage, StorageError, View};
 
 /// Rows read through one view, in bytes and by number. A tenth of a second or so, and half a second for a thread that rests.

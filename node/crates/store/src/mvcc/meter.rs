@@ -1,6 +1,7 @@
 //! The bounds on the work and memory of a read.
 
-use crate::clock::rest;
+use kuorum_base::clock::rest;
+
 use crate::mvcc::ReadError;
 
 /// A long read lets others go first after so many keys, or a value of so many bytes. Each look costs some nanoseconds.
@@ -9,20 +10,19 @@ const BYTES_BETWEEN_LOOKS: usize = 8 << 10;
 
 /// The remaining bounds for the reads of one request. All its reads share them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Meter {
+pub struct Meter {
     /// How many keys a read may still look at, or rows where it scans them.
-    pub(crate) keys: usize,
+    pub keys: usize,
     /// How many bytes of keys and values it may still look at.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
     /// Allows scans of rows. Nobody knows in advance how many superseded rows a scan must skip.
-    pub(crate) scans: bool,
+    pub scans: bool,
     /// How many bytes its results may still take until they are sent.
-    pub(crate) kept_bytes: usize,
+    pub kept_bytes: usize,
 }
 
 impl Meter {
-    pub(crate) const UNBOUNDED: Meter =
-        Meter { keys: usize::MAX, bytes: usize::MAX, scans: true, kept_bytes: usize::MAX };
+    pub const UNBOUNDED: Meter = Meter { keys: usize::MAX, bytes: usize::MAX, scans: true, kept_bytes: usize::MAX };
 
     /// Counts a key or row, with its bytes.
     ///

@@ -21,7 +21,7 @@ use crate::storage::View;
 /// The store and a view of it, set when the batch is committed. The view keeps old tables of the engine alive, so
 /// drop it soon. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Moment(Arc<OnceLock<(Store, View)>>);
+pub struct Moment(Arc<OnceLock<(Store, View)>>);
 
 impl PartialEq for Moment {
     fn eq(&self, other: &Moment) -> bool {
@@ -47,7 +47,7 @@ impl Moment {
     ///
     /// # Errors
     /// Returns `Large` or `TooLarge` when the meter allows no more.
-    pub(crate) fn range(&self, query: &RangeQuery, at: ChangeId, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
+    pub fn range(&self, query: &RangeQuery, at: ChangeId, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
         let (store, view) = self.0.get().expect("answers leave the apply thread after the commit");
         let mut selection = Selection::new(query, meter);
         let count = match store.visit_as_of(query, at, meter, &mut selection) {

@@ -1,6 +1,7 @@
 //! The history for export to another kind of store, and the state of a store that is made from one.
 
-use crate::clock::rest;
+use kuorum_base::clock::rest;
+
 use crate::mvcc::AppliedMark;
 use crate::mvcc::compaction::{DONE_ROW, Done};
 use crate::mvcc::export::Export;
@@ -11,18 +12,18 @@ use crate::storage::StorageError;
 
 /// An exported version of a key.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Past<'a> {
-    pub(crate) key: &'a [u8],
-    pub(crate) id: ChangeId,
+pub struct Past<'a> {
+    pub key: &'a [u8],
+    pub id: ChangeId,
     /// `None` for a deletion.
-    pub(crate) value: Option<ValueRow<'a>>,
+    pub value: Option<ValueRow<'a>>,
 }
 
 impl Export {
     /// Shows the versions that a compaction to `compacted` keeps. It does not matter whether the compaction has
     /// removed the other rows yet. At and below that revision these are the version in force there, and a deletion
     /// only if it happened exactly there. The keys come in order, each with its newest version first.
-    pub(crate) fn visit_versions<E: From<StorageError>>(
+    pub fn visit_versions<E: From<StorageError>>(
         self,
         compacted: Revision,
         visit: &mut dyn FnMut(Past<'_>) -> Result<(), E>,
@@ -61,20 +62,20 @@ impl Export {
 
 /// The first state of a store that is made from another kind of store.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct InitialState {
-    pub(crate) applied: AppliedMark,
-    pub(crate) revision: Revision,
+pub struct InitialState {
+    pub applied: AppliedMark,
+    pub revision: Revision,
     /// -1 before the first compaction.
-    pub(crate) compacted: Revision,
+    pub compacted: Revision,
     /// The last compaction whose rows are gone already.
-    pub(crate) removed: Revision,
+    pub removed: Revision,
     /// The size of all rows of keys, in bytes.
-    pub(crate) written_bytes: u64,
+    pub written_bytes: u64,
 }
 
 impl InitialState {
     /// Encodes the state as rows of the `sys` space.
-    pub(crate) fn to_rows(self) -> Vec<(&'static [u8], Vec<u8>)> {
+    pub fn to_rows(self) -> Vec<(&'static [u8], Vec<u8>)> {
         let InitialState { applied, revision, compacted, removed, written_bytes } = self;
         let mut rows = vec![(STATE_ROW, State { applied, revision, written_bytes }.encode())];
         if compacted.0 > 0 {

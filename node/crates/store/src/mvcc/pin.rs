@@ -44,7 +44,7 @@ impl Pins {
 }
 
 /// Keeps a revision readable until it is dropped.
-pub(crate) struct Pin {
+pub struct Pin {
     store: Store,
     at: Revision,
 }
@@ -69,7 +69,7 @@ impl Store {
     }
 
     /// Returns true when somebody reads versions that a compaction up to this revision would remove.
-    pub(crate) fn is_read_below(&self, to: Revision) -> bool {
+    pub fn is_read_below(&self, to: Revision) -> bool {
         let state = self.0.pins.0.lock();
         // Skips readers that an earlier compaction did not wait for. They can't read on anyway.
         state.removed < to && state.readers.range(state.removed..to).next().is_some()
@@ -95,7 +95,7 @@ impl Pin {
     }
 
     /// Shows the keys of the query's range from `from` on, until the sink wants no more.
-    pub(crate) fn visit(&self, query: &RangeQuery, from: &[u8], sink: &mut dyn Sink) -> Result<(), ReadError> {
+    pub fn visit(&self, query: &RangeQuery, from: &[u8], sink: &mut dyn Sink) -> Result<(), ReadError> {
         let keys = KeyRange::from_wire(from, &query.range_end);
         let view = self.store.0.storage.view();
         let (at, values) = (ChangeId::end_of(self.at), query.wants_values());

@@ -7,29 +7,29 @@ use crate::mvcc::revision::{ChangeId, Revision};
 
 /// A validated range read. It has the fields of `etcdserverpb.RangeRequest`, without those for the front door.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) struct RangeQuery {
-    pub(crate) key: Bytes,
+pub struct RangeQuery {
+    pub key: Bytes,
     /// Empty for one key. A single zero byte means every key from `key` on. Any other value is the exclusive end.
-    pub(crate) range_end: Bytes,
+    pub range_end: Bytes,
     /// The most keys to return. Zero or less means all.
-    pub(crate) limit: i64,
+    pub limit: i64,
     /// The revision to read at. Zero or less means the current one.
-    pub(crate) revision: i64,
-    pub(crate) order: SortOrder,
-    pub(crate) target: SortTarget,
-    pub(crate) keys_only: bool,
-    pub(crate) count_only: bool,
+    pub revision: i64,
+    pub order: SortOrder,
+    pub target: SortTarget,
+    pub keys_only: bool,
+    pub count_only: bool,
     /// Bounds on the mod revision and the create revision. Zero means no bound.
-    pub(crate) min_mod_revision: i64,
-    pub(crate) max_mod_revision: i64,
-    pub(crate) min_create_revision: i64,
-    pub(crate) max_create_revision: i64,
+    pub min_mod_revision: i64,
+    pub max_mod_revision: i64,
+    pub min_create_revision: i64,
+    pub max_create_revision: i64,
 }
 
 impl RangeQuery {
     /// Returns true when the answer is simply the keys of the range, in key order and up to the limit. Nothing is
     /// sorted or filtered.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub fn is_plain(&self) -> bool {
         let bounds = [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision];
         let in_key_order = self.target == SortTarget::Key && self.order != SortOrder::Descend;
         in_key_order && bounds == [0; 4]
@@ -38,7 +38,7 @@ impl RangeQuery {
 
 /// The requested order. `None` with a target other than the key sorts ascending, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) enum SortOrder {
+pub enum SortOrder {
     #[default]
     None,
     Ascend,
@@ -47,7 +47,7 @@ pub(crate) enum SortOrder {
 
 /// The field to sort by.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub(crate) enum SortTarget {
+pub enum SortTarget {
     #[default]
     Key,
     Version,
@@ -58,19 +58,19 @@ pub(crate) enum SortTarget {
 
 /// The answer to a [`RangeQuery`].
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RangeAnswer {
-    pub(crate) kvs: Vec<KeyValue>,
+pub struct RangeAnswer {
+    pub kvs: Vec<KeyValue>,
     /// True when the limit left out keys of the range.
-    pub(crate) more: bool,
+    pub more: bool,
     /// The number of keys in the range at the revision read, whatever the limit and the bounds.
-    pub(crate) count: i64,
+    pub count: i64,
     /// The store's revision at the time of the read. This is not the revision read at.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
 }
 
 /// The reason why the store refuses a revision in a read or a compaction. Every member refuses the same ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum BadRevision {
+pub enum BadRevision {
     /// The revision lies below the compacted one, or it was asked to be compacted again.
     Compacted { compacted: Revision },
     /// The revision lies above the current one.
@@ -79,24 +79,24 @@ pub(crate) enum BadRevision {
 
 /// One change of one key, as watchers see it.
 #[derive(Clone, Debug)]
-pub(crate) struct Change {
-    pub(crate) id: ChangeId,
-    pub(crate) kind: ChangeKind,
+pub struct Change {
+    pub id: ChangeId,
+    pub kind: ChangeKind,
     /// The stored key-value for a put. For a delete it has only the key and the mod revision, as on etcd's wire.
-    pub(crate) kv: KeyValue,
+    pub kv: KeyValue,
     /// The version that the change replaced.
-    pub(crate) previous: Previous,
+    pub previous: Previous,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ChangeKind {
+pub enum ChangeKind {
     Put,
     Delete,
 }
 
 /// The version that a change replaced, as far as it is known without a read.
 #[derive(Clone, Debug)]
-pub(crate) enum Previous {
+pub enum Previous {
     /// The key did not exist.
     Absent,
     /// The version was loaded or cached at the time of the change.

@@ -27,7 +27,7 @@ impl RangeQuery {
 
     /// Returns true when the query needs values. Keys alone come from the key index, without their lease, as in etcd
     /// 3.7.
-    pub(crate) fn wants_values(&self) -> bool {
+    pub fn wants_values(&self) -> bool {
         !self.keys_only || self.target == SortTarget::Value
     }
 
@@ -37,7 +37,7 @@ impl RangeQuery {
 }
 
 /// Turns the fetched key-values into the answer.
-pub(crate) fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeAnswer {
+pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeAnswer {
     if query.has_bounds() {
         kvs.retain(|kv| within_bounds(query, Found::of(kv)));
     }
@@ -66,7 +66,7 @@ pub(super) fn within_bounds(query: &RangeQuery, found: Found<'_>) -> bool {
 }
 
 /// Sorts the key-values. Equal ones keep their key order, which etcd leaves open.
-pub(crate) fn sort(target: SortTarget, order: SortOrder, kvs: &mut [KeyValue]) {
+pub fn sort(target: SortTarget, order: SortOrder, kvs: &mut [KeyValue]) {
     // They come in key order already.
     if target != SortTarget::Key || order == SortOrder::Descend {
         kvs.sort_by(|a, b| compare(target, order, Found::of(a), Found::of(b)));

@@ -6,17 +6,17 @@ use std::fmt;
 ///
 /// An empty store is at revision 1, and the first write makes revision 2, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub(crate) struct Revision(pub(crate) i64);
+pub struct Revision(pub i64);
 
 impl Revision {
     /// The revision of an empty store.
-    pub(crate) const INITIAL: Revision = Revision(1);
+    pub const INITIAL: Revision = Revision(1);
     /// The highest revision that a restored store may begin at. A million writes a second then last for 200,000 years.
-    pub(crate) const RESTORED_MAX: Revision = Revision(i64::MAX / 4);
+    pub const RESTORED_MAX: Revision = Revision(i64::MAX / 4);
     /// The revision from which on clients' writes are refused. Leases still end, and need a revision each.
-    pub(crate) const LAST_FOR_WRITES: Revision = Revision(i64::MAX - (1 << 32));
+    pub const LAST_FOR_WRITES: Revision = Revision(i64::MAX - (1 << 32));
 
-    pub(crate) fn next(self) -> Revision {
+    pub fn next(self) -> Revision {
         Revision(self.0 + 1)
     }
 }
@@ -29,14 +29,14 @@ impl fmt::Display for Revision {
 
 /// One change. It has the main revision of its request, and its index among the changes of that request, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub(crate) struct ChangeId {
-    pub(crate) main: Revision,
-    pub(crate) sub: u32,
+pub struct ChangeId {
+    pub main: Revision,
+    pub sub: u32,
 }
 
 impl ChangeId {
     /// An id at or after every change of this revision.
-    pub(crate) fn end_of(main: Revision) -> ChangeId {
+    pub fn end_of(main: Revision) -> ChangeId {
         ChangeId { main, sub: u32::MAX }
     }
 }

@@ -27,31 +27,31 @@ const HAS_PUT: u8 = 2;
 
 /// A stored version of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Version {
+pub enum Version {
     Value { created: Revision, version: i64, lease: i64, value: Bytes },
     Tombstone,
 }
 
 /// A stored change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct RevRow {
-    pub(crate) tombstone: bool,
+pub struct RevRow {
+    pub tombstone: bool,
     /// The size of the version's row in `kv`.
-    pub(crate) row_bytes: u32,
+    pub row_bytes: u32,
     /// The size of the row that this version superseded. 0 when there was none.
-    pub(crate) superseded_bytes: u32,
+    pub superseded_bytes: u32,
     /// Lets a start go through changes without a look at their versions. Not there for a deletion, in rows made of a
     /// snapshot, and in those of older releases.
-    pub(crate) put: Option<PutFacts>,
-    pub(crate) key: Bytes,
+    pub put: Option<PutFacts>,
+    pub key: Bytes,
 }
 
 /// The state of a key after a put, without the value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PutFacts {
-    pub(crate) created: Revision,
-    pub(crate) version: i64,
-    pub(crate) lease: i64,
+pub struct PutFacts {
+    pub created: Revision,
+    pub version: i64,
+    pub lease: i64,
 }
 
 fn push_escaped(out: &mut Vec<u8>, key: &[u8]) {
@@ -93,7 +93,7 @@ pub(crate) fn kv_bound(key: &[u8]) -> Vec<u8> {
 }
 
 /// The row key of one version.
-pub(crate) fn kv_key(key: &[u8], id: ChangeId) -> Vec<u8> {
+pub fn kv_key(key: &[u8], id: ChangeId) -> Vec<u8> {
     version_of(kv_prefix(key), id)
 }
 
@@ -113,7 +113,7 @@ pub(crate) fn behind_versions(mut prefix: Vec<u8>) -> Vec<u8> {
 }
 
 /// Splits a row key of `kv` into the escaped user key with its terminator, and the change id.
-pub(crate) fn split_kv_key(row_key: &[u8]) -> Option<(&[u8], ChangeId)> {
+pub fn split_kv_key(row_key: &[u8]) -> Option<(&[u8], ChangeId)> {
     let at = row_key.len().checked_sub(ID_BYTES)?;
     let (prefix, id) = row_key.split_at(at);
     if !prefix.ends_with(&TERMINATOR) {
@@ -126,7 +126,7 @@ pub(crate) fn split_kv_key(row_key: &[u8]) -> Option<(&[u8], ChangeId)> {
 }
 
 /// Decodes an escaped key with its terminator.
-pub(crate) fn unescape(prefix: &[u8]) -> Vec<u8> {
+pub fn unescape(prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::new();
     unescape_into(prefix, &mut key);
     key
@@ -147,7 +147,7 @@ pub(crate) fn unescape_into(prefix: &[u8], key: &mut Vec<u8>) {
 }
 
 impl Version {
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         match self {
             Version::Tombstone => vec![TOMBSTONE],
             Version::Value { created, version, lease, value } => {
@@ -163,7 +163,7 @@ impl Version {
     }
 
     /// Decodes a row. The user value is a slice of it.
-    pub(crate) fn decode(row: &Bytes) -> Option<Version> {
+    pub fn decode(row: &Bytes) -> Option<Version> {
         if is_tombstone(row) {
             return Some(Version::Tombstone);
         }
@@ -174,11 +174,11 @@ impl Version {
 
 /// A version's row, read in place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ValueRow<'a> {
-    pub(crate) created: Revision,
-    pub(crate) version: i64,
-    pub(crate) lease: i64,
-    pub(crate) value: &'a [u8],
+pub struct ValueRow<'a> {
+    pub created: Revision,
+    pub version: i64,
+    pub lease: i64,
+    pub value: &'a [u8],
 }
 
 /// Reads a version's row in place. `None` for a tombstone or a damaged row.
@@ -193,11 +193,11 @@ pub(crate) fn value_row(row: &[u8]) -> Option<ValueRow<'_>> {
 }
 
 /// Returns true when a row is a tombstone. Reads only the flags.
-pub(crate) fn is_tombstone(row: &[u8]) -> bool {
+pub fn is_tombstone(row: &[u8]) -> bool {
     row.first().is_some_and(|flags| flags & TOMBSTONE != 0)
 }
 
-pub(crate) fn rev_key(id: ChangeId) -> [u8; ID_BYTES] {
+pub fn rev_key(id: ChangeId) -> [u8; ID_BYTES] {
     let mut out = [0; ID_BYTES];
     out[..8].copy_from_slice(&id.main.0.to_be_bytes());
     out[8..].copy_from_slice(&id.sub.to_be_bytes());
@@ -211,7 +211,7 @@ pub(crate) fn parse_rev_key(row_key: &[u8]) -> Option<ChangeId> {
 }
 
 impl RevRow {
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.key.len() + 20);
         out.push(if self.tombstone { TOMBSTONE } else { 0 } | if self.put.is_some() { HAS_PUT } else { 0 });
         encode_varint(self.row_bytes.into(), &mut out);
@@ -223,7 +223,7 @@ impl RevRow {
         out
     }
 
-    pub(crate) fn decode(row: &Bytes) -> Option<RevRow> {
+    pub fn decode(row: &Bytes) -> Option<RevRow> {
         let mut rest = row.clone();
         if !rest.has_remaining() {
             return None;

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kuorum_base::files::unsynced::Unsynced;
+use kuorum_base::files::{removal, room};
+use kuorum_base::warn;
 use parking_lot::RwLock;
 
-use crate::files::unsynced::Unsynced;
-use crate::files::{removal, room};
 use crate::mvcc::compaction::{DONE_ROW, Done, KEPT_ROW};
 use crate::mvcc::filter::Floor;
 use crate::mvcc::key_index::{DumpHeader, DumpWriter, KeyIndex, KeyIndexBuilder, KeyState};
@@ -50,18 +51,18 @@ impl Dump {
 }
 
 /// The key index as a dump has it.
-pub(crate) struct DumpedIndex {
+pub struct DumpedIndex {
     revision: Revision,
     index: KeyIndex,
 }
 
 impl DumpedIndex {
     /// Reads a dump. A damaged one is as good as none.
-    pub(crate) fn read(path: &Path) -> Option<DumpedIndex> {
+    pub fn read(path: &Path) -> Option<DumpedIndex> {
         match KeyIndex::load(&mut BufReader::new(File::open(path).ok()?)) {
             Ok((DumpHeader { revision, .. }, index)) => Some(DumpedIndex { revision, index }),
             Err(error) => {
-                crate::warn!(
+                warn!(
                     "the key index is built anew from the store; nothing is lost, but this start takes longer",
                     path = path.to_owned(),
                     error = error.to_string()
@@ -73,7 +74,7 @@ impl DumpedIndex {
 }
 
 /// Opens the store over its rows. The floor is the one that the storage's filters were made with.
-pub(crate) fn open(
+pub fn open(
     storage: Storage,
     floor: Floor,
     options: MvccOptions,
@@ -83,7 +84,7 @@ pub(crate) fn open(
 }
 
 /// Does the same with a dump that is read already.
-pub(crate) fn open_with(
+pub fn open_with(
     storage: Storage,
     floor: Floor,
     options: MvccOptions,
@@ -203,17 +204,17 @@ fn state_of(id: ChangeId, key_bytes: usize, row: &Bytes) -> Result<KeyState, Sto
 
 impl Store {
     /// The revision that the dump of the key index has. 0 where there is none.
-    pub(crate) fn dumped(&self) -> Revision {
+    pub fn dumped(&self) -> Revision {
         self.0.dump.revision()
     }
 
     /// About how many changes a start would go through after it has read the dump.
-    pub(crate) fn undumped_changes(&self) -> u64 {
+    pub fn undumped_changes(&self) -> u64 {
         self.0.dump.changes.load(Ordering::Relaxed)
     }
 
     /// Dumps the key index beside the store, while writes go on. One thread at a time.
-    pub(crate) fn dump_index(&self) -> Result<(), StorageError> {
+    pub fn dump_index(&self) -> Result<(), StorageError> {
         let path = &self.0.dump.path;
         let failed = |source| StorageError::Io { path: path.clone(), source };
         let temporary = path.with_extension("tmp");

@@ -54,7 +54,7 @@ const COMPACTION_HASHES_MAX: usize = 10;
 
 /// The store, for readers. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Store(pub(super) Arc<Inner>);
+pub struct Store(pub(super) Arc<Inner>);
 
 impl PartialEq for Store {
     /// Whether both are the same store, not whether they hold the same.
@@ -120,69 +120,69 @@ const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
 
 /// Sizes in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
+pub struct Sizes {
     /// Allocated for rows, needed or not.
-    pub(crate) allocated_bytes: u64,
+    pub allocated_bytes: u64,
     /// The part that the rows take which are still needed, about. [`Sizes::and`] adds those of plugins.
-    pub(crate) in_use_bytes: u64,
+    pub in_use_bytes: u64,
 }
 
 impl Sizes {
     /// With rows that are no keys and that their owner counts.
-    pub(crate) fn and(self, in_use_bytes: u64) -> Sizes {
+    pub fn and(self, in_use_bytes: u64) -> Sizes {
         Sizes { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
     }
 
     /// The part of the allocated bytes that is in use. Clients expect it to be no more than those.
-    pub(crate) fn allocated_in_use_bytes(&self) -> u64 {
+    pub fn allocated_in_use_bytes(&self) -> u64 {
         self.in_use_bytes.min(self.allocated_bytes)
     }
 }
 
 /// The answer of HashKV.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct KvHash {
-    pub(crate) hash: u32,
+pub struct KvHash {
+    pub hash: u32,
     /// The compacted revision when it was taken; -1 before the first compaction.
-    pub(crate) compact_revision: i64,
+    pub compact_revision: i64,
     /// The revision it covers.
-    pub(crate) hash_revision: i64,
+    pub hash_revision: i64,
     /// The store's revision when it was answered.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
 }
 
 impl Store {
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.0.published.read().revision
     }
 
     /// -1 before the first compaction.
-    pub(crate) fn compacted(&self) -> Revision {
+    pub fn compacted(&self) -> Revision {
         Revision(self.0.compacted.load(Ordering::Acquire))
     }
 
     /// Whether nobody else holds this store.
-    pub(crate) fn is_last(&self) -> bool {
+    pub fn is_last(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 
-    pub(crate) fn key_count(&self) -> u64 {
+    pub fn key_count(&self) -> u64 {
         self.0.published.read().index.len() as u64
     }
 
     /// The space that the keys below a prefix take.
-    pub(crate) fn usage_below(&self, prefix: &[u8]) -> Usage {
+    pub fn usage_below(&self, prefix: &[u8]) -> Usage {
         self.0.published.read().index.usage(KeyRange::from_wire(prefix, &prefix_end(prefix)))
     }
 
     /// Refuses a put that would go beyond a limit, as far as this member knows.
-    pub(crate) fn check_limits(&self, key: &[u8], value_bytes: usize) -> Result<(), Box<OverLimit>> {
+    pub fn check_limits(&self, key: &[u8], value_bytes: usize) -> Result<(), Box<OverLimit>> {
         let published = self.0.published.read();
         let outline = Outline { puts: vec![(key, value_bytes)], ..Outline::default() };
         published.limits.check(&outline, &*published)
     }
 
-    pub(crate) fn sizes(&self) -> Sizes {
+    pub fn sizes(&self) -> Sizes {
         let (allocated_bytes, bytes) = (self.0.storage.allocated_bytes(), self.in_use_bytes());
         if bytes >= COMPRESSED_BYTES_MIN && !self.0.is_compacting.load(Ordering::Acquire) {
             self.0.taken.fetch_min(allocated_bytes.saturating_mul(WHOLE) / bytes, Ordering::AcqRel);
@@ -191,32 +191,32 @@ impl Store {
     }
 
     /// The number in [`Sizes`] of the rows that are still needed, without a look at the engine.
-    pub(crate) fn taken_bytes(&self) -> u64 {
+    pub fn taken_bytes(&self) -> u64 {
         let (bytes, taken) = (self.in_use_bytes(), self.0.taken.load(Ordering::Acquire));
         bytes / WHOLE * taken + bytes % WHOLE * taken / WHOLE
     }
 
     /// The bytes of the rows that are still needed, before compression.
-    pub(crate) fn in_use_bytes(&self) -> u64 {
+    pub fn in_use_bytes(&self) -> u64 {
         let freed = self.0.freed_bytes.load(Ordering::Acquire);
         self.0.written_bytes.load(Ordering::Acquire).saturating_sub(freed) + FIXED_ROWS_BYTES
     }
 
     /// Bytes of rows that compactions made superfluous so far.
-    pub(crate) fn freed_bytes(&self) -> u64 {
+    pub fn freed_bytes(&self) -> u64 {
         self.0.freed_bytes.load(Ordering::Acquire)
     }
 
     /// Frees memory that the engine is done with. Takes up to tens of milliseconds.
-    pub(crate) fn free_memtables(&self) {
+    pub fn free_memtables(&self) {
         self.0.storage.free_memtables();
     }
 
-    pub(crate) fn commit_under_way(&self) -> Option<u64> {
+    pub fn commit_under_way(&self) -> Option<u64> {
         self.0.storage.commit_under_way()
     }
 
-    pub(crate) fn range(&self, query: &RangeQuery) -> Result<RangeAnswer, ReadError> {
+    pub fn range(&self, query: &RangeQuery) -> Result<RangeAnswer, ReadError> {
         self.range_within(query, &mut Meter::UNBOUNDED.clone())
     }
 
@@ -224,7 +224,7 @@ impl Store {
     ///
     /// # Errors
     /// `Large` when it may have to look at more, `TooLarge` when it finds more than may be kept.
-    pub(crate) fn range_within(&self, query: &RangeQuery, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
+    pub fn range_within(&self, query: &RangeQuery, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
         let mut selection = Selection::new(query, meter);
         let reach = Reach { at: None, limit: query.fetch_limit(), is_pinned: false, is_counted: true };
         let read = self.read(query, reach, meter, &mut selection)?;
@@ -233,7 +233,7 @@ impl Store {
 
     /// Shows the keys of a range to `sink`: those that [`Store::range_within`] would answer with, without a copy of them.
     /// The query must be plain ([`RangeQuery::is_plain`]).
-    pub(crate) fn visit_within(
+    pub fn visit_within(
         &self,
         query: &RangeQuery,
         meter: &mut Meter,
@@ -245,12 +245,7 @@ impl Store {
     }
 
     /// Does the same for who does not ask how many keys there are past the limit. `sink` may be shown one more than that.
-    pub(crate) fn visit_on(
-        &self,
-        query: &RangeQuery,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
-    ) -> Result<RangeEnd, ReadError> {
+    pub fn visit_on(&self, query: &RangeQuery, meter: &mut Meter, sink: &mut dyn Sink) -> Result<RangeEnd, ReadError> {
         let limit = plain_limit(query).map(|limit| limit.saturating_add(1));
         let reach = Reach { at: None, limit, is_pinned: false, is_counted: false };
         let read = self.read(query, reach, meter, sink)?;
@@ -258,7 +253,7 @@ impl Store {
     }
 
     /// Does the same as [`Store::visit_within`], without limits. The pin keeps the keys readable until it is dropped.
-    pub(crate) fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn Sink) -> Result<(Pin, RangeEnd), ReadError> {
+    pub fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn Sink) -> Result<(Pin, RangeEnd), ReadError> {
         let (pin, current) = self.pin(query.revision)?;
         let reach = Reach {
             at: Some(ChangeId::end_of(pin.at())),
@@ -390,7 +385,7 @@ impl Store {
     }
 
     /// The version of a key in force at a revision; `None` when it did not exist then.
-    pub(crate) fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
+    pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
         let compacted = self.compacted();
         if at < compacted {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
@@ -403,7 +398,7 @@ impl Store {
     }
 
     /// HashKV at a revision; 0 means the current one.
-    pub(crate) fn hash(&self, at: i64) -> Result<KvHash, ReadError> {
+    pub fn hash(&self, at: i64) -> Result<KvHash, ReadError> {
         for _ in 0..HASH_ATTEMPTS_MAX {
             if let Some(hash) = self.hash_once(at)? {
                 return Ok(hash);
@@ -413,7 +408,7 @@ impl Store {
     }
 
     /// The same, or `None` if a compaction came meanwhile.
-    pub(crate) fn hash_once(&self, at: i64) -> Result<Option<KvHash>, ReadError> {
+    pub fn hash_once(&self, at: i64) -> Result<Option<KvHash>, ReadError> {
         if at > 0 {
             // etcd looks among the stored hashes for revision 0 too, and so once answers a stale hash for "current".
             let stored = self.0.compaction_hashes.read().iter().find(|stored| stored.hash_revision == at).copied();
@@ -437,22 +432,22 @@ impl Store {
     }
 
     /// A hash over everything but the `sys` rows named, which differ between members.
-    pub(crate) fn hash_all(&self, own_rows: &[&[u8]]) -> Result<u32, StorageError> {
+    pub fn hash_all(&self, own_rows: &[&[u8]]) -> Result<u32, StorageError> {
         hash::hash_all(&self.0, self.compacted(), self.revision(), own_rows)
     }
 
     /// The hashes taken when compactions were carried out, by revision.
-    pub(crate) fn compaction_hashes(&self) -> Vec<KvHash> {
+    pub fn compaction_hashes(&self) -> Vec<KvHash> {
         self.0.compaction_hashes.read().clone()
     }
 
     /// Reads all tables, see [`Storage::check_tables`].
-    pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+    pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.0.storage.check_tables(pause)
     }
 
     /// Tells whether a read met damage, see [`Storage::take_suspicion`].
-    pub(crate) fn take_suspicion(&self) -> bool {
+    pub fn take_suspicion(&self) -> bool {
         self.0.storage.take_suspicion()
     }
 
@@ -467,26 +462,26 @@ impl Store {
     }
 
     /// Calls `visit` with every leased key and its lease.
-    pub(crate) fn leased_keys(&self, visit: &mut dyn FnMut(i64, &[u8])) {
+    pub fn leased_keys(&self, visit: &mut dyn FnMut(i64, &[u8])) {
         self.0.published.read().index.visit_leased(visit);
     }
 
-    pub(crate) fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.0.storage.get(Space::Sys, name)
     }
 
     /// The rows of the `sys` space whose names begin so.
-    pub(crate) fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+    pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let rows = self.0.storage.view().scan(Space::Sys, (Bound::Included(prefix), Bound::Unbounded));
         rows.take_while(|row| row.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
     /// Refuses work for which the disk has no room.
-    pub(crate) fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
+    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
         self.0.storage.check_room(needed_bytes)
     }
 
-    pub(crate) fn persist(&self) -> Result<(), StorageError> {
+    pub fn persist(&self) -> Result<(), StorageError> {
         self.0.storage.persist()
     }
 }

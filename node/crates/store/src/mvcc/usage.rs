@@ -5,9 +5,9 @@ use std::ops::{Add, AddAssign, SubAssign};
 
 /// A number of keys, and the bytes of these keys and their current values together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Usage {
-    pub(crate) keys: u64,
-    pub(crate) bytes: u64,
+pub struct Usage {
+    pub keys: u64,
+    pub bytes: u64,
 }
 
 impl Add for Usage {

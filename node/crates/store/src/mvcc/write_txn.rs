@@ -25,12 +25,12 @@ const SLICE_SHARE: usize = 2;
 /// The most that a log entry of one put holds beside key and value: tags, lengths, a lease and the request's header.
 const SLICE_SLACK_BYTES: usize = 64;
 /// Keys of a range that are deleted in one go, so that not all of them are in memory. Few in tests, so that those meet it.
-const PORTION_KEYS: usize = if cfg!(any(test, feature = "sim")) { 3 } else { 1_024 };
+const PORTION_KEYS: usize = if cfg!(any(test, feature = "testing")) { 3 } else { 1_024 };
 /// The error for a key of the index without a row. Only the apply thread moves keys on, so its row is there.
 const NO_ROW: StorageError = StorageError::Damaged { what: "a live key has no row" };
 
 /// A request under way. Its changes take the next revision, in the order in which they are made.
-pub(crate) struct WriteTxn<'a> {
+pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     base: Revision,
     changed: u32,
@@ -46,26 +46,26 @@ impl<'a> WriteTxn<'a> {
 
     /// Says that what is put are slices of a buffer of this size, a log entry. Small parts of it are copied, so that
     /// what keeps them (the cache of values, the watchers' recent changes) does not keep all of it.
-    pub(crate) fn within(self, buffer_bytes: usize) -> WriteTxn<'a> {
+    pub fn within(self, buffer_bytes: usize) -> WriteTxn<'a> {
         WriteTxn { buffer_bytes, ..self }
     }
 
     /// The revision before this request.
-    pub(crate) fn base_revision(&self) -> Revision {
+    pub fn base_revision(&self) -> Revision {
         self.base
     }
 
     /// The revision with this request's changes, if it made any.
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         if self.changed == 0 { self.base } else { self.base.next() }
     }
 
-    pub(crate) fn compacted(&self) -> Revision {
+    pub fn compacted(&self) -> Revision {
         self.writer.compacted
     }
 
     /// The state of a key now; `None` when it does not exist.
-    pub(crate) fn state(&self, key: &[u8]) -> Option<KeyState> {
+    pub fn state(&self, key: &[u8]) -> Option<KeyState> {
         match self.writer.overlay.get(key) {
             Some(put) => put.map(|put| put.state),
             None => self.writer.store.0.published.read().index.get(key),
@@ -73,7 +73,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// The last change so far. What is read as of it sees this request's own changes, and none that follow.
-    pub(crate) fn last_change(&self) -> ChangeId {
+    pub fn last_change(&self) -> ChangeId {
         match self.changed.checked_sub(1) {
             Some(sub) => ChangeId { main: self.base.next(), sub },
             None => ChangeId::end_of(self.base),
@@ -81,12 +81,12 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// The store as this batch will leave it, for what is read after its commit.
-    pub(crate) fn moment(&mut self) -> Moment {
+    pub fn moment(&mut self) -> Moment {
         self.writer.moment.get_or_insert_default().clone()
     }
 
     /// A key with its value.
-    pub(crate) fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, StorageError> {
+    pub fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, StorageError> {
         Ok(match self.known(key) {
             (None, _) => None,
             (Some(state), Some(value)) => Some(key_value(key.clone(), &state, value)),
@@ -98,7 +98,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// A key as far as it is known without a read.
-    pub(crate) fn previous(&self, key: &Bytes) -> Previous {
+    pub fn previous(&self, key: &Bytes) -> Previous {
         match self.known(key) {
             (None, _) => Previous::Absent,
             (Some(state), Some(value)) => Previous::Known(key_value(key.clone(), &state, value)),
@@ -117,7 +117,7 @@ impl<'a> WriteTxn<'a> {
 
     /// Shows the keys of a range as they are now to `f`, in order, until it breaks. Without `values` theirs are empty, and
     /// nothing is read.
-    pub(crate) fn visit(
+    pub fn visit(
         &self,
         keys: KeyRange<'_>,
         values: bool,
@@ -145,7 +145,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// The extremes of the keys of a range before this request. Its batch is settled, see [`Writer::settle`].
-    pub(crate) fn extremes(&self, keys: KeyRange<'_>) -> Option<Extremes> {
+    pub fn extremes(&self, keys: KeyRange<'_>) -> Option<Extremes> {
         assert!(self.writer.overlay.is_empty(), "the batch changed keys that the index does not know yet");
         self.writer.store.0.published.read().index.extremes(keys)
     }
@@ -157,13 +157,13 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Whether any prefix has a limit.
-    pub(crate) fn has_limits(&self) -> bool {
+    pub fn has_limits(&self) -> bool {
         self.writer.has_limits()
     }
 
     /// Refuses a request that would go beyond a limit on a prefix. One that deletes a range has to begin with a settled
     /// batch, see [`Writer::settle`].
-    pub(crate) fn check_limits(&self, outline: &Outline<'_>) -> Result<(), Box<OverLimit>> {
+    pub fn check_limits(&self, outline: &Outline<'_>) -> Result<(), Box<OverLimit>> {
         self.writer.limits.check(outline, self)
     }
 
@@ -178,7 +178,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Stores a key. Returns what was known of it before.
-    pub(crate) fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
+    pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
         let previous = before.map_or(Previous::Absent, |before| Previous::Unread(before.row_bytes));
         self.store(key, value, lease, before, previous);
@@ -186,7 +186,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Does the same as [`WriteTxn::put`], for a caller that has read the key just before.
-    pub(crate) fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
+    pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
         let before = self.state(&key);
         self.store(key, value, lease, before, Previous::Known(previous));
     }
@@ -213,12 +213,12 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Deletes every key of the range. Returns how many there were.
-    pub(crate) fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> usize {
+    pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> usize {
         self.delete_each(key, range_end, &mut |_, _| ())
     }
 
     /// Does the same as [`WriteTxn::delete_range`], and shows each key with its last state to `f`, in order.
-    pub(crate) fn delete_each(&mut self, key: &[u8], range_end: &[u8], f: &mut dyn FnMut(&Bytes, &KeyState)) -> usize {
+    pub fn delete_each(&mut self, key: &[u8], range_end: &[u8], f: &mut dyn FnMut(&Bytes, &KeyState)) -> usize {
         let range = KeyRange::from_wire(key, range_end);
         let (mut count, mut from) = (0, range.start().to_vec());
         loop {
@@ -285,7 +285,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Ends the request; the writer's revision has moved on if anything changed.
-    pub(crate) fn finish(self) -> Revision {
+    pub fn finish(self) -> Revision {
         self.writer.revision = self.revision();
         self.writer.revision
     }

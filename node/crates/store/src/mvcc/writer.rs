@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use kuorum_base::position::{Index, Term};
+use kuorum_base::sabotage::{Sabotage, is_on};
 
 use crate::mvcc::AppliedMark;
 use crate::mvcc::limits::{Counted, Limits, Tally};
@@ -18,8 +20,6 @@ use crate::mvcc::query::{BadRevision, Change, ChangeKind};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
-use crate::position::{Index, Term};
-use crate::sabotage::{Sabotage, is_on};
 use crate::storage::{Batch, Space, StorageError};
 
 /// Names of rows in the `sys` space.
@@ -33,14 +33,14 @@ const DELETIONS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 8 << 20;
 /// Rows that wait for the commit. A request that writes more than that, as a deletion of a million keys does, gives them to
 /// the engine before. Few in tests, so that those meet it.
-const HELD_BYTES_MAX: u64 = if cfg!(any(test, feature = "sim")) { 1 << 10 } else { 8 << 20 };
+const HELD_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
 /// Memory for a row beside its key and value.
 const ROW_BYTES: u64 = 128;
 /// Changes handed on with a batch, past which it hands on none if keys were deleted: watchers read them from the store.
-const CHANGES_MAX: usize = if cfg!(any(test, feature = "sim")) { 24 } else { 1 << 16 };
+const CHANGES_MAX: usize = if cfg!(any(test, feature = "testing")) { 24 } else { 1 << 16 };
 
 /// The owner of the store's changes.
-pub(crate) struct Writer {
+pub struct Writer {
     pub(super) store: Store,
     /// The revision with what this batch has done so far.
     pub(super) revision: Revision,
@@ -73,11 +73,11 @@ pub(crate) struct Writer {
 
 /// The changes that a commit made visible.
 #[derive(Debug)]
-pub(crate) struct Committed {
-    pub(crate) revision: Revision,
-    pub(crate) compacted: Revision,
+pub struct Committed {
+    pub revision: Revision,
+    pub compacted: Revision,
     /// In the order in which they happened. None, although the revision has moved on, when there are too many.
-    pub(crate) changes: Vec<Change>,
+    pub changes: Vec<Change>,
 }
 
 /// The row that moves with every batch.
@@ -141,23 +141,23 @@ impl Writer {
     }
 
     /// The revision with what this batch has done so far.
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.revision
     }
 
     /// -1 before the first compaction.
-    pub(crate) fn compacted(&self) -> Revision {
+    pub fn compacted(&self) -> Revision {
         self.compacted
     }
 
     /// Whether the batch is to be committed before the next request.
-    pub(crate) fn is_batch_full(&self) -> bool {
+    pub fn is_batch_full(&self) -> bool {
         let batch_bytes = self.written_bytes - self.store.0.written_bytes.load(Ordering::Acquire);
         self.is_settled || self.deletions >= DELETIONS_MAX || batch_bytes >= BATCH_BYTES_MAX
     }
 
     /// Begins one request.
-    pub(crate) fn txn(&mut self) -> WriteTxn<'_> {
+    pub fn txn(&mut self) -> WriteTxn<'_> {
         WriteTxn::new(self)
     }
 
@@ -165,7 +165,7 @@ impl Writer {
     ///
     /// # Errors
     /// `Compacted` when it is not above the compacted revision, `Future` when it is above the current one.
-    pub(crate) fn compact(&mut self, to: Revision) -> Result<(), BadRevision> {
+    pub fn compact(&mut self, to: Revision) -> Result<(), BadRevision> {
         if to <= self.compacted {
             return Err(BadRevision::Compacted { compacted: self.compacted });
         }
@@ -177,7 +177,7 @@ impl Writer {
     }
 
     /// Goes on from a higher revision, with all before it compacted.
-    pub(crate) fn raise(&mut self, to: Revision) {
+    pub fn raise(&mut self, to: Revision) {
         assert!(to > self.revision, "revision {} is raised to {}", self.revision.0, to.0);
         self.revision = to;
         self.forget_before(to);
@@ -189,7 +189,7 @@ impl Writer {
     }
 
     /// Puts limits in the place of those before. The batch must be settled, see [`Writer::settle`].
-    pub(crate) fn set_limits(&mut self, limits: Limits) {
+    pub fn set_limits(&mut self, limits: Limits) {
         assert!(self.overlay.is_empty(), "the batch changed keys that the index does not know yet");
         self.tally = Tally::new(&limits);
         self.limits = Arc::new(limits);
@@ -199,17 +199,17 @@ impl Writer {
     }
 
     /// Whether any prefix has a limit.
-    pub(crate) fn has_limits(&self) -> bool {
+    pub fn has_limits(&self) -> bool {
         !self.limits.is_empty()
     }
 
     /// Writes a row of the `sys` space as part of this batch.
-    pub(crate) fn sys_put(&mut self, name: &[u8], value: Vec<u8>) {
+    pub fn sys_put(&mut self, name: &[u8], value: Vec<u8>) {
         self.sys.insert(name.to_vec(), Some(value));
     }
 
     /// Removes a row of the `sys` space as part of this batch.
-    pub(crate) fn sys_remove(&mut self, name: &[u8]) {
+    pub fn sys_remove(&mut self, name: &[u8]) {
         self.sys.insert(name.to_vec(), None);
     }
 
@@ -249,7 +249,7 @@ impl Writer {
     ///
     /// # Errors
     /// Fatal: memory and store may disagree from here on.
-    pub(crate) fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
+    pub fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
         self.write_out(applied)?;
         self.is_settled = false;
         self.store.0.dump.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
@@ -273,7 +273,7 @@ impl Writer {
     ///
     /// # Errors
     /// As for [`Writer::commit`].
-    pub(crate) fn settle(&mut self, applied: AppliedMark) -> Result<(), StorageError> {
+    pub fn settle(&mut self, applied: AppliedMark) -> Result<(), StorageError> {
         if !self.overlay.is_empty() {
             self.write_out(applied)?;
             self.is_settled = true;

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use fjall::{Database, Keyspace, PersistMode};
+use kuorum_base::error;
+use kuorum_base::files::room;
 use lsm_tree::merge::Merger;
 use lsm_tree::{AbstractTree as _, AnyTree};
 
@@ -21,7 +23,6 @@ use super::helper::Helper;
 use super::memtables::Memtables;
 use super::rewriting::Rewriting;
 use super::write_back::Pace;
-use crate::files::room;
 
 /// How often the thread looks, and the pause after a flush that failed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
@@ -69,7 +70,7 @@ fn run(parts: &Parts, stopped: &Receiver<()>) {
         if let Err(error) = &outcome
             && pause == LOOK_INTERVAL
         {
-            crate::error!("rows in memory can't be flushed", error = error.to_string());
+            error!("rows in memory can't be flushed", error = error.to_string());
         }
         pause = if outcome.is_ok() { LOOK_INTERVAL } else { FAILED_PAUSE };
     }

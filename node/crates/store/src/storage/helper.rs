@@ -4,9 +4,8 @@ use std::fs;
 use std::thread::JoinHandle;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use kuorum_base::clock::rest;
 use rustix::process::{Pid, setpriority_process};
-
-use crate::clock::rest;
 
 /// The name that the engine gives its worker, and how nice it is: on two busy cores it made one put in a hundred wait
 /// (p99 at 100 clients 5.6 ms became 4.5). A much nicer one would fall behind, and then the engine makes writers wait.

@@ -24,7 +24,7 @@ type Map = BTreeMap<Bytes, Bytes>;
 /// The rows of one member's store, which outlive the process that is simulated. A cheap handle.
 // A lock and not an owner: the store and the simulation that takes its power away hold it at the same time.
 #[derive(Clone, Default)]
-pub(crate) struct Memory(Arc<Mutex<State>>);
+pub struct Memory(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -53,7 +53,7 @@ pub(super) struct Scan {
 
 impl Memory {
     /// Loses power: of the batches since the last persist only the first so many stay.
-    pub(crate) fn crash(&self, batches_kept: usize) {
+    pub fn crash(&self, batches_kept: usize) {
         let state = &mut *self.0.lock();
         for batch in state.journal.drain(..).take(batches_kept) {
             batch.write(&mut |space, key, value| set(&mut state.durable[space as usize], key, value));
@@ -63,7 +63,7 @@ impl Memory {
     }
 
     /// Batches that a crash could lose now.
-    pub(crate) fn unsynced_batches(&self) -> usize {
+    pub fn unsynced_batches(&self) -> usize {
         self.0.lock().journal.len()
     }
 

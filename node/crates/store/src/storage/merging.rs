@@ -12,13 +12,14 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace};
+use kuorum_base::error;
+use kuorum_base::files::room;
 use lsm_tree::AbstractTree as _;
 use lsm_tree::compaction::CompactionStrategy as _;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::helper::Helper;
 use super::{StorageError, engine, flusher};
-use crate::files::room;
 
 /// How often the thread looks for new tables.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -113,7 +114,7 @@ impl Shared {
         if !self.has_failed.load(Ordering::Relaxed)
             && let Err(error) = self.space.tree.compact(Arc::new(Leveled::default()), unread)
         {
-            crate::error!("the store takes no more writes", error = engine(FAILED)(error.into()).to_string());
+            error!("the store takes no more writes", error = engine(FAILED)(error.into()).to_string());
             self.has_failed.store(true, Ordering::Relaxed);
         }
     }

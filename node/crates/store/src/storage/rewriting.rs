@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fjall::Keyspace;
+use kuorum_base::files::room;
+use kuorum_base::warn;
 use lsm_tree::{AbstractTree as _, AnyTree};
 use parking_lot::{Condvar, Mutex};
 
 use super::{Inner, StorageError, engine, flusher, tables};
-use crate::files::room;
 
 /// How long a flush may take, and how often it is looked at.
 pub(super) const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -159,9 +160,7 @@ impl Inner {
             && (self.database.write_buffer_size() > plan.allowed_bytes() || waiting_bytes() > WAITING_BYTES_MAX)
         {
             if !std::mem::replace(&mut plan.has_warned, true) {
-                crate::warn!(
-                    "writes are slower until the defragmentation ends; next time, choose an hour with fewer writes"
-                );
+                warn!("writes are slower until the defragmentation ends; next time, choose an hour with fewer writes");
             }
             // The engine's worker may still flush, and tells nobody.
             self.rewriting.changed.wait_for(&mut under_way, FLUSH_POLL);

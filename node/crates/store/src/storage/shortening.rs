@@ -8,11 +8,11 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
+use kuorum_base::files::removal;
 use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 
 use super::journal::{Flushed, Unflushed};
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR};
-use crate::files::removal;
 
 /// The name of a journal until it is whole.
 const HALF: &str = "journal.new";

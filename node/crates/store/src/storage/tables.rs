@@ -11,11 +11,11 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kuorum_base::files::{Shares, removal, room};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
-use crate::files::{Shares, removal, room};
 
 /// The end of a table says where its blocks are. It has about so many bytes, and a filter with less than two for each row.
 const END_BYTES: u64 = 32 << 10;

@@ -18,9 +18,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use kuorum_base::files::removal;
 
 use super::tables;
-use crate::files::removal;
 
 /// The pause after a sync. It doubles with each look that finds nothing to do, up to the second one.
 const PAUSE_MIN: Duration = Duration::from_millis(2);

@@ -1,10 +1,10 @@
 //! Questions about the quota.
 
+use kuorum_plugin_host::quota::{Alarm, Input, MemberUsage, PrefixUsage};
+use kuorum_plugin_host::{Key, Manifest};
 use serde::{Deserialize, Deserializer};
 
 use super::{CtxCase, QUOTA_BYTES};
-use crate::plugin::quota::{Alarm, Input, MemberUsage, PrefixUsage};
-use crate::plugin::{Key, Manifest};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]

@@ -10,14 +10,13 @@ use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use kuorum_config::SecurityConfig;
+use kuorum_net::tls::{self, Credentials};
+use kuorum_state::policy::plugins::COMPONENT_BYTES_MAX;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-
-use crate::config::SecurityConfig;
-use crate::policy::plugins::COMPONENT_BYTES_MAX;
-use crate::tls::{self, Credentials};
 
 /// The time for one request and its answer. The largest component comes in that time over a slow line.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(300);

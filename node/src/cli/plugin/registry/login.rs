@@ -12,10 +12,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use kuorum_base::files;
 use serde::Deserialize;
 
 use super::http;
-use crate::files;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker's own registry in the file of logins.

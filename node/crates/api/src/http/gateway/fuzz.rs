@@ -1,14 +1,14 @@
 //! Fuzzes the JSON of the gateway. The input is a byte that chooses the route, and then the body of a request.
 
+use kuorum_base::method::Method;
 use kuorum_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, compare, request_op};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 
 use super::write::Writer;
 use super::{ROUTES, messages_of, read};
-use crate::method::Method;
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let put =
         PutRequest { key: "key".into(), value: "value".into(), lease: -7, prev_kv: true, ..PutRequest::default() };
     let range = RangeRequest { key: "a".into(), range_end: "b".into(), sort_order: 2, ..RangeRequest::default() };
@@ -33,7 +33,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// An accepted body makes a valid message, which is written as JSON that is accepted again.
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     let Some((route, body)) = input.split_first() else { return false };
     let (request, response) = messages_of(ROUTES[usize::from(*route) % ROUTES.len()].1);
     // As the bytes of an answer, the body must not make the writer panic.

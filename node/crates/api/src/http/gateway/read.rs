@@ -43,7 +43,7 @@ fn from_base64(encoded: &str) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// The sentence for the client, when the text is no JSON or does not fit the message.
-pub(crate) fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, String> {
+pub fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, String> {
     let first = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>().next();
     let text = match first {
         None => return Ok(Vec::new()),
@@ -336,12 +336,12 @@ fn kind_name(kind: &Kind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_base::method::Method;
     use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op};
     use prost::Message;
 
     use super::*;
     use crate::http::gateway::messages_of;
-    use crate::method::Method;
 
     fn check<M: Message + Default + PartialEq + fmt::Debug>(method: Method, json: &str, expected: &M) {
         let bytes = encode(&messages_of(method).0, json.as_bytes()).unwrap();

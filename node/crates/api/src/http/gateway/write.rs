@@ -16,10 +16,10 @@ const VARINT_BYTES_MAX: usize = 10;
 
 /// The bytes are no message of the described kind. This is a fault of the node.
 #[derive(Debug)]
-pub(crate) struct Unreadable;
+pub struct Unreadable;
 
 /// Writes one message.
-pub(crate) struct Writer {
+pub struct Writer {
     /// The message and those within that are open.
     levels: Vec<Level>,
     /// How many bytes of the message were read.
@@ -51,13 +51,13 @@ struct Next {
 
 impl Writer {
     /// `bytes`: the length of the message.
-    pub(crate) fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> Writer {
+    pub fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> Writer {
         out.push(b'{');
         Writer { levels: vec![Level::new(message, bytes)], at: 0, left: Vec::new() }
     }
 
     /// How many bytes of the message are still to come.
-    pub(crate) fn missing(&self) -> usize {
+    pub fn missing(&self) -> usize {
         self.levels.first().map_or(0, |outermost| outermost.end - self.at - self.left.len())
     }
 
@@ -67,7 +67,7 @@ impl Writer {
     }
 
     /// Takes bytes of the message, and writes what they complete.
-    pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
         let mut left = std::mem::take(&mut self.left);
         left.extend_from_slice(bytes);
         let mut rest = &left[..];
@@ -204,6 +204,7 @@ fn put_bytes(kind: &Kind, value: &[u8], out: &mut Vec<u8>) -> Result<(), Unreada
 
 #[cfg(test)]
 mod tests {
+    use kuorum_base::method::Method;
     use kuorum_proto::etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, RangeResponse, ResponseHeader, ResponseOp, TxnResponse, response_op,
     };
@@ -212,7 +213,6 @@ mod tests {
 
     use super::*;
     use crate::http::gateway::{ROUTES, messages_of};
-    use crate::method::Method;
 
     /// Writes a message that comes in pieces of any size.
     fn check(method: Method, message: &impl Message, expected: &str) {

@@ -10,12 +10,12 @@ use futures::stream::{self, StreamExt as _};
 use hyper::body::Body as _;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
+use kuorum_base::budget::{Budget, Held};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
 use super::problem;
-use crate::budget::{Budget, Held};
 use crate::http::gateway;
 use crate::http::gateway::write::{Unreadable, Writer};
 use crate::rpc::reply::{Chunk, HEADER_BYTES, Reply};

@@ -20,6 +20,7 @@ use hyper::header::{
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use kuorum_base::debug;
 use parking_lot::Mutex;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
@@ -154,7 +155,7 @@ impl Call {
         let socket = WebSocketStream::from_raw_socket(incoming, Role::Server, Some(config)).await;
         if let Err(error) = self.exchange(socket).await {
             // A client that goes away is no fault of this process.
-            crate::debug!("a websocket ended in disorder", error = error.to_string());
+            debug!("a websocket ended in disorder", error = error.to_string());
         }
     }
 

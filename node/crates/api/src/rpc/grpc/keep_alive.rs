@@ -17,10 +17,10 @@ use bytes::{Bytes, BytesMut};
 use futures::future::OptionFuture;
 use hyper::Response;
 use kuorum_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use kuorum_state::refusal::Refusal;
 
 use super::Body;
 use super::streams::{CutShort, Step, Steps, cut_short, decoded, refuse, respond};
-use crate::refusal::Refusal;
 use crate::rpc::call::{Call, Tally};
 use crate::rpc::fault::Fault;
 use crate::rpc::reply::{Account, Chunk, Reply, put_framed};

@@ -9,17 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use hyper::Response;
+use kuorum_base::metrics;
+use kuorum_maintenance::roster::recorder::Recording;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{RangeRequest, WatchRequest};
 use kuorum_proto::kuorum::v1::{PluginUploadRequest, PluginUploadResponse};
+use kuorum_state::refusal::Refusal;
+use kuorum_state::watch::{self, WatchRequests, WatchResponses};
 use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{Body, close, within};
-use crate::metrics;
-use crate::refusal::Refusal;
-use crate::roster::recorder::Recording;
 use crate::rpc::call::{Call, Tally};
 use crate::rpc::client::Client;
 use crate::rpc::fault::Fault;
@@ -32,7 +33,6 @@ use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
 use crate::service::{self, Node};
-use crate::watch::{self, WatchRequests, WatchResponses};
 
 /// Bytes of watch responses that are sent together. A client takes frames of 16 KiB unless it says otherwise.
 const FRAME_BYTES: usize = 15 << 10;

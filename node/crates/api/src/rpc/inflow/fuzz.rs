@@ -7,7 +7,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
     [&[a, b, c, kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     // An indexed field, an authority, and a field with a name of its own.
     let block = b"\x83\x41\x09#[a:2379]\x40\x02te\x08trailers";
     let (front, back) = block.split_at(6);
@@ -18,7 +18,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// The size of the reads makes no difference to what HTTP/2 understands. Nothing changes but bytes of header blocks.
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     let Some((step, frames)) = input.split_first() else { return false };
     let sent = [PREFACE, frames].concat();
     let (original, is_whole) = meaning(frames);

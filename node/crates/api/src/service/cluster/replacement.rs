@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use kuorum_base::clock::unix_ms;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
+use kuorum_state::cluster::{Change, Member, MemberId};
+use kuorum_state::refusal::Refusal;
 
 use super::{carry_out, check_add, checked_urls, connected, quorum};
-use crate::clock::unix_ms;
-use crate::cluster::{Change, Member, MemberId};
-use crate::refusal::Refusal;
 use crate::service::Node;
 
 /// Why a member was not replaced.
-pub(crate) enum Unreplaced {
+pub enum Unreplaced {
     /// Nothing has changed.
     Untouched(Refusal),
     /// The member may be removed already.

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kuorum_proto::etcdserverpb::{DowngradeRequest, DowngradeResponse};
+use kuorum_state::admission::Gate;
+use kuorum_state::cluster::{Version, VersionChange};
+use kuorum_state::refusal::Refusal;
 
-use crate::admission::Gate;
-use crate::cluster::{Version, VersionChange};
-use crate::refusal::Refusal;
 use crate::service::Node;
 use crate::service::caller::Caller;
 

@@ -12,12 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kuorum_base::warn;
 use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, TxnResponse, compare, request_op};
+use kuorum_state::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::{Asker, Line, Turn, created_at, found, revision_of};
-use crate::refusal::Refusal;
 use crate::service::{status, users};
 
 /// How often a deletion is tried again, and the pause before that. It outlasts several elections.
@@ -128,7 +129,7 @@ async fn give_up(cleaner: Asker, first: TxnRequest, again: TxnRequest, leaving: 
         }
     }
     if let Err(refusal) = outcome {
-        crate::warn!(
+        warn!(
             "the key of a waiter for a lock or an election stays until its lease ends",
             "remote-addr" = cleaner.caller.peer,
             error = status::text(&refusal).into_owned()

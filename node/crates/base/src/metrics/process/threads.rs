@@ -11,7 +11,7 @@ use crate::clock::Stopwatch;
 const HEAD: &str = "thread           works %  waits for a core %  turns/s  reads KiB/s  writes KiB/s  now in\n";
 
 /// The counts of all threads at one moment, by their ids.
-pub(crate) struct Threads {
+pub struct Threads {
     counted: BTreeMap<OsString, Thread>,
     age: Stopwatch,
 }
@@ -33,7 +33,7 @@ struct Thread {
 impl Threads {
     /// # Errors
     /// When the system does not count the time of threads.
-    pub(crate) fn now() -> io::Result<Threads> {
+    pub fn now() -> io::Result<Threads> {
         fs::metadata("/proc/self/schedstat")?;
         let tasks = fs::read_dir("/proc/self/task")?.flatten();
         let counted = tasks.filter_map(|task| Some((task.file_name(), Thread::read(&task.path())?))).collect();
@@ -41,7 +41,7 @@ impl Threads {
     }
 
     /// A table of what the threads did since an earlier moment. The busiest comes first.
-    pub(crate) fn since(&self, earlier: &Threads) -> String {
+    pub fn since(&self, earlier: &Threads) -> String {
         let seconds = earlier.age.elapsed().as_secs_f64();
         let unborn = Thread::default();
         let mut pairs: Vec<_> =

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_base::{info, warn};
+use kuorum_state::policy::backup::{Plan, deletable};
+
 use super::{Host, RETRY_MS_MAX};
 use crate::backup::history;
 use crate::backup::name::Name;
 use crate::backup::target::{Object, Target, TargetError};
-use crate::policy::backup::{Plan, deletable};
 
 /// The pause after a place refused to delete an old backup.
 const DELETE_RETRY_MS: u64 = 3_600_000;
@@ -30,10 +32,10 @@ impl Host {
         gone.extend(proofs);
         let refusal = self.remove(target, &gone);
         if self.backups.len() < count {
-            crate::info!("deleted old backups", count = count - self.backups.len());
+            info!("deleted old backups", count = count - self.backups.len());
         }
         if let Some(refusal) = refusal {
-            crate::warn!("old backups stay", reason = refusal.to_string());
+            warn!("old backups stay", reason = refusal.to_string());
             let may_pass = matches!(refusal, TargetError::Transient { .. });
             self.delete_at_ms = self.now_ms() + if may_pass { RETRY_MS_MAX } else { DELETE_RETRY_MS };
         }

@@ -6,11 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_base::warn;
+use kuorum_state::policy::backup::{Existing, newest_full, tip};
+use kuorum_wal::Index;
+
 use super::{CONFIRMED_WITHIN, Host};
 use crate::backup::origin::Origin;
 use crate::backup::taking::Failure;
-use crate::log::Index;
-use crate::policy::backup::{Existing, newest_full, tip};
 
 /// The relation of a backup to this member's log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +40,7 @@ impl Host {
                 best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
             } else if is_noted {
                 let words = "the newest backup is of another cluster with the same id; backups go on as a new history";
-                crate::warn!(words, id = newest.id.as_str());
+                warn!(words, id = newest.id.as_str());
                 is_left = true;
             }
         }

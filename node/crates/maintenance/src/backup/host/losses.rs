@@ -1,5 +1,11 @@
 //! Restore points that are lost: gaps between backups, and backups that the target has no more.
 
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{error, info, metrics};
+use kuorum_plugin_host::Kind;
+use kuorum_state::policy::backup::{Existing, chain, newest_full};
+use kuorum_wal::Index;
+
 use super::Host;
 use crate::backup::gap::{Gap, gaps};
 use crate::backup::notes::{Loss, Tip};
@@ -7,11 +13,6 @@ use crate::backup::place::Place;
 use crate::backup::taking::Failure;
 use crate::backup::target::Target;
 use crate::backup::{Name, history};
-use crate::clock::unix_ms;
-use crate::log::Index;
-use crate::metrics;
-use crate::plugin::Kind;
-use crate::policy::backup::{Existing, chain, newest_full};
 
 impl Host {
     /// Looks for gaps before full backups that are new to this member. Fills those that it has the entries of, and reports
@@ -27,13 +28,13 @@ impl Host {
         for gap in new {
             let reason = match self.fill(target, &gap) {
                 Ok(()) => {
-                    crate::info!("filled a gap in the backups", revision = gap.after.revision);
+                    info!("filled a gap in the backups", revision = gap.after.revision);
                     continue;
                 }
                 Err(failure) => failure.to_string(),
             };
             metrics::get().backups().gaps.increment(1);
-            crate::error!("there is a gap in the backups", gap = gap.to_string(), reason = reason);
+            error!("there is a gap in the backups", gap = gap.to_string(), reason = reason);
         }
         Ok(self.notes.set_gaps_noticed(newest)?)
     }
@@ -60,14 +61,14 @@ impl Host {
         let is_there = |id: &str| chain(all, id).is_some();
         match (self.notes.loss().cloned(), self.notes.newest().map(str::to_owned)) {
             (Some(loss), _) if is_there(&loss.id) => {
-                crate::info!("the lost backups are back", id = loss.id.as_str());
+                info!("the lost backups are back", id = loss.id.as_str());
                 self.notes.set_loss(None)?;
             }
             // They would have been deleted by now.
             (Some(loss), _) if self.ageing.time_ms > loss.until_ms => self.notes.set_loss(None)?,
             (None, Some(id)) if !is_there(&id) && !self.may_be_deleted(&id) => {
                 let loss = Loss { id, until_ms: unix_ms().saturating_add(self.parts.schedule.keep_ms) };
-                crate::error!("the target has lost backups", reason = loss.to_string(), target = place.name.as_str());
+                error!("the target has lost backups", reason = loss.to_string(), target = place.name.as_str());
                 self.notes.set_loss(Some(loss))?;
             }
             (Some(_) | None, _) => {}

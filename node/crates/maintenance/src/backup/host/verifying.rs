@@ -3,6 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use kuorum_base::clock::unix_ms;
+use kuorum_base::{info, warn};
+use kuorum_state::policy::backup::{Existing, chain};
+use kuorum_store::mvcc::Store;
+use kuorum_store::mvcc::revision::Revision;
+
 use super::Host;
 use crate::backup::increment::Witness;
 use crate::backup::name::{Kind, Name};
@@ -11,10 +17,6 @@ use crate::backup::proving::{self, Restored, WORK, clear, is_equal};
 use crate::backup::taking::Failure;
 use crate::backup::target::{Object, Target};
 use crate::backup::{history, sealed};
-use crate::clock::unix_ms;
-use crate::mvcc::Store;
-use crate::mvcc::revision::Revision;
-use crate::policy::backup::{Existing, chain};
 
 /// To prove a backup, the member restores it. That takes at most one part in so many of the time.
 const PROOF_SHARE: u64 = 10;
@@ -80,11 +82,11 @@ impl Host {
         }
         self.witness = None;
         if !proving::has_room(route.iter().map(|backup| backup.bytes), self.collector.gate.disk_free_bytes()) {
-            crate::warn!("a backup is not verified: that needs more room on the disk", id = id.as_str());
+            warn!("a backup is not verified: that needs more room on the disk", id = id.as_str());
             return Ok(());
         }
         if !self.has_keys_of(&route) {
-            crate::info!(
+            info!(
                 "a backup is not verified: the backups before it were encrypted by another process",
                 id = id.as_str()
             );
@@ -102,7 +104,7 @@ impl Host {
                 self.distrusted = None;
                 self.note_proof(&mut *place.target, &restored)?;
                 let (id, revision) = (restored.id.as_str(), restored.revision);
-                crate::info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
+                info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
                 Ok(())
             }
             Err(failure) => {

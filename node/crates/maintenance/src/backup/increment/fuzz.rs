@@ -2,12 +2,12 @@
 
 use std::io;
 
+use kuorum_wal::Index;
 use sha2::{Digest as _, Sha256};
 
 use super::super::block::{self, Block, FRAME_BYTES};
 use super::super::target::{Download, Stored, TargetError, Upload};
 use super::*;
-use crate::log::Index;
 
 /// A block has so many bytes before its entries.
 const BLOCK_HEAD_BYTES: usize = 32;
@@ -53,7 +53,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<(Head, Vec<Block>)> {
     Ok((increment.head, blocks))
 }
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     let block = |after: u64| {
         let entries = (after + 1..after + 3).map(|index| (Index::new(index), "entry".into())).collect();
         Block { after: Index::new(after), through: Index::new(after + 3), revision: Revision(5), at_ms: 1_000, entries }
@@ -63,7 +63,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// An accepted file comes back from what was read of it.
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     let check_file = |file: &[u8]| {
         read(file).map(|(head, blocks)| assert_eq!(read(&written(head, &blocks)).ok(), Some((head, blocks)))).is_ok()
     };

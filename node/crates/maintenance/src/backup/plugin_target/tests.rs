@@ -1,7 +1,24 @@
 //! Plugins that keep backups, and some that only say so.
 
-use super::*;
-use crate::backup::{Meta, PluginTarget, Target, TargetError};
+use std::sync::Arc;
+
+use kuorum_plugin_host::{Compiler, Failure, Host, Keys, PluginSource, Prepared, Urgency, testing};
+
+use crate::backup::target::{Meta, TargetError};
+use crate::backup::{PluginTarget, Target};
+
+struct TestHost {
+    host: Host,
+    _dir: tempfile::TempDir,
+}
+
+impl TestHost {
+    fn new() -> TestHost {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Host::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(Keys::default())).unwrap();
+        TestHost { host, _dir: dir }
+    }
+}
 
 /// A plugin whose list has one backup, "b1" of three bytes. It answers "abc" to every read, and takes whatever it is handed.
 /// The bodies replace what it does then.
@@ -54,9 +71,17 @@ impl Keeper {
                 (i32.store (i32.const 104) (i32.const 3))
                 (i32.const 96)))"#
         );
-        let file = guest::embed(&text, "backup-sink");
-        let source =
-            PluginSource { name: "keeps".to_owned(), component: file.into(), ..Guest::new("keeps").revision() };
+        let file = testing::embed(&text, "backup-sink");
+        let source = PluginSource {
+            name: "keeps".to_owned(),
+            number: 1,
+            component: file.into(),
+            config: "{}".to_owned(),
+            grants: Vec::new(),
+            outside: Default::default(),
+            limits: Default::default(),
+            urgency: Urgency::Whenever,
+        };
         test.host.prepare(&source).unwrap()
     }
 

@@ -5,7 +5,7 @@ use std::io;
 
 /// The reason why a file can't be read.
 #[derive(Debug)]
-pub(crate) enum ReadError {
+pub enum ReadError {
     /// The disk refused the read.
     Io { offset: u64, source: io::Error },
     /// A running etcd holds the file.
@@ -48,7 +48,7 @@ impl std::error::Error for ReadError {
 
 /// The reason why writing a file stopped.
 #[derive(Debug)]
-pub(crate) enum WriteError {
+pub enum WriteError {
     /// The receiver of the bytes refused them.
     Io(io::Error),
     /// The format does not allow a row or bucket, or it differs from the plan.

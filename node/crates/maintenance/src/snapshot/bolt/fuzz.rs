@@ -8,7 +8,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::format::{Header, PAGE_HEAD_BYTES, u32_at, u64_at};
 use super::*;
 
-pub(crate) fn seeds() -> Vec<Vec<u8>> {
+pub fn seeds() -> Vec<Vec<u8>> {
     // One leaf; leaves below a branch; a row that is longer than a page.
     [(3, 10), (12, 500), (1, 5_000)].into_iter().map(|(rows, value_bytes)| written(rows, value_bytes)).collect()
 }
@@ -25,7 +25,7 @@ fn written(rows: u8, value_bytes: usize) -> Vec<u8> {
     writer.finish().expect("the plan is fulfilled")
 }
 
-pub(crate) fn check(input: &[u8]) -> bool {
+pub fn check(input: &[u8]) -> bool {
     let mut sealed = input.to_vec();
     if let Some(head) = sealed.get_mut(PAGE_HEAD_BYTES..PAGE_HEAD_BYTES + Header::BYTES) {
         let (page_bytes, root, pages) = (u32_at(head, 8), u64_at(head, 16), u64_at(head, 40));

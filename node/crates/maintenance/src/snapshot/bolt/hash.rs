@@ -10,18 +10,18 @@ pub(super) const HASH_BYTES: usize = 32;
 pub(super) const SECTOR_BYTES: u64 = 512;
 
 /// Passes bytes on and hashes them.
-pub(crate) struct Hashed<W> {
+pub struct Hashed<W> {
     out: W,
     hash: Sha256,
 }
 
 impl<W: Write> Hashed<W> {
-    pub(crate) fn new(out: W) -> Hashed<W> {
+    pub fn new(out: W) -> Hashed<W> {
         Hashed { out, hash: Sha256::new() }
     }
 
     /// Returns the receiver of the bytes, and the hash to be sent behind them.
-    pub(crate) fn finish(self) -> (W, [u8; HASH_BYTES]) {
+    pub fn finish(self) -> (W, [u8; HASH_BYTES]) {
         (self.out, self.hash.finalize().into())
     }
 }

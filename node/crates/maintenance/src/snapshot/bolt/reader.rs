@@ -4,6 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
+use kuorum_config::age::Content;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ReadError;
@@ -11,7 +12,6 @@ use super::format::{BUCKET_BYTES, HEADER_PAGES, Header, Kind, PAGE_HEAD_BYTES, u
 use super::hash::{HASH_BYTES, SECTOR_BYTES};
 use super::page::{Head, Page};
 use super::rows::{Entries, Row};
-use crate::age::Content;
 
 /// How many levels a bucket's tree may have. A branch of etcd's has at least sixty children, so six levels hold 3
 /// TiB.
@@ -28,7 +28,7 @@ const BRANCH_BYTES_MAX: u64 = 256 << 10;
 const HASH_CHUNK_BYTES: usize = 256 << 10;
 
 /// An open file. Reads single pages on demand, so its memory does not grow with the file.
-pub(crate) struct Reader {
+pub struct Reader {
     content: Content,
     file_bytes: u64,
     header: Header,
@@ -40,7 +40,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `InUse` if etcd runs on the file. Returns `File` if the file is no database, or only a part of one.
-    pub(crate) fn open(file: File) -> Result<Reader, ReadError> {
+    pub fn open(file: File) -> Result<Reader, ReadError> {
         match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => return Err(ReadError::InUse),
             // Some file systems have no locks. Then the operator must know whether etcd runs.
@@ -53,7 +53,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
-    pub(crate) fn of(content: Content) -> Result<Reader, ReadError> {
+    pub fn of(content: Content) -> Result<Reader, ReadError> {
         let file_bytes = content.bytes().map_err(|source| ReadError::Io { offset: 0, source })?;
         let header = newest_header(&content)?;
         let needed = header.pages.saturating_mul(u64::from(header.page_bytes));
@@ -77,7 +77,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `File` if they differ.
-    pub(crate) fn check_hash(&self) -> Result<bool, ReadError> {
+    pub fn check_hash(&self) -> Result<bool, ReadError> {
         if self.file_bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Ok(false);
         }
@@ -99,7 +99,7 @@ impl Reader {
     }
 
     /// The bucket that holds all others.
-    pub(crate) fn root(&self) -> Result<Bucket<'_>, ReadError> {
+    pub fn root(&self) -> Result<Bucket<'_>, ReadError> {
         Ok(Bucket { reader: self, root: self.page(self.header.root, 0)?, nesting: 0 })
     }
 
@@ -134,7 +134,7 @@ impl Reader {
 }
 
 /// A bucket of an open file.
-pub(crate) struct Bucket<'a> {
+pub struct Bucket<'a> {
     pub(super) reader: &'a Reader,
     pub(super) root: Page,
     nesting: usize,
@@ -142,7 +142,7 @@ pub(crate) struct Bucket<'a> {
 
 impl<'a> Bucket<'a> {
     /// The rows in the order of their keys, without the buckets among them. Each row keeps its page in memory.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
+    pub fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
         Entries::of(self).filter_map(|entry| entry.map(|(row, is_bucket)| (!is_bucket).then_some(row)).transpose())
     }
 
@@ -152,13 +152,13 @@ impl<'a> Bucket<'a> {
     }
 
     /// The value of a key.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let found = self.find(key)?.filter(|(leaf, index)| !leaf.is_bucket(*index));
         Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.row(index).1)))
     }
 
     /// The row with the greatest key. `None` for a bucket without rows.
-    pub(crate) fn last(&self) -> Result<Option<Row>, ReadError> {
+    pub fn last(&self) -> Result<Option<Row>, ReadError> {
         let mut page = self.root.clone();
         for _ in 0..LEVELS_MAX {
             let Some(index) = page.count().checked_sub(1) else { return Ok(None) };

@@ -9,9 +9,9 @@ use super::reader::{Bucket, LEVELS_MAX, Reader, too_deep};
 
 /// A row of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Row {
-    pub(crate) key: Bytes,
-    pub(crate) value: Bytes,
+pub struct Row {
+    pub key: Bytes,
+    pub value: Bytes,
 }
 
 /// The entries of a bucket, each with whether it is a bucket itself. The walk ends at the first error and reads no

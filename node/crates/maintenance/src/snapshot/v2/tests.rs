@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::{InternalRaftRequest, PutRequest};
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType, ConfState, SnapshotMetadata};
+use kuorum_wal::{FileDisk, HardState, Log, LogOptions, Metadata, SnapshotMark};
 use serde_json::{Value, json};
 
 use super::super::bolt::{Plan, Room, Writer};
 use super::super::{DATABASE, Stopped};
 use super::*;
-use crate::log::{FileDisk, HardState, Log, LogOptions, Metadata, SnapshotMark};
 
 const TERM: Term = Term::new(2);
 

@@ -8,18 +8,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::files;
+use kuorum_base::{clock, warn};
 use parking_lot::Mutex;
 
 use super::{Aws, NO_IMDS, element, required};
-use crate::clock;
-use crate::files;
-use crate::plugin::bindings::kuorum::policy::outbound_http::{HttpError, Response};
-use crate::plugin::compile::one_line;
-use crate::plugin::outside::client::{Client, Route, Trouble};
-use crate::plugin::outside::credentials::Credential;
-use crate::plugin::outside::place::{Place, Target, encode};
-use crate::plugin::outside::signature::AccessKey;
-use crate::plugin::outside::{Variables, proxy};
+use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
+use crate::compile::one_line;
+use crate::outside::client::{Client, Route, Trouble};
+use crate::outside::credentials::Credential;
+use crate::outside::place::{Place, Target, encode};
+use crate::outside::signature::AccessKey;
+use crate::outside::{Variables, proxy};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// A key is refreshed this long before it expires, or after half of its life if that is later.
@@ -165,7 +165,7 @@ impl Temporary {
         let Some(old) = kept.as_mut().filter(|old| now_ms < old.expires_ms) else {
             return Err(Trouble { error, text, lacks_credentials: true });
         };
-        crate::warn!("an access key is not refreshed", expires = clock::date::text(old.expires_ms), error = text);
+        warn!("an access key is not refreshed", expires = clock::date::text(old.expires_ms), error = text);
         old.refresh_ms = (now_ms + REFRESH_RETRY_MS).min(old.expires_ms);
         Ok(Arc::clone(&old.key))
     }

@@ -11,16 +11,16 @@
 
 use std::collections::BTreeSet;
 
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::MemberId;
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::{Index, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Driver;
-use crate::apply::Reply;
-use crate::cluster::MemberId;
 use crate::consensus::answers::Waiter;
-use crate::log::{Index, Term};
-use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 /// How long each member leaves those before it to be elected. They need two writes and two ways each, a few milliseconds.
 const TURN_TICKS: u64 = 2;

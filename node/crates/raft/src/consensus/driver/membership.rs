@@ -1,15 +1,15 @@
 //! Changes of who votes: what an applied change means for raft, when a learner may vote, how a removed leader leaves.
 
+use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::Reply;
+use kuorum_state::cluster::{MemberId, Reconfiguration};
+use kuorum_state::refusal::Refusal;
+use kuorum_wal::Index;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
 use super::{Driver, LEAVE_AFTER_TICKS};
-use crate::apply::Answer;
-use crate::apply::Reply;
-use crate::cluster::{MemberId, Reconfiguration};
 use crate::consensus::answers::Waiter;
-use crate::log::Index;
-use crate::refusal::Refusal;
-use crate::sabotage::{Sabotage, is_on};
 
 impl Driver {
     /// Puts in force what an applied change of the members means for who votes.

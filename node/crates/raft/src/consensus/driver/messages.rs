@@ -3,11 +3,11 @@
 //! Whoever reaches the peer port without TLS can say what it likes in any member's name. So a message that does not fit is
 //! dropped, and this member goes on. Only a leader that keeps contradicting the log here shows that the log is wrong.
 
+use kuorum_state::cluster::MemberId;
+use kuorum_wal::Term;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Driver, UNAPPLIED_BYTES_MAX};
-use crate::cluster::MemberId;
-use crate::log::Term;
 
 /// How long a leader has to contradict the log before the log is taken to be wrong, in election timeouts. Somebody else who
 /// speaks in the leader's name loses the connection as soon as the leader sends its next heartbeat.

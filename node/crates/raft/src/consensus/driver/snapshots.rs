@@ -1,13 +1,13 @@
 //! The store's rows on their way between members: sent to one that lacks more than the log holds, and put in the place of
 //! all that this one has. Raft deals in their index and members alone.
 
+use kuorum_state::cluster::MemberId;
+use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
 use super::{Driver, TAIL_BYTES_MAX};
-use crate::cluster::MemberId;
 use crate::consensus::effects::{Append, Committed, Release, SendSnapshot};
-use crate::log::{HardState, Index, LogEntry, SnapshotMark, Term};
 
 /// Payload of one append message. Raft joins those for one member without a bound.
 const APPEND_BYTES_MAX: usize = 4 << 20;
@@ -144,8 +144,8 @@ impl Driver {
     }
 
     /// Sets how much memory entries take before they are read from the disk for members that lack them.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn set_lacked_bytes_max(&mut self, bytes: u64) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn set_lacked_bytes_max(&mut self, bytes: u64) {
         self.lacked_bytes_max = bytes;
     }
 

@@ -2,18 +2,18 @@
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded};
+use kuorum_state::apply::Answer;
+use kuorum_state::cluster::{Change, MemberId, Reconfiguration};
+use kuorum_state::command::Command;
+use kuorum_wal::EntryKind;
 
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
 
-use crate::apply::Answer;
-use crate::cluster::{Change, MemberId, Reconfiguration};
-use crate::command::Command;
 use crate::consensus::answers::Waiter;
 use crate::consensus::effects::{Forward, Release, SendSnapshot};
 use crate::consensus::older::Lacked;
 use crate::consensus::proposals::Placement;
-use crate::log::EntryKind;
 
 const ME: u64 = 1;
 const TICK_MS: u64 = 100;
@@ -45,7 +45,7 @@ fn place(index: u64, term: u64) -> Place {
 
 /// A tail after the entry `before` (index, term).
 fn tail_after(before: (u64, u64), commit: u64, voters: &[u64], learners: &[u64]) -> Tail {
-    let hard_state = crate::log::HardState { term: Term::new(1), vote: ME, commit: Index::new(commit) };
+    let hard_state = kuorum_wal::HardState { term: Term::new(1), vote: ME, commit: Index::new(commit) };
     Tail::new((Index::new(before.0), Term::new(before.1)), &hard_state, voters, learners)
 }
 
@@ -84,7 +84,7 @@ struct Bench {
 /// A command under this number.
 fn put(number: u64) -> Bytes {
     let request = PutRequest { key: "k".into(), ..PutRequest::default() };
-    Command::Put(request).encode(number, crate::command::Judgement::default())
+    Command::Put(request).encode(number, kuorum_state::command::Judgement::default())
 }
 
 fn command(number: u64) -> Payload {

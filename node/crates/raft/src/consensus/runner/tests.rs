@@ -3,34 +3,34 @@
 use std::path::PathBuf;
 
 use crossbeam_channel::{Receiver, bounded};
+use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::PutRequest;
+use kuorum_state::admission::space::Sizes;
+use kuorum_state::alarm::Alarms;
+use kuorum_state::apply::Answer;
+use kuorum_state::apply::Applier;
+use kuorum_state::apply::Compactions;
+use kuorum_state::cluster::{ClusterId, Identity, Members};
+use kuorum_state::command::{Command, Judgement};
+use kuorum_state::lease::Leases;
+use kuorum_state::policy::plugins::Registry;
+use kuorum_state::refusal::Refusal;
+use kuorum_state::watch;
+use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::{self, CurrentStore, MvccOptions};
+use kuorum_store::storage::Storage;
+use kuorum_store::storage::memory::Memory;
+use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Term};
 
 use super::*;
-use crate::admission::space::Sizes;
-use crate::alarm::Alarms;
-use crate::apply::Answer;
-use crate::apply::Applier;
-use crate::apply::Compactions;
 use crate::apply_thread;
-use crate::budget::Budget;
-use crate::cluster::{ClusterId, Identity, Members};
-use crate::command::{Command, Judgement};
 use crate::consensus::answers::{PostOffice, Waiter};
 use crate::consensus::driver::Options;
 use crate::consensus::handle::Handle;
 use crate::consensus::inlet::{Inlet, Questions};
 use crate::consensus::proposals::{Payload, Proposal};
 use crate::consensus::tail::Tail;
-use crate::lease::Leases;
-use crate::log::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Term};
-use crate::mvcc::filter::Floor;
-use crate::mvcc::{self, CurrentStore, MvccOptions};
-use crate::policy::plugins::Registry;
-use crate::refusal::Refusal;
-use crate::storage::Storage;
-use crate::storage::memory::Memory;
 use crate::transport::Kind;
-use crate::watch;
 
 /// The length of a tick for the driver. Here it passes in a millisecond.
 const TICK_MS: u64 = 1_000;

@@ -1,6 +1,7 @@
 //! The rules by which plugins change. A change that is refused has changed nothing.
 
 use bytes::Bytes;
+use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent, PluginComponents,
     PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, plugin_command,
@@ -14,7 +15,6 @@ use super::{
     SIGNATURE_BYTES, SOURCE_BYTES_MAX, State, UNUSED_COMPONENTS_MAX, chunk_count, chunk_row, is_whole, plugin_row,
     revisions_of,
 };
-use crate::bounds::OUTSIDE_GRANTS_MAX;
 use crate::cluster::Member;
 
 /// The name of a row in the `sys` space, and its new value. `None` deletes the row.
@@ -22,12 +22,12 @@ type Row = (Vec<u8>, Option<Vec<u8>>);
 
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) struct Changed {
-    pub(crate) outcome: Outcome,
+pub struct Changed {
+    pub outcome: Outcome,
     /// The policy epoch from now on.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The rows to write, in order.
-    pub(crate) rows: Vec<Row>,
+    pub rows: Vec<Row>,
     /// Whether a plugin changed. False if only pieces of a component did.
     pub(crate) concerns_revisions: bool,
     /// Goes to the plugin with its next copy.
@@ -45,7 +45,7 @@ impl Changed {
 
 /// The answer to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Done,
     /// The revision that was loaded. `was_there` says that one with the same content existed already.
     Revision {
@@ -55,7 +55,7 @@ pub(crate) enum Outcome {
 }
 
 /// Checks that a plugin can have this name. See [`NAME_BYTES_MAX`].
-pub(crate) fn check_name(name: &str) -> Result<(), Refused> {
+pub fn check_name(name: &str) -> Result<(), Refused> {
     let begins = name.starts_with(|letter: char| letter.is_ascii_lowercase());
     let allowed = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
     if begins && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
@@ -66,13 +66,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), Refused> {
 }
 
 /// Checks that a configuration is JSON. The error is a sentence. [`check_load`] checks the length.
-pub(crate) fn check_json(config: &str) -> Result<(), String> {
-    let parsed = crate::files::json::parse::<serde::de::IgnoredAny>(config);
+pub fn check_json(config: &str) -> Result<(), String> {
+    let parsed = kuorum_base::files::json::parse::<serde::de::IgnoredAny>(config);
     parsed.map(drop).map_err(|error| format!("the configuration is no JSON: {error}"))
 }
 
 /// Checks the parts of a load that do not depend on the state.
-pub(crate) fn check_load(load: &PluginLoad) -> Result<(), Refused> {
+pub fn check_load(load: &PluginLoad) -> Result<(), Refused> {
     check_name(&load.name)?;
     if load.sha256.len() != SHA256_BYTES {
         return Err(Refused::BadHash);

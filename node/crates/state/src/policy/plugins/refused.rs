@@ -2,11 +2,12 @@
 
 use std::fmt;
 
+use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
+
 use super::{
     CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, CONFIG_BYTES_MAX, FAILURE_BYTES_MAX, GRANT_BYTES_MAX,
     GRANTS_MAX, NAME_BYTES_MAX, PLUGINS_MAX, SIGNATURE_BYTES, SOURCE_BYTES_MAX,
 };
-use crate::bounds::OUTSIDE_GRANTS_MAX;
 
 /// Letters that are shown of a member's failure. The texts of several members have to fit into the headers of one
 /// answer.
@@ -14,15 +15,15 @@ const FAILURE_SHOWN_CHARS_MAX: usize = 200;
 
 /// A voter that has not prepared a revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Lacking {
+pub struct Lacking {
     /// The member's name, or its id while it has no name.
-    pub(crate) member: String,
+    pub member: String,
     /// Why the member could not prepare the revision. Empty if it has not answered.
-    pub(crate) failure: String,
+    pub failure: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Refused {
+pub enum Refused {
     // The request itself.
     BadName(String),
     BadHash,

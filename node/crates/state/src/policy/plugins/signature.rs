@@ -17,15 +17,15 @@ const DER_HEAD: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70
 
 /// The keys that a member trusts. A member without keys takes every component. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct TrustedKeys(Arc<[VerifyingKey]>);
+pub struct TrustedKeys(Arc<[VerifyingKey]>);
 
 impl TrustedKeys {
-    pub(crate) fn new(keys: Vec<VerifyingKey>) -> TrustedKeys {
+    pub fn new(keys: Vec<VerifyingKey>) -> TrustedKeys {
         TrustedKeys(keys.into())
     }
 
     /// Checks that one of the keys has signed the component. The error is a sentence for the operator.
-    pub(crate) fn check(&self, component: &[u8], signature: &[u8]) -> Result<(), String> {
+    pub fn check(&self, component: &[u8], signature: &[u8]) -> Result<(), String> {
         if self.0.is_empty() {
             return Ok(());
         }
@@ -48,7 +48,7 @@ impl TrustedKeys {
 }
 
 /// Reads the public keys in a file as `openssl pkey -pubout` writes it. The error is the end of a sentence about the file.
-pub(crate) fn keys_of_pem(text: &str) -> Result<Vec<VerifyingKey>, String> {
+pub fn keys_of_pem(text: &str) -> Result<Vec<VerifyingKey>, String> {
     let mut keys = Vec::new();
     let mut rest = text;
     while let Some((_, behind)) = rest.split_once(PEM_BEGIN) {

@@ -6,13 +6,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
+use kuorum_base::budget::Use;
+use kuorum_base::error;
 use kuorum_proto::etcdserverpb::WatchResponse;
+use kuorum_store::mvcc::query;
+use kuorum_store::mvcc::revision::Revision;
+use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
 use super::Core;
-use crate::budget::Use;
-use crate::mvcc::query;
-use crate::mvcc::revision::Revision;
-use crate::mvcc::{HistoryLimit, ReadError};
 use crate::watch::excerpt::Excerpt;
 use crate::watch::groups::Groups;
 use crate::watch::outbox::ALWAYS_BYTES;
@@ -21,9 +22,9 @@ use crate::watch::stream::Stream;
 use crate::watch::watcher::SyncState;
 
 /// How many watchers one turn brings forward. Tests use small bounds here and below, so that they reach them.
-const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 4 } else { 4_096 };
+const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 4 } else { 4_096 };
 /// How many revisions one read of the history covers (etcd: watchBatchMaxRevs).
-pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "sim")) { 16 } else { 1_000 };
+pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 16 } else { 1_000 };
 /// How many changes one read of the history looks at. That takes about 5 ms, and everyone else waits.
 pub(super) const ROWS_PER_TURN: usize = 10_000;
 /// Bytes of one read of the history, and of one response. The bound splits a thousand large values.
@@ -104,7 +105,7 @@ impl Core {
         match caught_up {
             Ok(()) => !self.rounds.due.is_empty(),
             Err(error) => {
-                crate::error!("the history for watchers can't be read", error = error.to_string());
+                error!("the history for watchers can't be read", error = error.to_string());
                 self.rounds.from_ms = self.now_ms + UNREADABLE_PAUSE_MS;
                 false
             }

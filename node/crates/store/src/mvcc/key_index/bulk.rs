@@ -27,7 +27,7 @@ impl KeyIndex {
 }
 
 /// Takes keys in ascending order and builds an index from them.
-pub(crate) struct KeyIndexBuilder {
+pub struct KeyIndexBuilder {
     leaves: Vec<Leaf>,
     /// The separators between neighbouring leaves.
     separators: Vec<Box<[u8]>>,
@@ -36,12 +36,12 @@ pub(crate) struct KeyIndexBuilder {
 }
 
 impl KeyIndexBuilder {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         KeyIndexBuilder { leaves: vec![Leaf::default()], separators: Vec::new(), last_key: Vec::new(), len: 0 }
     }
 
     /// Adds a key. It must be above all keys so far.
-    pub(crate) fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), OutOfOrder> {
+    pub fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), OutOfOrder> {
         if self.len > 0 && key <= self.last_key.as_slice() {
             return Err(OutOfOrder { key_number: self.len });
         }
@@ -78,7 +78,7 @@ impl KeyIndexBuilder {
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> KeyIndex {
+    pub fn finish(self) -> KeyIndex {
         let (mut nodes, mut separators) = group(self.leaves, self.separators, Inner::of_leaves);
         while nodes.len() > 1 {
             (nodes, separators) = group(nodes, separators, Inner::of_nodes);
@@ -109,7 +109,7 @@ fn group<C>(
 
 /// The error for a key that is not above the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct OutOfOrder {
+pub struct OutOfOrder {
     /// The number of the key in the input, counted from 0.
     pub(crate) key_number: usize,
 }

@@ -38,16 +38,16 @@ const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The facts of the store from which a dump was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct DumpHeader {
+pub struct DumpHeader {
     /// The store's revision at the time of the dump. The index holds every change up to it and none after.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     /// The store's compact revision at that time.
-    pub(crate) compacted: Revision,
+    pub compacted: Revision,
 }
 
 impl KeyIndex {
     #[cfg(test)]
-    pub(crate) fn dump(&self, w: &mut (impl Write + Seek), header: &DumpHeader) -> io::Result<()> {
+    pub fn dump(&self, w: &mut (impl Write + Seek), header: &DumpHeader) -> io::Result<()> {
         let mut dump = DumpWriter::new(w)?;
         while dump.fill_block(self) {
             dump.write_block()?;
@@ -56,7 +56,7 @@ impl KeyIndex {
     }
 
     /// Reads a dump. It must end where `r` ends.
-    pub(crate) fn load(r: &mut impl Read) -> Result<(DumpHeader, KeyIndex), DumpError> {
+    pub fn load(r: &mut impl Read) -> Result<(DumpHeader, KeyIndex), DumpError> {
         let mut bytes = [0; HEADER_BYTES];
         read_whole(r, &mut bytes, 0)?;
         let (header, keys) = decode_header(&bytes)?;
@@ -121,7 +121,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 /// Writes a dump block by block. The index may change between two blocks.
-pub(crate) struct DumpWriter<W> {
+pub struct DumpWriter<W> {
     out: W,
     keys: usize,
     /// The block under way: its number and its leaves.
@@ -132,7 +132,7 @@ pub(crate) struct DumpWriter<W> {
 }
 
 impl<W: Write + Seek> DumpWriter<W> {
-    pub(crate) fn new(mut out: W) -> io::Result<Self> {
+    pub fn new(mut out: W) -> io::Result<Self> {
         // The place of the header. What begins like this is no dump.
         out.write_all(&[0; HEADER_BYTES])?;
         Ok(DumpWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
@@ -171,7 +171,7 @@ impl<W: Write + Seek> DumpWriter<W> {
     }
 
     /// Ends the dump. The caller syncs.
-    pub(crate) fn finish(mut self, header: &DumpHeader) -> io::Result<()> {
+    pub fn finish(mut self, header: &DumpHeader) -> io::Result<()> {
         if !self.leaves.is_empty() {
             self.write_block()?;
         }
@@ -208,7 +208,7 @@ fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), Du
 
 /// The reason why a dump is not usable. Offsets say where in the file the header or the block begins.
 #[derive(Debug)]
-pub(crate) enum DumpError {
+pub enum DumpError {
     Io(io::Error),
     NotADump,
     Version(u32),

@@ -9,14 +9,14 @@ use crate::mvcc::revision::{ChangeId, Revision};
 
 /// The least and greatest value of each field. The values may come from different keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Extremes {
-    pub(crate) least: KeyState,
-    pub(crate) greatest: KeyState,
+pub struct Extremes {
+    pub least: KeyState,
+    pub greatest: KeyState,
 }
 
 impl Extremes {
     /// Joins these extremes with others.
-    pub(crate) fn and(self, others: Extremes) -> Extremes {
+    pub fn and(self, others: Extremes) -> Extremes {
         Extremes {
             least: each(&self.least, &others.least, i64::min, u32::min),
             greatest: each(&self.greatest, &others.greatest, i64::max, u32::max),

@@ -10,14 +10,14 @@ use crate::mvcc::row::{self, PutFacts};
 
 /// The current version of a live key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct KeyState {
-    pub(crate) modified: ChangeId,
-    pub(crate) created: Revision,
-    pub(crate) version: i64,
+pub struct KeyState {
+    pub modified: ChangeId,
+    pub created: Revision,
+    pub version: i64,
     /// 0 when the key has no lease.
-    pub(crate) lease: i64,
+    pub lease: i64,
     /// The size of the key's stored row in bytes, for space accounting.
-    pub(crate) row_bytes: u32,
+    pub row_bytes: u32,
 }
 
 /// A state that leaves the index, with the bytes of the key and its value.

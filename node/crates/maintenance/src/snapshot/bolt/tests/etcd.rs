@@ -120,7 +120,7 @@ struct Oracle {
 
 impl Oracle {
     fn find() -> Option<Oracle> {
-        let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/oracle");
+        let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/oracle");
         let programs = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
         // Both are held until both are known, or they could be the same.
         let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());

@@ -1,0 +1,11 @@
+//! What a member does besides serving requests.
+//!
+//! Owns the background jobs (compaction, lease expiry, checkpoints, corruption checks), snapshots in etcd's format, backups, and the
+//! set of loaded plugins.
+//!
+//! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
+
+pub mod backup;
+pub mod maintenance;
+pub mod roster;
+pub mod snapshot;

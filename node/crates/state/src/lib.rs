@@ -1,0 +1,18 @@
+//! The replicated state machine.
+//!
+//! Owns the commands in Raft entries, the checks before they are proposed, and what applying them does to the store, leases, RBAC,
+//! membership, alarms and policies. Owns the watchers of the resulting events.
+//!
+//! Apply is deterministic: it reads no clock, draws no random number, never awaits and calls no plugin. The crate knows nothing of
+//! how entries are replicated, of connections, or of Wasm.
+
+pub mod admission;
+pub mod alarm;
+pub mod apply;
+pub mod auth;
+pub mod cluster;
+pub mod command;
+pub mod lease;
+pub mod policy;
+pub mod refusal;
+pub mod watch;

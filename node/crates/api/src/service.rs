@@ -1,18 +1,18 @@
-//! From a request to an answer: what clients, pages and other members can ask of this member.
+//! Request handlers: everything that clients, HTTP endpoints and peers can ask of this member.
 //!
 //! The services ([`kv`], [`lease`], [`watch`], [`cluster`], [`maintenance`], [`snapshot`], [`auth`], [`election`], [`lock`],
-//! [`health`], [`plugin`], [`quota`]) are functions over messages. They know nothing of connections or framing, so every way in calls the same
-//! ones. What a client is told of a refusal is decided in [`status`] alone.
+//! [`health`], [`plugin`], [`quota`]) are functions over messages. They know nothing of connections or framing, so gRPC and the
+//! JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
 //!
-//! [`users`] says who a caller is and what they may do, and [`stream_rights`] whether they still may.
-//! [`judged`] has writes judged by policies and proposes them. What takes long
-//! is done beside the shards: [`reads`] says how long a read may take where, [`lanes`] has the threads, where clients take turns.
-//! [`range_answer`] encodes what a range finds while it is read, [`range_stream`] gives it in several messages, and
-//! [`long_answer`] reads those that are too large for memory while they are taken. All of them give [`encoded`] answers.
-//! [`places`] are for costly streams, of which only a few may be under way. [`leader`] and [`errands`] are questions between members, and
-//! [`full_disk`] refuses writes while this member's disk is full.
+//! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
+//! - [`judged`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
+//! - [`lanes`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
+//! - [`range_answer`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`long_answer`] reads
+//!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
+//! - [`places`] limits the number of expensive streams.
+//! - [`leader`] and [`errands`] are the peer RPCs.
 //!
-//! Nothing here keeps state of its own between two requests but open streams.
+//! Apart from open streams, handlers keep no state between requests.
 
 pub mod auth;
 pub mod backup;
@@ -74,7 +74,7 @@ use self::places::Places;
 pub use self::snapshot::Snapshots;
 pub use self::turns::all_have_left;
 
-/// The things that handlers use. The process has one.
+/// The state that handlers share. There is one per process.
 pub struct Node {
     pub limits: Limits,
     pub rules: ChangeRules,
@@ -93,54 +93,54 @@ pub struct Node {
     pub errands: errands::Errands,
     pub plugins: Registry,
     pub backups: kuorum_maintenance::backup::Handle,
-    /// The plugins that this member asks.
+    /// The plugins that are loaded on this member.
     pub roster: Roster,
-    /// Room for what waits for clients to read it.
+    /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
-    /// Uploads that may be under way, each of which holds a piece of its component.
+    /// Slots for plugin uploads. Each upload holds a chunk of its component in memory.
     pub uploads: Places,
     pub measures: Measures,
-    /// Where reads are served that may take long.
+    /// Thread pools for long reads, hashes and passwords.
     pub lanes: Lanes,
     pub snapshots: Snapshots,
-    /// Where requests are judged that may take long.
+    /// Thread pool for slow admission checks.
     pub slow_lane: SlowLane,
     pub large_writes: LargeWrites,
-    /// Whose signatures this member takes.
+    /// The keys whose plugin signatures this member trusts.
     pub trusted_keys: TrustedKeys,
-    /// Tells of each change of the plugins, and of each that became ready here.
+    /// Signals each change to the plugins, and each plugin that becomes ready on this member.
     pub plugins_changed: tokio::sync::watch::Receiver<()>,
-    /// How long a request may take that waits for other members.
+    /// Timeout for requests that wait for other members.
     pub patience: Duration,
-    /// Where this process' monotonic time starts.
+    /// The origin of this process's monotonic time.
     pub started: Instant,
 }
 
-/// Uploads of plugins under way at a time, each with a piece or two in memory.
+/// Concurrent plugin uploads. Each holds one or two chunks in memory.
 const UPLOADS_MAX: usize = 16;
-/// How long a learner asks the leader whether it still is one. A promotion is written to disk twice on the way.
+/// How long a learner waits for the leader to confirm that it still is one. A promotion needs two disk writes to arrive.
 const PROMOTION_HEARD_WITHIN: Duration = Duration::from_secs(1);
 
-/// Room for uploads.
+/// Creates the slots for plugin uploads.
 pub fn uploads() -> Places {
     Places::new(UPLOADS_MAX)
 }
 
-/// Room for requests whose policies take long: as many are judged at a time as there are cores.
+/// Starts the thread pool for slow admission checks. It checks one request per core at a time.
 ///
 /// # Errors
-/// When the system gives no thread.
+/// When the OS cannot start a thread.
 pub fn slow_lane(cores: u16) -> std::io::Result<SlowLane> {
     SlowLane::start(cores.into())
 }
 
 impl Node {
-    /// The sizes of the store, with all that is in it.
+    /// The sizes of the store, including plugin components.
     pub fn sizes(&self) -> Sizes {
         self.store.get().sizes().and(self.plugins.pieces_bytes())
     }
 
-    /// Waits for room for an answer, as long as a request may take.
+    /// Waits until the budget has capacity for a response, at most for the request timeout.
     pub async fn room(&self, of: Use) -> Result<(), Refusal> {
         if !self.budget.is_full(of) {
             return Ok(());
@@ -153,7 +153,7 @@ impl Node {
         self.facts.header(self.store.get().revision().0)
     }
 
-    /// Fills in what every header says beside the revision, and the revision if apply named none.
+    /// Fills in a response header. Uses the current revision if apply set none.
     fn complete(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = Some(if revision == 0 { self.header() } else { self.facts.header(revision) });
@@ -163,23 +163,23 @@ impl Node {
         self.members.is_learner(self.facts.member_id)
     }
 
-    /// Whether this member is a learner, for a client that is refused because of it. The client may know of a promotion
-    /// that this member is yet to hear of, so a learner catches up with the leader before it says yes.
+    /// Whether this member is a learner, checked before a client is refused for that reason. The client may know of a promotion
+    /// that this member has not applied yet, so a learner first waits for a read barrier.
     pub(crate) async fn is_still_learner(&self) -> bool {
         if !self.is_learner() || self.consensus.status().leader.is_none() {
             return self.is_learner();
         }
-        // Whoever can't reach the leader in this time stays what it was.
+        // If the leader does not answer in time, the local state decides.
         let _caught_up = tokio::time::timeout(PROMOTION_HEARD_WITHIN, self.consensus.read_barrier()).await;
         self.is_learner()
     }
 
-    /// Whether the others have found this member's data to differ from theirs. A member alone has nobody to differ from.
+    /// Whether a CORRUPT alarm names this member. Never true for a lone member, which has no peer to differ from.
     pub(crate) fn is_distrusted(&self) -> bool {
         self.alarms.names_corrupt(self.facts.member_id.0) && self.members.list().len() > 1
     }
 
-    /// HashKV for other members, who take turns with clients.
+    /// HashKV for peers. It shares the hash thread fairly with clients.
     pub(crate) async fn hash_for_members(&self, revision: i64) -> Result<Result<KvHash, ReadError>, Refusal> {
         let store = self.store.get();
         self.lanes.hashes.run(lanes::FOR_ALL, move || store.hash(revision)).await
@@ -200,5 +200,5 @@ pub(crate) fn refusal_of(error: ReadError) -> Refusal {
 }
 
 fn unexpected(request: &str, reply: &Reply) -> Refusal {
-    Refusal::Internal(format!("{request} was answered as something else: {reply:?}"))
+    Refusal::Internal(format!("{request} got an unexpected reply: {reply:?}"))
 }

@@ -1,7 +1,7 @@
 //! The Auth service: users, roles and logins.
 //!
-//! Changes go through the log. Questions are answered here, behind a barrier. Passwords are hashed and compared on a thread of
-//! their own, since that takes tens of milliseconds by intention; what is left of them is a hash, in the log too.
+//! Changes go through Raft. Queries are served locally after a read barrier. bcrypt takes tens of milliseconds by design, so it
+//! runs on a thread pool. Only the hash of a password is kept, in the Raft log too.
 
 use std::sync::Arc;
 
@@ -28,12 +28,12 @@ use super::users::Logins;
 use super::users::permit;
 use super::{Node, unexpected};
 
-/// How often a login begins anew because users or roles changed while its password was compared.
+/// Attempts of one login. It is retried if users or roles change while its password is verified.
 const LOGINS_MAX: usize = 8;
-/// No password is as long.
+/// Longer passwords are never valid.
 const PASSWORD_BYTES_MAX: usize = 1 << 10;
 
-/// Has a change agreed on, for a caller who may ask for it.
+/// Proposes a change, if the caller is root.
 async fn change(node: &Node, caller: &Caller, change: Change) -> Result<(), Refusal> {
     let author = permit(node, caller, State::check_root).await?.author;
     match node.consensus.propose(node.gate.users(change)?.by(author)).await? {
@@ -42,7 +42,7 @@ async fn change(node: &Node, caller: &Caller, change: Change) -> Result<(), Refu
     }
 }
 
-/// Users and roles as of now, for a caller who may see what is asked for.
+/// Reads users and roles linearizably, if the caller passes `check`.
 async fn newest(
     node: &Node,
     caller: &Caller,
@@ -53,7 +53,7 @@ async fn newest(
     Ok(node.users.auth.see())
 }
 
-/// A service whose answer says no more than that a change is done.
+/// Defines handlers that propose a change and respond with a header alone.
 macro_rules! changes {
     ($($name:ident: $request:ident -> $response:ident, $change:expr;)*) => {$(
         pub async fn $name(
@@ -111,7 +111,7 @@ pub(crate) async fn user_change_password(
     mut request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, Refusal> {
     let password = std::mem::take(&mut request.password);
-    // Without a password the client may send a hash, or nothing, which no password fits.
+    // Without a password the client sends a hash, or an empty one that matches no password.
     if !password.is_empty() {
         request.hashed_password = hash(&node, &caller, password).await?;
     }
@@ -126,7 +126,7 @@ async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String, 
     Ok(BASE64_STANDARD.encode(hash))
 }
 
-/// Gives up when others' passwords take too long.
+/// Applies the request timeout, since the password pool may be backed up.
 async fn within<T>(node: &Node, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
     tokio::time::timeout(node.patience, work).await.map_err(|_| Refusal::Timeout)?
 }
@@ -138,14 +138,14 @@ pub(crate) async fn authenticate(
 ) -> Result<AuthenticateResponse, Refusal> {
     let AuthenticateRequest { mut name, mut password } = request;
     if name.len() > NAME_BYTES_MAX || password.len() > PASSWORD_BYTES_MAX {
-        // Nobody has such, and many of them would wait in memory.
+        // No user has such credentials, and many queued requests would hold them in memory.
         (name, password) = (String::new(), String::new());
     }
     node.consensus.read_barrier().await?;
     for _ in 0..LOGINS_MAX {
         let users = node.users.auth.see();
         let hash = users.password_of(&name);
-        // A user who is not there takes as long as a wrong password, or names could be found out.
+        // An unknown user takes as long as a wrong password, so that timing does not reveal user names.
         let compared = hash.clone().or_else(|refused| match refused {
             Refused::WrongPassword => Ok(password::decoy(node.users.bcrypt_cost)),
             refused => Err(refused),
@@ -157,7 +157,7 @@ pub(crate) async fn authenticate(
         }
         let author = Author { user: name.clone(), revision: users.revision() };
         match log_in(&node, &caller, author).await {
-            // The password may have changed since it was compared.
+            // The password may have changed since it was verified.
             Err(Refusal::Auth(Refused::OldRevision)) => {}
             token => return Ok(AuthenticateResponse { header: Some(node.header()), token: token? }),
         }
@@ -165,7 +165,7 @@ pub(crate) async fn authenticate(
     Err(Refused::OldRevision.into())
 }
 
-/// Gives somebody a token whose password was right.
+/// Issues a token to a user whose password is verified.
 async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String, Refusal> {
     match &node.users.logins {
         Logins::None => Err(Refused::WrongPassword.into()),
@@ -186,7 +186,7 @@ async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String, 
     }
 }
 
-// ---- questions
+// ---- queries
 
 pub(crate) async fn user_get(
     node: Arc<Node>,

@@ -1,4 +1,4 @@
-//! The service `kuorum.v1.Backups`: how operators ask a member for backups.
+//! The service `kuorum.v1.Backups`: takes and lists a member's backups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +12,17 @@ use tokio::sync::oneshot;
 use super::Node;
 use super::caller::Caller;
 
-/// How long a list waits for a new look at the target.
+/// How long `list` waits for a fresh listing of the backup target.
 const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
-/// Takes a backup. A caller that gives up early does not end it.
+/// Takes a backup. It continues if the caller cancels.
 pub async fn take(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: BackupTakeRequest,
 ) -> Result<BackupTakeResponse, Refusal> {
     if node.consensus.status().leader.is_some() {
-        // So that all is in it that was confirmed to anybody. The last member that is left backs up what it has.
+        // The backup must include every acknowledged write. Without a leader, a surviving member backs up what it has.
         node.consensus.read_barrier().await?;
     }
     let (done, outcome) = oneshot::channel();
@@ -45,7 +45,7 @@ pub async fn list(
     let (listed, is_listed) = oneshot::channel();
     // The caller may have gone.
     node.backups.list_anew(Box::new(move || listed.send(()).unwrap_or(())));
-    // Without a new list the last one is shown.
+    // After a timeout the previous listing is returned.
     tokio::time::timeout(LISTED_WITHIN, is_listed).await.ok();
     let seen = node.backups.seen();
     let backup = |backup: Existing| Backup {

@@ -1,4 +1,4 @@
-//! Who asks. Every service gets one caller for each request, whichever way it came in.
+//! The identity and per-connection load of a client. Every handler gets one `Caller` with each request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Reads of one client may keep its shard busy for so much of each [`BUSY_SPAN`]: a quarter of it. Keys are counted, and bytes as
-/// the keys that take as long.
+/// Keys that one client's reads may visit on its I/O worker per [`BUSY_SPAN`], which takes a quarter of that time. Bytes count
+/// as the number of keys that take as long.
 const BUSY_KEYS_MAX: u64 = 5_000;
 const BYTES_AS_KEY: usize = 512;
 const BUSY_SPAN: Duration = Duration::from_millis(10);
 /// Reads of fewer keys don't count.
 const BUSY_KEYS_MIN: u64 = 64;
-/// Passwords that a connection may have looked at before it waits behind others, and how often it gets one more. etcd's client logs
-/// in for each stream that it opens: for watches, for leases, and when a lease is renewed once.
+/// Password checks that a connection gets before it moves to the low-priority pool, and how often it earns one more. etcd's
+/// client logs in for each stream that it opens: watches, leases, and each single keep-alive.
 const PASSWORDS_MAX: u64 = 4;
 const PASSWORD_EVERY: Duration = Duration::from_secs(5);
 
@@ -27,35 +27,35 @@ pub struct Caller {
     pub user: Option<String>,
     /// The roles of the user.
     pub roles: Vec<String>,
-    /// The token that the request came with, as text. Whose it is is found out when that matters.
+    /// The request's auth token. It is resolved to a user only when needed.
     pub token: Option<String>,
-    /// The common name in the certificate of the client, empty if it has none; `None` for a client without a certificate.
+    /// The common name of the client certificate, which may be empty. `None` without a certificate.
     pub certificate: Option<String>,
-    /// Set for what this member does for a caller that has gone. No request can set it.
+    /// Set for cleanup that this member does after a caller has gone. No request can set it.
     has_cluster_rights: bool,
     /// Shared by all requests of a connection.
     load: Arc<Load>,
 }
 
-/// How much others on the shard waited for a client's reads.
+/// The load that one connection causes.
 struct Load {
     opened: Instant,
-    /// The number of the [`BUSY_SPAN`] since then in which reads last counted, and keys that they looked at in it.
+    /// The number of the last [`BUSY_SPAN`] with counted reads, and the keys that they visited in it.
     span: AtomicU64,
     keys: AtomicU64,
     passwords: AtomicU64,
-    /// Bytes of large writes that wait or are under way.
+    /// Bytes of large writes that are queued or in flight.
     written_bytes: AtomicUsize,
 }
 
-/// A large write among those of its client, until this is dropped.
+/// Counts a large write against its connection until dropped.
 pub(super) struct Share {
     load: Arc<Load>,
     bytes: usize,
 }
 
 impl Share {
-    /// Bytes of all writes of the client.
+    /// Bytes of all large writes of the connection.
     pub(super) fn bytes(&self) -> usize {
         self.load.written_bytes.load(Ordering::Relaxed)
     }
@@ -68,7 +68,7 @@ impl Drop for Share {
 }
 
 impl Caller {
-    /// A caller who has shown neither a name nor a certificate.
+    /// A caller with neither a user name nor a certificate.
     pub(crate) fn unnamed(peer: SocketAddr) -> Caller {
         let [span, keys, passwords] = [const { AtomicU64::new(0) }; 3];
         let load = Load { opened: Instant::now(), span, keys, passwords, written_bytes: AtomicUsize::new(0) };
@@ -88,19 +88,19 @@ impl Caller {
         Arc::new(Caller { token: Some(token), ..self.clone() })
     }
 
-    /// The same caller as one who has shown no certificate, if that has no name. Over the gateway nobody logs in by a
-    /// certificate, so it can't be a login with an empty name there.
+    /// The same caller without its certificate, if that has no common name. The gateway does not authenticate by certificate, so
+    /// it must not count as a login with an empty name.
     pub(crate) fn without_nameless_certificate(&self) -> Option<Arc<Caller>> {
         let is_nameless = self.certificate.as_ref().is_some_and(String::is_empty);
         is_nameless.then(|| Arc::new(Caller { certificate: None, ..self.clone() }))
     }
 
-    /// The same caller, once it is known who that is.
+    /// The same caller, with its authenticated user and roles.
     pub(super) fn known_as(&self, user: String, roles: Vec<String>) -> Arc<Caller> {
         Arc::new(Caller { user: Some(user), roles, ..self.clone() })
     }
 
-    /// The same caller without its login, whom every permission check lets pass.
+    /// The same caller without its token. It passes every permission check.
     pub(super) fn with_cluster_rights(&self, user: Option<String>, roles: Vec<String>) -> Arc<Caller> {
         Arc::new(Caller { user, roles, token: None, has_cluster_rights: true, ..self.clone() })
     }
@@ -109,7 +109,7 @@ impl Caller {
         self.has_cluster_rights
     }
 
-    /// Notes what a read looked at on the shard, where others waited for it.
+    /// Records the cost of a read that ran on the I/O worker.
     pub(super) fn kept_busy(&self, keys: usize, bytes: usize) {
         let keys = (keys + bytes / BYTES_AS_KEY) as u64;
         if keys >= BUSY_KEYS_MIN {
@@ -127,13 +127,13 @@ impl Caller {
         Share { load: Arc::clone(&self.load), bytes }
     }
 
-    /// Counts a password. Returns true when the connection has had its share of them.
+    /// Counts a password check. Returns true if the connection exceeds its rate limit.
     pub(super) fn logs_in_often(&self) -> bool {
         let share = PASSWORDS_MAX + self.load.opened.elapsed().as_secs() / PASSWORD_EVERY.as_secs();
         self.load.passwords.fetch_add(1, Ordering::Relaxed) >= share
     }
 
-    /// Whether others on the shard have waited for this client's reads for long enough by now. Further ones are done beside it.
+    /// Whether this client's reads have used up their share of the I/O worker. Further reads then go to a thread pool.
     pub(super) fn is_busy(&self) -> bool {
         let load = &self.load;
         load.keys.load(Ordering::Relaxed) >= BUSY_KEYS_MAX && load.span.load(Ordering::Relaxed) == load.current_span()

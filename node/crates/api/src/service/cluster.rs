@@ -1,7 +1,7 @@
-//! The Cluster service: who the members are, and changing that.
+//! The Cluster service: lists and changes the membership.
 //!
-//! What may not be done for the quorum's sake is looked at here, by the member that was asked, as etcd does; what the
-//! members' own list forbids is decided in apply ([`kuorum_state::cluster::Change`]).
+//! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against the
+//! member list ([`kuorum_state::cluster::Change`]).
 
 mod replacement;
 
@@ -29,17 +29,17 @@ pub use self::replacement::{Unreplaced, replace_member};
 /// How long a member must have been connected to count as healthy (etcd: HealthInterval).
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// How often a change of the members is tried while another is under way, and the pause between. A new leader counts all that it
-/// has not applied yet as such.
+/// Attempts of a membership change while another is pending, and the pause between them. A new leader treats all its unapplied
+/// entries as pending.
 const PENDING_POLLS_MAX: u32 = 80;
 const PENDING_POLL: Duration = Duration::from_millis(50);
 
-/// The settings for changes of the members.
+/// The settings for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub struct ChangeRules {
-    /// Refuse what would cost the quorum (etcd: --strict-reconfig-check).
+    /// Refuses changes that would lose the quorum (etcd: --strict-reconfig-check).
     pub strict: bool,
-    /// Learners that may be members at a time (etcd: --max-learners).
+    /// The maximum number of learners (etcd: --max-learners).
     pub learners_max: usize,
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn member_add(
     request: MemberAddRequest,
 ) -> Result<MemberAddResponse, Refusal> {
     let mut peer_urls = checked_urls(&request.peer_ur_ls)?;
-    // As in etcd, which leaves the order as it is where URLs are changed.
+    // etcd sorts them on add, but not on update.
     peer_urls.sort();
     let id = MemberId::when_added(&peer_urls, unix_ms() / 1_000);
     let learners_max = node.rules.learners_max;
@@ -95,7 +95,7 @@ pub(crate) async fn member_update(
     let peer_urls = match checked_urls(&request.peer_ur_ls) {
         Ok(peer_urls) => peer_urls,
         Err(refusal) => {
-            // etcd looks for the member first, and takes any text for a URL.
+            // etcd looks up the member first, and accepts any text as a URL.
             node.consensus.read_barrier().await?;
             return Err(node.members.get(id).map_or(Refusal::MemberNotFound, |_| refusal));
         }
@@ -104,7 +104,7 @@ pub(crate) async fn member_update(
     Ok(MemberUpdateResponse { header: Some(node.facts.header(0)), members })
 }
 
-/// Makes a learner a voter. Only the leader knows how far a learner has come, so another member asks it.
+/// Promotes a learner to a voter. Only the leader knows a learner's progress, so other members forward the request.
 pub(crate) async fn member_promote(
     node: Arc<Node>,
     _caller: Arc<Caller>,
@@ -115,7 +115,7 @@ pub(crate) async fn member_promote(
     Ok(response)
 }
 
-/// Does the same as [`member_promote`], on the leader.
+/// The leader's part of [`member_promote`].
 pub(super) async fn promote_here(
     node: &Node,
     request: &MemberPromoteRequest,
@@ -138,7 +138,7 @@ pub(super) async fn promote_here(
 async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPromoteResponse, Refusal> {
     let id = MemberId(request.id);
     node.consensus.check_caught_up(id).await?;
-    // The learner counts as one that has started: it has come as far as the leader.
+    // The learner counts as started, since it has caught up with the leader.
     let check = |node: &Node| match node.rules.strict && !leaves_quorum(&node.members.list(), None, 1, 1) {
         true => Err(Refusal::NotEnoughStarted),
         false => Ok(()),
@@ -147,8 +147,8 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
     Ok(MemberPromoteResponse { header: Some(node.facts.header(0)), members })
 }
 
-/// Has the change agreed on, and returns the members after it. `check` says whether it may be made. While another change is under way,
-/// this one waits, and is checked again.
+/// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one waits
+/// and is checked again.
 async fn carry_out(
     node: &Node,
     change: Change,
@@ -156,7 +156,7 @@ async fn carry_out(
 ) -> Result<Vec<Member>, Refusal> {
     for _ in 0..PENDING_POLLS_MAX {
         check(node)?;
-        // No member has it, and no entry can name it.
+        // No member has the id 0, and a conf change cannot name it.
         if change.id().0 == 0 {
             return Err(Refusal::MemberNotFound);
         }
@@ -166,7 +166,7 @@ async fn carry_out(
                 node.consensus.read_barrier().await?;
             }
             Ok(Reply::Members(members)) => return Ok(to_wire(members)),
-            Ok(other) => return Err(unexpected("a change of the members", &other)),
+            Ok(other) => return Err(unexpected("a membership change", &other)),
             Err(refusal) => return Err(refusal),
         }
     }
@@ -179,12 +179,12 @@ fn check_add(node: &Node, is_learner: bool) -> Result<(), Refusal> {
     }
     let members = node.members.list();
     let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
-    // One member may always be joined by a second: there is no other way to grow.
+    // A lone member may always add a second one, or the cluster could never grow.
     let is_first = voters.len() == 1 && voters[0].has_started();
     if !is_learner && !is_first && !leaves_quorum(&members, None, 1, 0) {
         return Err(Refusal::NotEnoughStarted);
     }
-    // The new one counts as down until it has shown itself.
+    // The new member counts as down until it starts.
     if voters.len() > 1 && connected(node, &members) < quorum(voters.len() + 1) {
         return Err(Refusal::Unhealthy);
     }
@@ -200,7 +200,7 @@ fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
     if !leaves_quorum(&members, Some(id), 0, 0) {
         return Err(Refusal::NotEnoughStarted);
     }
-    // One that is down is no part of the active quorum.
+    // Removing a member that is down cannot hurt the active quorum.
     if id != node.facts.member_id && node.peers.connected_for(id).is_none() {
         return Ok(());
     }
@@ -211,7 +211,7 @@ fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether the voters that have started would be a quorum, without `without` and with so many more voters and started ones.
+/// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them started.
 fn leaves_quorum(members: &[cluster::Member], without: Option<MemberId>, more: usize, more_started: usize) -> bool {
     let voters = members.iter().filter(|member| !member.is_learner && Some(member.id) != without);
     let (mut count, mut started) = (more, more_started);
@@ -226,7 +226,7 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Voters that this member has had a connection to for a while, itself included.
+/// Counts this member and the voters that have been connected for [`HEALTHY_AFTER`]. Learners do not count.
 fn connected(node: &Node, members: &[cluster::Member]) -> usize {
     let is_connected = |member: &&cluster::Member| {
         !member.is_learner
@@ -236,7 +236,7 @@ fn connected(node: &Node, members: &[cluster::Member]) -> usize {
     members.iter().filter(is_connected).count()
 }
 
-/// Whether the other voters can go on without this member.
+/// Whether the other connected voters are a quorum without this member.
 pub fn others_are_quorum(node: &Node) -> bool {
     let members = node.members.list();
     let voters = members.iter().filter(|member| !member.is_learner).count();
@@ -244,7 +244,7 @@ pub fn others_are_quorum(node: &Node) -> bool {
     connected(node, &members) - usize::from(is_voter) >= quorum(voters)
 }
 
-/// The URLs, if they are such.
+/// Validates a non-empty list of URLs.
 fn checked_urls(texts: &[String]) -> Result<Vec<String>, Refusal> {
     let urls = texts.iter().map(|text| Url::parse(text)).collect::<Result<Vec<Url>, String>>();
     let Ok(urls) = urls else { return Err(Refusal::BadMemberUrls) };

@@ -1,4 +1,4 @@
-//! The Election service. The oldest key under an election's name leads, and its value is what the leader says ([`super::turns`]).
+//! The Election service. The oldest key under an election's name is the leader, with its proclaimed value ([`super::turns`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use super::Node;
 use super::caller::Caller;
 use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put};
 
-/// Answers once the caller leads.
+/// Responds once the caller is the leader.
 pub(crate) async fn campaign(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: CampaignRequest,
 ) -> Result<CampaignResponse, Refusal> {
     let CampaignRequest { name, lease, value } = request;
-    // The parts of a message hold on to the whole, which may be much larger.
+    // A field keeps the buffer of the whole message alive, which may be much larger.
     let [name, value] = [name, value].map(|part| Bytes::copy_from_slice(&part));
     let asker = Asker { node, caller };
     let (line, lease) = (Line::of(&name), asker.lease(lease).await?);
@@ -38,12 +38,12 @@ pub(crate) async fn campaign(
     let known = if response.succeeded { None } else { found(&response, 0) };
     let new_value = known.is_some_and(|known| known.value != value).then_some(value);
     let header = response.header;
-    // Others may lead for long, and until then the values would stay in memory.
+    // The wait may be long, and the response would keep its values in memory.
     drop(response);
     if let Some(value) = new_value
         && let Err(refusal) = set_value(&asker, place.turn(), value, lease).await
     {
-        // Whatever became of the place, the caller hears why it has none.
+        // The caller gets the original error, whether or not the key can be deleted.
         asker.leave(place.turn()).await.ok();
         return Err(refusal);
     }
@@ -54,7 +54,7 @@ pub(crate) async fn campaign(
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
-/// Replaces the value of a candidate that is still there.
+/// Replaces a candidate's value, if its key still exists.
 async fn set_value(asker: &Asker, turn: &Turn, value: Bytes, lease: i64) -> Result<Option<ResponseHeader>, Refusal> {
     let compare = vec![created_at(&turn.key, turn.create_revision)];
     let success = vec![put(&turn.key, value, lease)];
@@ -94,16 +94,16 @@ pub async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest
 pub struct Observing {
     asker: Asker,
     line: Line,
-    /// Changes of the leader's key. `None` when the leader is to be looked for.
+    /// Watches the leader's key. `None` when the leader has to be looked up.
     events: Option<Events>,
-    /// Values that came together and were not told yet.
+    /// Values that arrived in one batch and are not sent yet.
     waiting: VecDeque<LeaderResponse>,
 }
 
 impl Observing {
     pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Observing, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
-            // Nobody can stand for it, and it would be kept as long as the client waits.
+            // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);
         }
         let (asker, line) = (Asker { node, caller }, Line::of(&request.name));
@@ -137,7 +137,7 @@ impl Observing {
         }
     }
 
-    /// The leader, or the first candidate that comes. `None` when it has to be looked for again.
+    /// Returns the leader, or waits for the first candidate. `None` means that the caller has to retry.
     async fn find_leader(&self) -> Result<Option<(ResponseHeader, KeyValue)>, Refusal> {
         let mut response = self.asker.range(self.line.oldest()).await?;
         let mut header = response.header.unwrap_or_default();
@@ -148,7 +148,7 @@ impl Observing {
         while let Some(response) = events.next().await? {
             let first = response.events.into_iter().find(|event| event.r#type() == event::EventType::Put);
             if let Some(kv) = first.and_then(|event| event.kv) {
-                // Several may have come together. What follows this one is told later.
+                // The batch may hold more events. The next watch delivers them.
                 header.revision = kv.mod_revision;
                 return Ok(Some((header, kv)));
             }

@@ -1,8 +1,8 @@
-//! Answers encoded in protobuf, ready for any way in to send on.
+//! Responses encoded in protobuf, ready for gRPC or the gateway to send.
 //!
-//! An answer that is not small is counted in the budget as long as any of it is in memory. Whoever builds one that may be large
-//! waits for room first, and then builds and encodes it in one go. So no more is in memory beyond the budget than threads build
-//! at a time.
+//! Unless a response is small, it counts against the budget while any of it is in memory. A handler whose response may be large
+//! waits for capacity first, and then builds and encodes it without yielding. So memory exceeds the budget by at most one
+//! response per thread.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -10,23 +10,23 @@ use kuorum_base::budget::Budget;
 use kuorum_state::refusal::Refusal;
 use prost::Message;
 
-/// Answers below this size are not counted: the stream that each of them is on takes as much.
+/// Smaller responses are not counted: their HTTP/2 stream takes as much memory.
 pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 /// The longest message that grpc-go sends, and so etcd.
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
-/// Large messages are handed on in pieces of this size. HTTP/2 asks for the next before the client has taken the last, and so it can
-/// be seen how much of them was taken.
+/// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and pieces
+/// show how far the client has read.
 pub const PIECE_BYTES: usize = 64 << 10;
 
-/// A message, encoded.
+/// An encoded message.
 pub struct Encoded {
     /// The length of the whole message.
     pub bytes: usize,
     pub first: Bytes,
     pub rest: Vec<Bytes>,
-    /// Whether it counts in the budget.
+    /// Whether it counts against the budget.
     pub(crate) is_counted: bool,
-    /// The part that is read only when it is asked for.
+    /// The remainder, which is read from the store on demand.
     pub later: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
 }
 
@@ -37,16 +37,16 @@ impl Encoded {
         if bytes < COUNTED_BYTES_MIN {
             return Encoded { bytes, first: encoded, rest: Vec::new(), is_counted: false, later: None };
         }
-        // The slices share the room of the whole.
+        // The slices share one reservation.
         let mut pieces = cut(counted(encoded, budget));
         let first = pieces.next().unwrap_or_default();
         Encoded { bytes, first, rest: pieces.collect(), is_counted: true, later: None }
     }
 
-    /// Makes a message that begins with these bytes. The rest is read when the client takes it.
+    /// Makes a message of length `bytes` that begins with `first`. The rest is read at the client's pace.
     ///
     /// # Errors
-    /// When no message can be as long.
+    /// When the length exceeds [`MESSAGE_BYTES_MAX`].
     pub(super) fn of_stream(
         bytes: usize,
         first: Bytes,
@@ -66,7 +66,7 @@ impl Encoded {
             for piece in std::iter::once(&mut first).chain(&mut rest) {
                 *piece = room.split(piece.len()).with(std::mem::take(piece));
             }
-            // So that it shows how far a slow client has come. The room is held until the last slice of a piece is sent.
+            // Slices show a slow client's progress. A piece's reservation is held until its last slice is sent.
             let mut pieces = std::iter::once(first).chain(rest).flat_map(cut);
             (first, rest) = (pieces.next().unwrap_or_default(), pieces.collect());
         }
@@ -74,13 +74,13 @@ impl Encoded {
     }
 }
 
-/// The same bytes in slices of [`PIECE_BYTES`].
+/// Splits bytes into slices of [`PIECE_BYTES`].
 pub fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     let next = move || bytes.split_to(bytes.len().min(PIECE_BYTES));
     std::iter::repeat_with(next).take_while(|piece| !piece.is_empty())
 }
 
-/// Counts bytes in the budget until they are sent, unless they are few.
+/// Counts bytes against the budget until they are sent, unless they are few.
 pub(crate) fn counted(bytes: Bytes, budget: &Budget) -> Bytes {
     if bytes.len() < COUNTED_BYTES_MIN { bytes } else { budget.count(bytes) }
 }

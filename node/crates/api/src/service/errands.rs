@@ -1,5 +1,5 @@
-//! What a plain thread of the leader has other members do: tell how they are off, defragment. It waits for the answer, for
-//! a bounded time; a shard does the asking, by the questions of [`super::leader`].
+//! Peer RPCs for the leader's background jobs: ask members for their space usage, or make one defragment. The calling thread
+//! blocks until the response or a timeout. An I/O worker sends the RPC through [`super::leader`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use tokio::time::timeout;
 use super::leader::What;
 use super::{Node, full_disk};
 
-/// Errands that may wait; each thread has one at a time.
+/// Capacity of the job queue. Each calling thread has one job at a time.
 const ERRANDS_MAX: usize = 4;
-/// A member that does not tell how it is off within this time counts as unhealthy.
+/// A member that does not report its space usage within this time counts as unhealthy.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
-/// A store of 8 GiB, the largest that is advised, takes some minutes on a slow disk.
+/// Defragmenting 8 GiB, the largest advised store, takes some minutes on a slow disk.
 const DEFRAGMENT_PATIENCE: Duration = Duration::from_secs(600);
-/// Time for the asking itself. The shard may be busy, or stop.
+/// Added to the caller's timeout, because the I/O worker may be busy or stopping.
 const SLACK: Duration = Duration::from_secs(1);
 
 enum Errand {
@@ -34,13 +34,13 @@ enum Errand {
     Defragment(MemberId, Sender<Result<(), Refusal>>),
 }
 
-/// Cheap to clone.
+/// Lets blocking threads make peer RPCs. Cheap to clone.
 #[derive(Clone)]
 pub struct Errands(Arc<Inner>);
 
 struct Inner {
     waiting: mpsc::Sender<Errand>,
-    /// Until a shard takes it.
+    /// `None` once an I/O worker has taken it.
     to_run: Mutex<Option<mpsc::Receiver<Errand>>>,
 }
 
@@ -50,7 +50,7 @@ impl Errands {
         Errands(Arc::new(Inner { waiting, to_run: Mutex::new(Some(to_run)) }))
     }
 
-    /// Runs errands until the node ends, and looks after the room on the disk. For one shard to run.
+    /// Runs queued jobs until the node stops, and starts the full-disk monitor. Runs on one I/O worker.
     pub(crate) async fn run_all(self, node: Arc<Node>) {
         let Some(mut to_run) = self.0.to_run.lock().take() else { return };
         tokio::spawn(full_disk::watch(Arc::clone(&node)));
@@ -59,7 +59,7 @@ impl Errands {
         }
     }
 
-    /// Has an errand run, and waits.
+    /// Queues a job and blocks for its result.
     fn send<A>(&self, patience: Duration, errand: impl FnOnce(Sender<A>) -> Errand) -> Result<A, Refusal> {
         let (done, answer) = crossbeam_channel::bounded(1);
         self.0.waiting.try_send(errand(done)).map_err(|_| Refusal::TooManyRequests)?;
@@ -69,7 +69,7 @@ impl Errands {
 
 impl Neighbours for Errands {
     fn spaces(&self, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
-        // Nobody answers when not even the shard does.
+        // If the I/O worker times out, no member counts as having answered.
         self.send(SPACE_PATIENCE, |done| Errand::Spaces(members, done)).unwrap_or_default()
     }
 
@@ -81,7 +81,7 @@ impl Neighbours for Errands {
 async fn run(node: Arc<Node>, errand: Errand) {
     match errand {
         Errand::Spaces(members, done) => {
-            // The thread has given up at this very moment.
+            // The calling thread may have timed out.
             done.send(spaces(&node, members).await).ok();
         }
         Errand::Defragment(member, done) => {
@@ -93,7 +93,7 @@ async fn run(node: Arc<Node>, errand: Errand) {
     }
 }
 
-/// Asks members how they are off. Those that don't answer in time are left out.
+/// Asks members for their space usage. Members that time out are left out.
 pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
     let mut asked = JoinSet::new();
     for member in members {
@@ -106,7 +106,7 @@ pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(Mem
     asked.join_all().await.into_iter().flatten().collect()
 }
 
-/// Has a member answer: `here` if it is this one.
+/// Sends an RPC to a member, or calls `here` if that member is this one.
 async fn ask<Q: Message, A: Message + Default>(
     node: &Node,
     member: MemberId,

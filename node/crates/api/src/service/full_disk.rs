@@ -1,5 +1,5 @@
-//! A member whose disk or store is full. With a full disk it refuses writes itself. The others go on as long as they are a
-//! majority; if not, the alarm NOSPACE stops the writes of all.
+//! Handles a full disk or an exceeded quota. A member with a full disk refuses the writes that it receives. The others continue
+//! while they are a quorum. Otherwise the NOSPACE alarm stops writes on all members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +12,17 @@ use kuorum_state::refusal::Refusal;
 
 use super::{Node, errands};
 
-/// How often a member looks whether its full disk concerns the others.
+/// How often a member checks whether its full disk affects the cluster.
 const LOOK: Duration = Duration::from_secs(1);
-/// Looks at silent members before they count as full. A restart takes less.
+/// Consecutive checks after which unresponsive members count as full. A restart takes less time.
 const SILENT_LOOKS_MAX: u32 = 30;
-/// Pause before a member hands over once more for want of room. Equal disks fill at the same time, and leaders should not wander.
+/// Pause between leadership transfers for lack of disk space. Equal disks fill together, and leadership should not flap.
 const HAND_OVER_PAUSE: Duration = Duration::from_mins(10);
-/// The same after nobody took over. Each try makes writes wait.
+/// Pause after a failed leadership transfer. Each attempt stalls writes.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
 
-/// Passes on what the gate says. A refusal for want of space raises the alarm first, as etcd does, so that whoever looks after
-/// being refused finds it raised.
+/// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that the
+/// refused client finds it raised.
 pub(super) async fn unless_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>) -> Result<T, Refusal> {
     match checked {
         Err(Refusal::NoSpace) => raise_alarm(node).await?,
@@ -34,7 +34,7 @@ pub(super) async fn unless_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>
     checked
 }
 
-/// Looks after this member's full disk and store, until the node ends.
+/// Monitors this member's disk and quota until the node stops.
 pub(super) async fn watch(node: Arc<Node>) {
     let (mut silent, mut handed_over) = (0, None::<(Stopwatch, Duration)>);
     let mut puts = 0;
@@ -42,11 +42,11 @@ pub(super) async fn watch(node: Arc<Node>) {
         tokio::time::sleep(LOOK).await;
         let before = std::mem::replace(&mut puts, metrics::get().recent.puts());
         if puts != before && node.gate.is_over_quota() {
-            // Clients may write by way of members that have room, and this one's store would grow on.
+            // Clients may write through members that are below the quota, and this store would keep growing.
             raise_alarm(&node).await.ok();
         }
         let status = node.consensus.status();
-        // An only member refuses writes itself, and raises the alarm then.
+        // A lone member raises the alarm when it refuses a write.
         if !node.gate.lacks_room() || node.alarms.no_space() || status.leader.is_none() || node.members.list().len() < 2
         {
             silent = 0;
@@ -55,7 +55,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         let disks = Disks::ask(&node, false).await;
         silent = if disks.is_short(true) { silent + 1 } else { 0 };
         if disks.is_short(false) || silent > SILENT_LOOKS_MAX {
-            // Whoever can't do it now tries again in a moment.
+            // The next check retries after a failure.
             raise_alarm(&node).await.ok();
         } else if status.is_leader && handed_over.as_ref().is_none_or(|(at, pause)| at.elapsed() > *pause) {
             let is_done = hand_over(&node, &disks.others).await;
@@ -64,7 +64,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     }
 }
 
-/// Hands over to the first member that can take over. One may be far behind.
+/// Transfers leadership to the first member that can take it. Some may lag too far behind.
 async fn hand_over(node: &Node, others: &[MemberId]) -> bool {
     for other in others {
         if node.consensus.transfer(*other).await.is_ok() {
@@ -86,17 +86,17 @@ async fn raise_alarm(node: &Node) -> Result<(), Refusal> {
     node.consensus.propose(node.gate.alarm(request)?).await.map(drop)
 }
 
-/// The room for writes on the disks of all voters.
+/// Which voters have free disk space for writes.
 struct Disks {
     voters: usize,
     full: usize,
     silent: usize,
-    /// The other members that have some.
+    /// The other voters that have free space.
     others: Vec<MemberId>,
 }
 
 impl Disks {
-    /// Asks all voters. `refuses` says that this member has just refused a write, for which its room was too small.
+    /// Asks all voters. `refuses` means that this member has just refused a write for lack of disk space.
     async fn ask(node: &Arc<Node>, refuses: bool) -> Disks {
         let own = node.facts.member_id;
         let members = node.members.list();
@@ -110,7 +110,7 @@ impl Disks {
         Disks { voters: count, full: full.len(), silent: count - spaces.len(), others }
     }
 
-    /// Whether the members with room are no majority. `counts_silent` takes those that do not answer for full ones.
+    /// Whether the voters with free space are no quorum. With `counts_silent`, unresponsive voters count as full.
     fn is_short(&self, counts_silent: bool) -> bool {
         let full = self.full + if counts_silent { self.silent } else { 0 };
         // A member that joins knows no voters yet.

@@ -1,4 +1,4 @@
-//! grpc.health.v1: the whole server, named by the empty service, is serving as long as it answers.
+//! grpc.health.v1. The empty service name means the whole server, which is SERVING whenever it responds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub struct HealthListResponse {
 }
 
 /// # Errors
-/// For a service whose health nobody keeps.
+/// For any service name but the empty one.
 pub async fn check(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
@@ -64,7 +64,7 @@ pub async fn list(
     Ok(HealthListResponse { statuses: [(String::new(), HealthCheckResponse { status: SERVING })].into() })
 }
 
-/// Tells how a service is. That does not change while the server runs, so one message is all there is.
+/// Streams a service's health. It never changes while the server runs, so the stream has one message.
 pub struct HealthWatch(Option<HealthCheckResponse>);
 
 pub async fn watch(

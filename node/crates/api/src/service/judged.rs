@@ -1,8 +1,8 @@
-//! Writes that policies are asked about. The member that the client asked has them judged and proposes them. Where the policies have
-//! changed by then, it does both again.
+//! Admission checks of writes. The member that receives a write calls the admission plugins and proposes it. If the policies
+//! change before the write is applied, the member does both again.
 //!
-//! A consent rests on the policy epoch and on the keys that plugins read, and goes with the entry: apply looks whether they
-//! still hold. A denial rests on what this member knew, and is told once that is known to be the newest.
+//! An admitted write carries the policy epoch and the keys that plugins read, and apply checks that neither has changed. A
+//! denial is based on local state, so it is returned only after a read barrier shows that state to be current.
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -30,29 +30,29 @@ use super::caller::Caller;
 use super::lanes::Lane;
 use super::{Node, full_disk, quota, reads, refusal_of, users};
 
-/// How often one write is judged while policies, or the keys that they read, change under it.
+/// Admission attempts of one write while policies, or the keys that they read, keep changing.
 const JUDGEMENTS_MAX: usize = 16;
-/// An address of IPv6 with its scope and a port.
+/// The length of an IPv6 address with scope and port.
 const PEER_BYTES_MAX: usize = 64;
-/// Bytes of values that one write may keep. They are read for the plugins, and apply refuses more too.
+/// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this limit too.
 const KEPT_BYTES_MAX: usize = 32 << 20;
-/// Operations of one write that plugins are asked about. A nested transaction may have a hundred thousand.
+/// Operations of one write that plugins may be called for. A nested transaction may have a hundred thousand.
 const ASKED_OPERATIONS_MAX: usize = 8_192;
-/// How long to wait for a plugin before looking again, should its being ready not have been told.
+/// How often a waiting write polls for a plugin, in case the readiness notification was missed.
 const READY_LOOK: Duration = Duration::from_millis(500);
 
 /// How many requests may wait for a slow policy. Each is held in memory.
 const SLOW_WAITING_MAX: usize = 1_024;
 
-/// Where requests are judged that may take long: beside the shards, a few at a time.
+/// The thread pool for admission checks that would block an I/O worker.
 pub struct SlowLane {
     lane: Lane,
     threads: usize,
-    /// The requests that are judged there, or wait for it.
+    /// Requests that run or are queued in the pool.
     judged: Arc<AtomicUsize>,
 }
 
-/// A request in the slow lane, until it is judged or given up.
+/// Counts a request in the pool until its check ends or is canceled.
 struct InLane(Arc<AtomicUsize>);
 
 impl Drop for InLane {
@@ -62,20 +62,20 @@ impl Drop for InLane {
 }
 
 impl SlowLane {
-    /// `threads`: how many requests are judged at the same time. Plugins in shadow may keep as many threads busy.
+    /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
     pub fn start(threads: usize) -> std::io::Result<SlowLane> {
         let lane = Lane::start("judge", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
         Ok(SlowLane { lane, threads, judged: Arc::default() })
     }
 
-    /// Counts a request. Returns whether a thread is free for it, too.
+    /// Counts a request, and returns whether a thread is free for it.
     fn enter(&self) -> (InLane, bool) {
         let before = self.judged.fetch_add(1, Ordering::Relaxed);
         (InLane(Arc::clone(&self.judged)), before < self.threads)
     }
 }
 
-/// Proposes a write after the policies allowed it. Asks them again if they changed meanwhile.
+/// Proposes a write that the policies allow. Repeats the check if they change meanwhile.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write) -> Answer {
     let mut patience = Patience::new(node);
     loop {
@@ -94,16 +94,16 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
     }
 }
 
-/// The number of the policies that this member knows, and that of the users with their roles.
+/// This member's policy epoch and auth revision.
 fn known(node: &Node) -> (u64, u64) {
     (node.plugins.epoch().get(), node.users.auth.see().revision())
 }
 
-/// Space, shape and size, then permission, then limits on prefixes, then policies, then the log.
+/// Checks space, shape and size, then permission, then prefix limits, then policies. Then proposes.
 async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &Write, patience: &Patience) -> Answer {
     let checked = node.gate.check(write.clone());
     if let Err(Refusal::NoSpace | Refusal::DiskFull) = checked {
-        // Nobody raises an alarm by a write that is not permitted.
+        // An unauthorized write must not raise an alarm.
         users::permit_write(node, caller, write).await?;
     }
     let checked = full_disk::unless_full(node, checked).await?;
@@ -118,7 +118,7 @@ async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &Write, pat
     let admitted = admitted.by(permit.author);
     let _timed = Timed(Instant::now());
     let Some(room) = room else { return node.consensus.propose(admitted).await };
-    // The write goes on without its client, and keeps its room until its end.
+    // The write continues if its client cancels, and holds its permit to the end.
     let consensus = node.consensus.clone();
     let proposed = tokio::spawn(async move {
         let answer = consensus.propose(admitted).await;
@@ -128,17 +128,17 @@ async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &Write, pat
     proposed.await.map_err(|_| Refusal::Stopped)?
 }
 
-/// How long and how often one write is judged.
+/// Deadline and retry count for one write's admission checks.
 struct Patience {
     give_up: Instant,
-    /// Whether the request has waited for plugins that are being prepared, and does so no longer.
+    /// Whether the wait for plugins that are being prepared has timed out.
     has_waited: bool,
-    /// Whether this member knows the newest policies and keys.
+    /// Whether a read barrier has confirmed this member's policies and keys.
     is_newest: bool,
     judgements: usize,
-    /// The refusal for the client after the last judgement.
+    /// The refusal to return when the attempts are used up.
     stale: Refusal,
-    /// For those who record what plugins are asked.
+    /// Collects the plugin input for open recordings.
     note: Option<Arc<Note>>,
 }
 
@@ -153,13 +153,13 @@ impl Patience {
         self.note.as_ref().map(Arc::downgrade)
     }
 
-    /// Returns when a write that was refused is to be judged again. `before` is what was [`known`] before the policies were asked.
+    /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`known`] before the last check.
     ///
     /// # Errors
-    /// The refusal, where judging again would not change it, or was done often enough.
+    /// The refusal, if it is final or the attempts are used up.
     async fn after(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<(), Refusal> {
         match refusal {
-            // What denied it may have changed already, for all that this member knows.
+            // The denial may be based on stale local state.
             Refusal::Denied(denial) if !self.is_newest => {
                 node.consensus.read_barrier().await?;
                 if !denial.has_read && known(node) == before {
@@ -172,7 +172,7 @@ impl Patience {
                     ready(node).await?;
                 } else {
                     self.has_waited = true;
-                    // For the plugins that are ready.
+                    // The plugins that are ready get a fresh deadline.
                     self.give_up = Instant::now() + node.patience;
                 }
                 return Ok(());
@@ -196,7 +196,7 @@ impl Patience {
     }
 }
 
-/// How long a write took to be agreed on. One that its client waits for no longer counts as well.
+/// Records a write's commit latency on drop, so canceled writes count too.
 struct Timed(Instant);
 
 impl Drop for Timed {
@@ -205,7 +205,7 @@ impl Drop for Timed {
     }
 }
 
-/// Asks the policies in force, on the shard unless they may take long.
+/// Calls the active admission plugins: on the I/O worker, or in the pool if they may be slow.
 async fn judge(
     node: &Arc<Node>,
     caller: &Arc<Caller>,
@@ -218,7 +218,7 @@ async fn judge(
     }
 }
 
-/// Asks the policies in force on the shard.
+/// Calls the active admission plugins on the I/O worker.
 fn judge_here(
     node: &Node,
     caller: &Caller,
@@ -230,8 +230,8 @@ fn judge_here(
     Judge { node, caller, write, has_waited, note, tell: &|_| () }.ask(place)
 }
 
-/// Asks policies that may take long on a thread that serves nobody. The request goes on as soon as the enforced ones have
-/// answered. Those in shadow are asked after that, or skipped if all threads are busy.
+/// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins in
+/// shadow mode are called afterwards, or skipped if all threads are busy.
 async fn judge_slowly(
     node: &Arc<Node>,
     caller: &Arc<Caller>,
@@ -252,7 +252,7 @@ async fn judge_slowly(
         let (node, caller, write) = (Arc::clone(node), Arc::clone(caller), write.clone());
         let (has_waited, note) = (patience.has_waited, patience.note());
         move || {
-            // Held to the end, even if nobody waits for it.
+            // Held to the end, even after the request has continued.
             let _in_lane = in_lane;
             let verdict = Cell::new(Some(verdict));
             let tell = |judged: &Result<ReadSet, Refusal>| {
@@ -276,15 +276,15 @@ async fn judge_slowly(
     Ok(Judgement { read_set, ..judgement })
 }
 
-/// A write, for the plugins in force.
+/// One admission check of a write.
 struct Judge<'a> {
     node: &'a Node,
     caller: &'a Caller,
     write: &'a Write,
     has_waited: bool,
-    /// Only the request itself keeps the note, which recorders get at its end. So they do not wait for plugins in shadow.
+    /// Weak, because recorders get the note when the request drops it. They must not wait for plugins in shadow mode.
     note: Option<Weak<Note>>,
-    /// Gets the verdict before plugins in shadow are asked, which may take long.
+    /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
     tell: &'a dyn Fn(&Result<ReadSet, Refusal>),
 }
 
@@ -297,7 +297,7 @@ impl Judge<'_> {
         Ok(judgement)
     }
 
-    /// Has the write judged, and returns the keys that this rests on.
+    /// Runs the check, and returns the keys that the verdict depends on.
     fn read_set(&self, place: Place) -> Result<ReadSet, Refusal> {
         match self.write {
             Write::Put(put) => {
@@ -326,7 +326,7 @@ impl Judge<'_> {
         };
         let newest = |put: &PutRequest| {
             let query = RangeQuery { key: put.key.clone(), ..RangeQuery::default() };
-            // Of the others the lease alone stays in memory.
+            // Without `ignore_value`, only the lease stays in memory.
             let mut unbounded = Meter::UNBOUNDED;
             let meter = if put.ignore_value || !is_beside { &mut meter } else { &mut unbounded };
             let found = self.node.store.get().range_within(&query, meter).map_err(|error| match error {
@@ -358,7 +358,7 @@ impl Judge<'_> {
         if table.as_ref().is_some_and(|table| table.takes_too_long(ops, place)) {
             return Err(Refusal::SlowPolicy);
         }
-        // Room for the longest, or it would grow while it is written.
+        // Preallocated for the longest address.
         let mut peer = String::with_capacity(PEER_BYTES_MAX);
         write!(peer, "{}", caller.peer).expect("a string takes what is written to it");
         let roles: Vec<&str> = caller.roles.iter().map(String::as_str).collect();
@@ -392,7 +392,7 @@ impl Judge<'_> {
     }
 }
 
-/// Waits for news of plugins.
+/// Waits until the plugins change, at most for [`READY_LOOK`].
 async fn ready(node: &Node) -> Result<(), Refusal> {
     let mut changes = node.plugins_changed.clone();
     changes.mark_unchanged();

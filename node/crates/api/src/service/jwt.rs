@@ -1,9 +1,9 @@
-//! Signed tokens: JSON that says who somebody is, and a signature that members and others can check (RFC 7519).
+//! JSON Web Tokens (RFC 7519): issuing and verifying.
 //!
-//! Tokens are those of etcd: the claims `username`, `revision` and `exp`. The auth revision stands in the token, so every change
-//! of users and roles ends all tokens, and clients log in again. A member with a public key alone takes tokens and gives none.
+//! The claims are etcd's: `username`, `revision` and `exp`. A token holds the auth revision, so any change to users or roles
+//! invalidates all tokens, and clients log in again. A member with only a public key verifies tokens but issues none.
 //!
-//! Signing and checking take up to some milliseconds. Tokens that were found good are remembered.
+//! Signing and verifying take up to some milliseconds, so verified tokens are cached.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -18,21 +18,21 @@ use rsa::{pkcs1v15, pss};
 use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
 
-/// Tokens that are remembered. Each was signed, so its size is no stranger's choice.
+/// Capacity of the cache. Only tokens with a valid signature enter it, so an attacker cannot choose their size.
 const REMEMBERED_MAX: usize = 4_096;
-/// A message to try both keys of a pair on.
+/// Signed and verified at startup, to check that the two keys match.
 const SAMPLE: &[u8] = b"kuorum";
 
 type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// The two halves of a signature method. Without a private key there is no `sign`.
+/// The signing and verifying functions. `sign` needs a private key.
 struct Keys {
     sign: Option<Sign>,
     verify: Verify,
 }
 
-/// Gives and takes signed tokens.
+/// Issues and verifies JWTs.
 pub struct Jwt {
     method: String,
     keys: Keys,
@@ -58,7 +58,7 @@ struct Issued<'a> {
 /// The claims that a member reads. Numbers may be floats, as for etcd.
 #[derive(Clone, Deserialize)]
 struct Claims {
-    /// Seconds since 1970. Others may give tokens that never end.
+    /// Unix seconds. Other issuers may omit the expiry.
     #[serde(default, deserialize_with = "number")]
     exp: Option<f64>,
     #[serde(default, deserialize_with = "number")]
@@ -67,14 +67,14 @@ struct Claims {
     username: String,
 }
 
-/// Reads a claim that is there. It may be missing, but `null` is no time.
+/// Deserializes a time claim. It may be absent, but not `null`.
 fn number<'de, D: serde::Deserializer<'de>>(claim: D) -> Result<Option<f64>, D::Error> {
     f64::deserialize(claim).map(Some)
 }
 
 impl Jwt {
     /// # Errors
-    /// What is wrong with the method or a key.
+    /// When the method is unknown or a key does not fit it.
     pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>, ttl_seconds: u64) -> Result<Jwt, String> {
         let keys = keys_of(method, private, public)?;
         if let Some(sign) = &keys.sign
@@ -85,7 +85,7 @@ impl Jwt {
         Ok(Jwt { method: method.to_owned(), keys, ttl_seconds, good: Cache::new(REMEMBERED_MAX) })
     }
 
-    /// Gives a user a token.
+    /// Issues a token.
     pub fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, Refused> {
         let sign = self.keys.sign.as_ref().ok_or(Refused::CannotSign)?;
         let exp = now_unix_s.saturating_add(self.ttl_seconds);
@@ -98,12 +98,12 @@ impl Jwt {
         Ok(token)
     }
 
-    /// Whether a token was found good before.
+    /// Whether a token is in the cache of verified tokens.
     pub(crate) fn remembers(&self, token: &str) -> bool {
         self.good.get(token).is_some()
     }
 
-    /// Returns the author that a token names. `None` if it is forged or does not count at this time.
+    /// Returns the token's user and auth revision. `None` if it is forged, expired or not yet valid.
     pub(crate) fn author_of(&self, token: &str, now_unix_s: u64) -> Option<Author> {
         let claims = match self.good.get(token) {
             Some(claims) => claims,
@@ -125,7 +125,7 @@ impl Jwt {
     fn verify(&self, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
-        // A token must not choose how it is checked.
+        // A token must not choose its own algorithm.
         if decode::<Header>(header)?.alg != self.method {
             return None;
         }
@@ -145,7 +145,7 @@ fn decode<T: for<'a> Deserialize<'a>>(part: &str) -> Option<T> {
     serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-/// The keys of an elliptic curve, whose crates have the same names for different types.
+/// Reads ECDSA keys. A macro, because each curve's crate has its own types under the same names.
 macro_rules! curve {
     ($curve:ident, $kind:ident, $private:expr, $public:expr) => {{
         let private = private_key($private, |key| match key {
@@ -158,7 +158,7 @@ macro_rules! curve {
     }};
 }
 
-/// Reads the keys that a method needs, by the names of RFC 7518.
+/// Reads the keys for an algorithm, named as in RFC 7518.
 fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Keys, String> {
     match method {
         "HS256" => secret::<Hmac<Sha256>>(private),
@@ -223,7 +223,7 @@ where
     pair(private.map(pss::SigningKey::<D>::from), public.map(pss::VerifyingKey::<D>::new_with_auto_salt_len))
 }
 
-/// One key for both halves. The secret is the file's bytes as they are, with any BOM and newline, as in etcd.
+/// HMAC signs and verifies with one secret. As in etcd, that is the file's exact bytes, with any BOM and newline.
 fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<Keys, String> {
     let key = key.filter(|key| !key.is_empty()).ok_or("priv-key names no file with a secret")?;
     let signing = <M as hmac::KeyInit>::new_from_slice(key).map_err(|error| error.to_string())?;

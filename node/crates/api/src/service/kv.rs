@@ -1,4 +1,4 @@
-//! The KV service: reads from the store, writes through the log.
+//! The KV service: reads from the store, writes through Raft.
 
 use std::sync::Arc;
 
@@ -143,9 +143,9 @@ impl Read for ReadOnly {
     }
 }
 
-/// Answers a write that is done, with what it asks to be shown. That is read here and not where writes are carried out.
+/// Builds the response to an applied write. Previous values and ranges in it are read here, not on the apply thread.
 async fn shown(node: Arc<Node>, caller: &Arc<Caller>, answer: Answer) -> Result<Encoded, Refusal> {
-    // What can't be told for want of room must not be taken for a write that was refused.
+    // The write is applied. A response that exceeds the budget becomes a timeout, which clients do not take for a rejection.
     let unread = match answer? {
         Reply::Unread(unread) => unread,
         whole => {
@@ -162,7 +162,7 @@ async fn shown(node: Arc<Node>, caller: &Arc<Caller>, answer: Answer) -> Result<
     }
 }
 
-/// The read that a write asks for beside.
+/// The reads that a write's response needs.
 struct Shown {
     node: Arc<Node>,
     unread: Box<Unread>,
@@ -170,7 +170,7 @@ struct Shown {
 
 impl Read for Shown {
     type Found = Result<Encoded, Refusal>;
-    /// A write has to be answered soon, and the next one waits for nobody.
+    /// Lower than for ranges: a write must be answered soon, and later writes do not wait for this read.
     const FOUND_BYTES_MAX: usize = 256 << 20;
 
     fn read(&self, _: &Store, meter: &mut Meter) -> Result<Result<Encoded, Refusal>, ReadError> {
@@ -209,7 +209,7 @@ pub async fn compact(
     let command = node.gate.compact(request)?;
     let compacted = node.consensus.propose(command).await;
     if physical.is_some() && matches!(compacted, Err(Refusal::Compacted)) {
-        // Somebody else has asked for it. What the client waits for is the room on the disk.
+        // Another client has compacted already. This one still waits until the disk space is freed.
         node.upkeep.compaction_done(node.store.get().compacted()).await?;
     }
     let mut response = match compacted? {

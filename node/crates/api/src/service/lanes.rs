@@ -1,7 +1,7 @@
-//! Threads beside the shards, for work that takes longer than others on a shard should wait.
+//! Thread pools for work that would block an I/O worker for too long.
 //!
-//! Clients take turns: however much one of them asks for, another's next piece of work waits for one of each other client at
-//! most. Where too much waits, whoever asks for the most is refused. What is waited for no more is not begun.
+//! Each pool serves clients round-robin, so a client's next job waits for at most one job of each other client. When the queue
+//! is full, the client with the most jobs is refused. A canceled job is not started.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -15,35 +15,35 @@ use tokio::sync::oneshot;
 
 use super::caller::Caller;
 
-/// Stands for the client where work is done for another member, which does not say whom it asks for.
+/// The client address for jobs of peers, which do not name a client.
 pub(super) const FOR_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-/// Pieces of work that may wait in one lane. Each is a request that its client waits for.
+/// Jobs that may be queued in one pool. Each is a request that its client waits for.
 const WAITING_MAX: usize = 65_536;
 
-/// The lanes, by how long work there may take.
+/// The thread pools, by the duration of their jobs.
 pub struct Lanes {
     /// Tens of milliseconds: reads of up to some megabytes.
     pub(crate) medium: Lane,
     /// Seconds: reads of any size.
     pub long: Lane,
-    /// The whole store is looked at. One at a time, so that its blocks leave room for others in the engine's cache.
+    /// Scans of the whole store. One at a time, so that they do not flood the block cache.
     pub(super) hashes: Lane,
-    /// Passwords are hashed and compared, which takes tens of milliseconds of a core each.
+    /// bcrypt, which takes tens of milliseconds of CPU per password.
     passwords: Lane,
-    /// The passwords of clients that ask for it again and again. Others don't wait for them.
+    /// bcrypt for connections that log in too often, so that they do not delay others.
     more_passwords: Lane,
 }
 
-/// How nice the threads of medium work are to those that clients with little work wait for.
+/// The nice value for medium jobs, which gives priority to the threads that serve small requests.
 const MEDIUM_NICENESS: i32 = 2;
-/// How nice the threads of long work are to all others, as the engine's are. On a busy machine they get a third of the time.
+/// The nice value for long jobs, the same as for the storage engine. On a busy machine they get a third of the time.
 const LONG_NICENESS: i32 = 5;
-/// How nice the threads are that have the passwords of busy clients.
+/// The nice value for the passwords of connections that log in too often.
 const FLOOD_NICENESS: i32 = 15;
 
 impl Lanes {
     /// # Errors
-    /// When the system gives no thread.
+    /// When the OS cannot start a thread.
     pub fn start(cores: u16) -> io::Result<Lanes> {
         let cores = usize::from(cores);
         Ok(Lanes {
@@ -55,7 +55,7 @@ impl Lanes {
         })
     }
 
-    /// The lane for a password of this client.
+    /// Chooses the pool for a password of this client.
     pub(super) fn passwords(&self, caller: &Caller) -> &Lane {
         if caller.logs_in_often() { &self.more_passwords } else { &self.passwords }
     }
@@ -63,13 +63,13 @@ impl Lanes {
 
 type Work = Box<dyn FnOnce() + Send>;
 
-/// Some threads and what waits for them. Cheap to clone.
+/// A thread pool with a fair queue. Cheap to clone.
 #[derive(Clone)]
 pub struct Lane(Arc<Queue>);
 
 #[derive(Default)]
 struct Queue {
-    // A lock: shards put work in, threads take it out. Held for map operations only.
+    // A lock: I/O workers push jobs, and pool threads pop them. Held for map operations only.
     waiting: Mutex<Waiting>,
     added: Condvar,
 }
@@ -77,10 +77,10 @@ struct Queue {
 struct Waiting {
     count: usize,
     count_max: usize,
-    /// Clients with work, in the order of their turns.
+    /// Clients with queued jobs, in round-robin order.
     turns: VecDeque<SocketAddr>,
     of: HashMap<SocketAddr, VecDeque<Work>>,
-    /// The same clients, each behind the number of its pieces of work.
+    /// The same clients, sorted by their number of jobs.
     by_count: BTreeSet<(usize, SocketAddr)>,
 }
 
@@ -92,7 +92,7 @@ impl Default for Waiting {
 }
 
 impl Lane {
-    /// The same lane, where less may wait.
+    /// Lowers the capacity of the queue.
     pub(super) fn of_at_most(self, waiting_max: usize) -> Lane {
         self.0.waiting.lock().count_max = waiting_max;
         self
@@ -114,10 +114,10 @@ impl Lane {
         Ok(Lane(queue))
     }
 
-    /// Does a client's work when it is the client's turn.
+    /// Queues a client's job and awaits its result.
     ///
     /// # Errors
-    /// `TooManyRequests` when too much waits, and more of this client than of others.
+    /// `TooManyRequests` when the queue is full and this client has the most jobs in it.
     pub async fn run<T: Send + 'static>(
         &self,
         client: SocketAddr,
@@ -131,7 +131,7 @@ impl Lane {
             }
         };
         let given_up = self.0.waiting.lock().push(client, Box::new(work));
-        // Tells whoever waits for it, without the lock.
+        // Dropping a job wakes its caller, so it is done outside the lock.
         drop(given_up);
         self.0.added.notify_one();
         result.await.map_err(|_| Refusal::TooManyRequests)
@@ -146,14 +146,14 @@ impl Queue {
                 return work;
             }
             self.added.wait(&mut waiting);
-            // Others had their turn meanwhile.
+            // Other threads ran while this one slept.
             rest::begin_yielding();
         }
     }
 }
 
 impl Waiting {
-    /// Adds work. Returns what finds no place any more: the newest work of the client that has the most.
+    /// Queues a job. If the queue overflows, evicts and returns the newest job of the client that has the most.
     fn push(&mut self, client: SocketAddr, work: Work) -> Option<Work> {
         let of_client = self.of.entry(client).or_default();
         if of_client.is_empty() {
@@ -165,8 +165,8 @@ impl Waiting {
         if self.count <= self.count_max {
             return None;
         }
-        // Of clients with as many, the one that asks now is refused. So nobody loses all to another.
-        let (most, greediest) = *self.by_count.last().expect("very much waits");
+        // On a tie the new job is refused, so that no client loses its last job to another.
+        let (most, greediest) = *self.by_count.last().expect("the queue is full");
         let given_up = self.take(if most == count { client } else { greediest }, VecDeque::pop_back);
         if count == 1 && most == 1 {
             self.turns.pop_back();
@@ -183,7 +183,7 @@ impl Waiting {
         work
     }
 
-    /// Takes a piece of a client's work.
+    /// Removes one of a client's jobs.
     fn take(&mut self, client: SocketAddr, from: fn(&mut VecDeque<Work>) -> Option<Work>) -> Option<Work> {
         let of_client = self.of.get_mut(&client)?;
         let work = from(of_client);

@@ -1,8 +1,8 @@
-//! Large writes wait for each other, so that they take the log from nobody.
+//! Backpressure for large writes, so that they do not starve small ones.
 //!
-//! The raft thread refuses proposals while too much is not committed yet. Some dozens of clients that each write a large
-//! value are enough for that, and everybody's writes would be refused with theirs. So each member has only some of them
-//! under way. Small writes don't wait: all that may be in the log's queue take less than it holds.
+//! The raft thread refuses all proposals while too many bytes are uncommitted. A few dozen clients with large values are enough
+//! for that. So a semaphore limits the bytes of large writes that each member has in flight. Small writes bypass it: even a
+//! full proposal queue of them stays below the raft thread's limit.
 
 use std::sync::Arc;
 
@@ -12,16 +12,16 @@ use tokio::time::{Instant, timeout_at};
 
 use super::caller::{Caller, Share};
 
-/// Writes of fewer bytes don't wait.
+/// Smaller writes need no permit.
 const LARGE_BYTES: usize = 4 << 10;
-/// Bytes of large writes under way from this member. The disk is busy with less, and seven members together stay below what
-/// the leader takes.
+/// Bytes of large writes that this member has in flight. Fewer saturate the disk, and seven members together stay below the
+/// leader's limit.
 const UNDER_WAY_BYTES_MAX: u32 = 9 << 20;
-/// Bytes of large writes that wait or are under way. Further ones are refused.
+/// Bytes of large writes that are queued or in flight. Further ones are refused.
 const HELD_BYTES_MAX: u32 = 256 << 20;
-/// The most that one of them counts for. So there is always room for some, however long requests may be.
+/// The most that one write counts for, so that several fit whatever the request size limit is.
 const HELD_BYTES_EACH: u32 = HELD_BYTES_MAX / 4;
-/// One client may have this much, and more as long as half of all is free. So there is always room for others.
+/// One client's share. It may exceed this only while half of the total is free, which leaves capacity for others.
 const OF_CLIENT_BYTES_MAX: usize = (HELD_BYTES_MAX / 8) as usize;
 
 pub struct LargeWrites {
@@ -29,7 +29,7 @@ pub struct LargeWrites {
     held: Arc<Semaphore>,
 }
 
-/// The room of one write, which it has until it is answered.
+/// The permits of one write, held until it is answered.
 pub(super) struct Room {
     _under_way: OwnedSemaphorePermit,
     _held: OwnedSemaphorePermit,
@@ -44,10 +44,10 @@ impl LargeWrites {
         }
     }
 
-    /// Waits until a write of so many bytes may be proposed, in the order of the calls. A small one may at once.
+    /// Acquires the permits to propose a write, in FIFO order. Returns `None` at once for a small write.
     ///
     /// # Errors
-    /// `TooManyRequests` when very much waits already, `Timeout` when the write's turn has not come at `give_up`.
+    /// `TooManyRequests` when too many bytes are queued, `Timeout` at `give_up`.
     pub(super) async fn room(&self, caller: &Caller, bytes: usize, give_up: Instant) -> Result<Option<Room>, Refusal> {
         if bytes < LARGE_BYTES {
             return Ok(None);
@@ -81,7 +81,7 @@ mod tests {
         let first = room(UNDER_WAY_BYTES_MAX as usize - LARGE_BYTES).await.unwrap();
         let mut huge = room(usize::MAX);
         assert!((&mut huge).now_or_never().is_none());
-        // There would be room for this one, but it came later.
+        // This one would fit, but the semaphore is FIFO.
         let mut large = room(LARGE_BYTES);
         assert!((&mut large).now_or_never().is_none());
         assert!(room(LARGE_BYTES - 1).now_or_never().unwrap().unwrap().is_none());

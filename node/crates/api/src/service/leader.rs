@@ -1,12 +1,11 @@
-//! What only the leader knows: how long a lease has to live, and how far a learner has come. Any member may be asked;
-//! another than the leader passes the question on and the answer back. The other way round the leader asks a member how it
-//! is off, or to defragment (see [`super::errands`]).
+//! Request-response RPCs between members. Followers forward to the leader what only it can do: lease renewals, remaining TTLs
+//! and learner promotion. The leader asks members for their space usage, or to defragment (see [`super::errands`]).
 //!
-//! Questions and answers are frames between members (see [`kuorum_raft::transport`]):
+//! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
 //! ```text
-//! question  number u64, what u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment), the request in protobuf
-//! answer    number u64, outcome u8 (0 answered, else why not), the response in protobuf
+//! request   number u64, method u8 (0 renew leases, 1 time to live, 2 promote, 3 space, 4 defragment), the request in protobuf
+//! response  number u64, outcome u8 (0 success, else an error code), the response in protobuf
 //! ```
 
 use std::collections::HashMap;
@@ -24,17 +23,17 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{Node, cluster, errands, lease};
 
-/// Questions of this member that may wait for an answer.
+/// Outgoing requests that may await a response.
 const ASKED_MAX: usize = 16_384;
-/// Questions of other members that may wait to be looked at.
+/// Incoming requests that may be queued.
 const UNANSWERED_MAX: usize = 4_096;
-/// Pause before a question is put again, to another leader or to none yet.
+/// Pause before a retry, while the leader changes or there is none.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often whoever waits for the leader's answer looks whether it still leads.
+/// How often a forwarded request checks that its target is still the leader.
 const LEADER_LOOK: Duration = Duration::from_millis(500);
 const HEAD_BYTES: usize = 8 + 1;
 
-/// The question.
+/// The RPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum What {
     Renew,
@@ -46,7 +45,7 @@ pub(super) enum What {
 
 const QUESTIONS: [What; 5] = [What::Renew, What::TimeToLive, What::Promote, What::Space, What::Defragment];
 
-/// A question of another member.
+/// An incoming request.
 pub(super) struct Question {
     from: MemberId,
     number: u64,
@@ -60,15 +59,15 @@ struct Asked {
     waiting: HashMap<u64, (MemberId, oneshot::Sender<Result<Bytes, Refusal>>)>,
 }
 
-/// The questions under way, in both directions. Cheap to clone.
+/// The peer RPCs in flight, in both directions. Cheap to clone.
 #[derive(Clone)]
 pub struct Questions(Arc<Inner>);
 
 struct Inner {
-    // A lock, since every shard asks and connections bring the answers; held for map operations.
+    // A lock: all I/O workers send requests, and peer connections deliver responses. Held for map operations only.
     asked: Mutex<Asked>,
     unanswered: mpsc::Sender<Question>,
-    /// Until a shard takes it.
+    /// `None` once an I/O worker has taken it.
     to_answer: Mutex<Option<mpsc::Receiver<Question>>>,
 }
 
@@ -76,12 +75,12 @@ impl Questions {
     pub fn new() -> Questions {
         let (unanswered, to_answer) = mpsc::channel(UNANSWERED_MAX);
         let to_answer = Mutex::new(Some(to_answer));
-        // Unlike those of the process before: an answer to one of its questions may still be on the way.
+        // Random, because a response to the previous process may still be in flight.
         let asked = Mutex::new(Asked { last_number: rand::random(), ..Asked::default() });
         Questions(Arc::new(Inner { asked, unanswered, to_answer }))
     }
 
-    /// Answers other members' questions until the node ends. For one shard to run.
+    /// Serves incoming requests until the node stops. Runs on one I/O worker.
     pub(crate) async fn answer_all(self, node: Arc<Node>) {
         let Some(mut to_answer) = self.0.to_answer.lock().take() else { return };
         while let Some(question) = to_answer.recv().await {
@@ -89,7 +88,7 @@ impl Questions {
         }
     }
 
-    /// Asks a member and waits for its answer.
+    /// Sends a request to a member and awaits its response.
     pub(super) async fn ask(
         &self,
         peers: &Peers,
@@ -108,7 +107,7 @@ impl Questions {
             asked.waiting.insert(number, (member, sender));
             number
         };
-        // Whatever ends the wait, the answer is then no longer waited for.
+        // Removes the pending entry however the wait ends.
         let _forgets = Forgets { questions: self, number };
         let sent = peers.send(member, Stream::Requests, true, Kind::Ask, |out| {
             out.put_u64_le(number);
@@ -136,27 +135,27 @@ impl Drop for Forgets<'_> {
 impl inlet::Questions for Questions {
     fn take(&self, from: MemberId, kind: Kind, mut payload: &[u8]) -> Result<(), String> {
         if payload.len() < HEAD_BYTES {
-            return Err("a question or an answer cut short".to_owned());
+            return Err("a truncated peer RPC".to_owned());
         }
         let (number, code) = (payload.get_u64_le(), payload.get_u8());
         let rest = Bytes::copy_from_slice(payload);
         if kind == Kind::Answer {
             let answer = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
             if let Some((_, waits)) = self.0.asked.lock().waiting.remove(&number) {
-                // The caller gave up at this very moment.
+                // The caller may have just canceled.
                 waits.send(answer).ok();
             }
             return Ok(());
         }
         let what = QUESTIONS.into_iter().find(|what| *what as u8 == code);
-        let what = what.ok_or_else(|| format!("a question of unknown kind {code}"))?;
-        // Full: the one who asks runs out of time, as under any overload.
+        let what = what.ok_or_else(|| format!("a peer RPC with the unknown method {code}"))?;
+        // If the queue is full, the sender times out, as under any overload.
         self.0.unanswered.try_send(Question { from, number, what, request: rest }).ok();
         Ok(())
     }
 
     fn lost(&self, member: MemberId) {
-        // Dropping the senders tells those who wait to ask again.
+        // Dropping the senders makes the waiting callers retry.
         self.0.asked.lock().waiting.retain(|_, (asked, _)| *asked != member);
     }
 }
@@ -179,12 +178,12 @@ async fn answer(node: Arc<Node>, question: Question) {
         out.put_u8(code);
         out.extend_from_slice(&bytes);
     });
-    // In vain: the one who asked has given up too.
+    // After this timeout the requester has given up too.
     tokio::time::timeout(node.patience, deliver).await.ok();
 }
 
-/// Sends an answer, as soon as there is a connection: a member may ask before it can be reached, as when it has just
-/// started. An answer that is lost with the connection is noticed by the one who asked, who asks again.
+/// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the
+/// response is lost with the connection, the requester notices and retries.
 async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
     while !peers.send(to, Stream::Requests, true, Kind::Answer, &write) {
         tokio::time::sleep(PAUSE).await;
@@ -200,7 +199,7 @@ async fn decoded<Q: Message + Default, A: Message>(
     here(node, &request).await.map(|response| response.encode_to_vec())
 }
 
-/// The refusals that mean something to whoever asked, each with its code on the wire. Any other is told as a timeout.
+/// The refusals that the requester can act on, with their wire codes. Any other is sent as a timeout.
 const CODES: [(Refusal, u8); 11] = [
     (Refusal::NotLeader, 1),
     (Refusal::NoLeader, 2),
@@ -215,7 +214,7 @@ const CODES: [(Refusal, u8); 11] = [
     (Refusal::LearnerNotPrepared, 12),
 ];
 const TIMED_OUT: u8 = 5;
-/// Its reason is in the log of the member that was asked.
+/// An internal error. The serving member logs the reason.
 const FAILED: u8 = 13;
 
 fn code_of(refusal: &Refusal) -> u8 {
@@ -227,7 +226,7 @@ fn code_of(refusal: &Refusal) -> u8 {
 
 fn refusal_of(code: u8) -> Refusal {
     match CODES.iter().find(|(_, known)| *known == code) {
-        // A leader that stops is soon followed by another.
+        // A stopping leader soon has a successor, so the caller retries.
         Some((Refusal::Stopped, _)) => Refusal::NotLeader,
         Some((refusal, _)) => refusal.clone(),
         None if code == FAILED => {
@@ -237,11 +236,11 @@ fn refusal_of(code: u8) -> Refusal {
     }
 }
 
-/// Has the leader do what only it can: `here` if that is this member, else by asking. Goes on asking while the leader
-/// changes; both kinds of question may be answered twice without harm.
+/// Runs a request on the leader: through `here` if this member leads, else by RPC. Retries across leader changes, since these
+/// requests are safe to repeat.
 ///
 /// # Errors
-/// `NoLeader` or `Timeout` after as long as any request may take, and what the leader says.
+/// `NoLeader` or `Timeout` after the request timeout, and the leader's refusals.
 pub(super) async fn ask<Q: Message, A: Message + Default>(
     node: &Node,
     what: What,
@@ -262,7 +261,7 @@ pub(super) async fn ask<Q: Message, A: Message + Default>(
                     };
                     let answer = tokio::select! {
                         answer = node.questions.ask(&node.peers, leader, what, request) => answer,
-                        // The machine of the old one may have lost power, which its connections tell much later.
+                        // The old leader may have lost power, which its connections detect much later.
                         () = replaced => Err(Refusal::NotLeader),
                     };
                     answer.and_then(|bytes| A::decode(bytes).map_err(|error| Refusal::Internal(error.to_string())))
@@ -290,7 +289,7 @@ mod tests {
 
     use super::*;
 
-    /// Hands on questions and answers alone.
+    /// Passes on only RPC frames.
     struct Inlet(Questions);
 
     impl transport::Inlet for Inlet {
@@ -315,7 +314,7 @@ mod tests {
         }
     }
 
-    /// A member that calls the others, and its listener, on which it answers nobody yet.
+    /// A member that dials its peers, but does not accept connections yet.
     fn member(id: u64, listener: &TcpListener, members: &Members) -> (Questions, Peers) {
         let questions = Questions::new();
         let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(id) };
@@ -358,7 +357,7 @@ mod tests {
             loop {
                 let question = kuorum_proto::etcdserverpb::LeaseTimeToLiveRequest { id: 7, keys: false };
                 match questions.ask(&peers, MemberId(2), What::TimeToLive, &question).await {
-                    // Its own way to the leader is not there yet.
+                    // Its connection to the leader is not up yet.
                     Err(Refusal::NotLeader) => tokio::time::sleep(PAUSE).await,
                     answer => break answer.unwrap(),
                 }

@@ -1,4 +1,4 @@
-//! The Lease service. Grants and revocations go through the log; renewals and remaining time are the leader's to know.
+//! The Lease service. Grants and revocations go through Raft. The leader alone serves renewals and remaining TTLs.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub async fn grant(
 ) -> Result<LeaseGrantResponse, Refusal> {
     let asked_id = grant.id;
     while grant.id == 0 {
-        // A positive number, as etcd chooses; every member then uses the same.
+        // A positive id, as in etcd. It is chosen before the proposal, so all members agree.
         grant.id = rand::random::<i64>() & i64::MAX;
     }
     match judged::propose(&node, &caller, Write::LeaseGrant { grant, asked_id }).await? {
@@ -63,12 +63,12 @@ pub async fn revoke(
     }
 }
 
-/// The TTL that members tell each other for a lease that has run out. Its holder may not go on, and hears that it is gone
-/// only once its keys are: whoever is told so could not register again before.
+/// The TTL that peers report for a lease that has expired but is not revoked yet. The client is told only after the keys are
+/// deleted, because it could not create them again before that.
 pub(crate) const RAN_OUT: i64 = -1;
 
-/// Renews leases, all behind one confirmation that the leader leads. Returns the TTL of each, in order: 0 for one that does
-/// not exist, [`RAN_OUT`] for one that is to be asked about again. Stops before one that the caller may not renew.
+/// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`RAN_OUT`] for one to retry.
+/// Stops before the first lease that the caller may not renew.
 ///
 /// # Errors
 /// Also when the caller may not renew the first.
@@ -98,7 +98,7 @@ pub(super) async fn keep_alive_here(node: &Node, request: &RenewRequest) -> Resu
             metrics::get().lease.renewed.increment(renewed as u64);
             return Ok(RenewResponse { ttls: renewals.into_iter().map(|renewal| ttl_of(renewal, lost)).collect() });
         }
-        // On every member, or the next leader would give the leases less than the renewal promises.
+        // Clear the lease checkpoints on every member, or the next leader would grant less time than the renewal promises.
         for ids in noted.chunks(CHECKPOINTS_MAX) {
             node.consensus.propose(Gate::leases_renewed(ids.iter().copied())).await?;
         }
@@ -108,14 +108,14 @@ pub(super) async fn keep_alive_here(node: &Node, request: &RenewRequest) -> Resu
 fn ttl_of(renewal: Renewal, lost: i64) -> i64 {
     match renewal {
         Renewal::Renewed(ttl) if ttl > lost => ttl - lost,
-        // Nothing can be promised, so it is asked about again.
+        // No time can be promised, so the caller retries.
         Renewal::Renewed(_) | Renewal::RanOut | Renewal::TakeBackFirst => RAN_OUT,
         Renewal::Gone => 0,
     }
 }
 
-/// The term in which this member leads. Confirmed by a quorum, since a deposed leader must renew nothing, and with every
-/// lease applied that was granted before the call.
+/// Returns the term in which this member leads. A quorum confirms it, since a deposed leader must not renew. On return, every
+/// lease that was granted before the call is applied.
 async fn leads(node: &Node) -> Result<Term, Refusal> {
     let before = node.consensus.status();
     if !before.is_leader {
@@ -139,7 +139,7 @@ pub(crate) async fn time_to_live(
         response.header = Some(node.header());
         return Ok(Encoded::of(&response, &node.budget));
     }
-    // Every member knows them, and there may be more than one could send another. The leader may know newer ones.
+    // The keys are read locally, since they may not fit into a peer RPC. The barrier brings in the newest.
     node.consensus.read_barrier().await?;
     // Matters only if there are keys.
     let permit = users::permit(&node, &caller, |_, _| Ok(())).await;
@@ -163,7 +163,7 @@ pub(crate) async fn time_to_live(
     with_room(&node, (Use::SmallAnswer, &node.lanes.medium), &caller, node.patience, list).await?
 }
 
-/// The leader's part of the answer, without a header and without keys.
+/// The leader's part of the response, without header and keys.
 pub(super) async fn time_to_live_here(
     node: &Node,
     request: &LeaseTimeToLiveRequest,
@@ -181,7 +181,7 @@ pub(super) async fn time_to_live_here(
     ))
 }
 
-/// The answer for a lease that does not exist.
+/// The response for a lease that does not exist.
 fn unknown(id: i64) -> LeaseTimeToLiveResponse {
     LeaseTimeToLiveResponse { id, ttl: -1, ..LeaseTimeToLiveResponse::default() }
 }

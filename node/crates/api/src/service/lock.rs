@@ -10,18 +10,18 @@ use super::caller::Caller;
 use super::turns::{Asker, Line, created_at, decoded, found, get, in_turn, one, put, without_values};
 use super::{Node, kv};
 
-/// Answers once the caller holds the lock.
+/// Responds once the caller holds the lock.
 pub async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
     let asker = Asker { node, caller };
     let (line, lease) = (Line::of(&request.name), request.lease);
-    // Its name is a part of the whole message, which would stay in memory as long as others hold the lock.
+    // The name keeps the buffer of the whole message alive, and the wait for the lock may be long.
     drop(request);
     let lease = asker.lease(lease).await?;
     let key = line.key(lease);
     let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, bytes::Bytes::new(), lease), get(without_values(line.oldest()))],
-        // A lease that asks again has its place already.
+        // A lease that locks again already has its key in the queue.
         failure: vec![get(without_values(one(&key))), get(without_values(line.oldest()))],
     };
     let (mut place, response) = asker.enter(line, key, txn).await?;
@@ -34,7 +34,7 @@ pub async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) ->
     Ok(LockResponse { header, key: place.keep().key })
 }
 
-/// Gives a lock up.
+/// Releases a lock.
 pub(crate) async fn unlock(
     node: Arc<Node>,
     caller: Arc<Caller>,

@@ -1,8 +1,8 @@
-//! Answers to ranges that are too large to be in memory at once.
+//! Range responses that are too large for memory.
 //!
-//! gRPC wants to know how long a message is before its first byte. So the range is read twice: once to add up its key-values, and
-//! then part by part as the client takes them. All of it is of one revision, which stays readable meanwhile ([`Pin`]). However
-//! large the answer is and however slowly it is taken, one part of it is in memory.
+//! gRPC sends a message's length before its first byte. So the range is read twice: once to measure it, and then part by part
+//! at the client's pace. Both passes read one pinned revision ([`Pin`]). Only one part is in memory, however large the response
+//! and however slow the client.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -25,13 +25,13 @@ use super::range_answer::{EncodedKvs, KvsLength, RangeAnswer};
 use super::reads::with_room;
 use super::{Node, refusal_of};
 
-/// Bytes that are read at a time: half a millisecond of work, ten times what it costs to ask for it.
+/// Bytes per part: half a millisecond of work, ten times the cost of scheduling it.
 const PART_BYTES: usize = 512 << 10;
 
-/// Answers a plain range.
+/// Serves a range without sorting or filters.
 pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<Encoded, Refusal> {
     let source = node.measures.measure(node, caller, query).await?;
-    // What follows the key-values otherwise goes before them: the order of fields means nothing.
+    // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
     let answer = RangeAnswer::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
     let (first, _, bytes) = answer.pieces();
     let (bytes, length) = (bytes + source.length.bytes, source.length);
@@ -49,11 +49,11 @@ struct Source {
 
 type Measure = Shared<BoxFuture<'static, Result<Arc<Source>, Refusal>>>;
 
-/// Ranges that are to be read for their length. Clients that want the same one before that begins share it: often many want the
-/// same thing at once, such as when all of them have lost their watches. Cheap to clone.
+/// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for example
+/// when many clients have lost their watches. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Measures(
-    // A lock, since clients are on all shards. Held for map operations only. No larger than the lane where they wait.
+    // A lock, since all I/O workers use it. Held for map operations only. Bounded by the thread pool's queue.
     Arc<Mutex<HashMap<RangeQuery, Measure>>>,
 );
 
@@ -69,21 +69,21 @@ impl Measures {
         let measure = {
             let (measures, query) = (measures.clone(), query.clone());
             move || {
-                // Whoever comes from now on may have to see a later revision.
+                // A request that arrives from here on may need a later revision.
                 let measure = measures.0.lock().remove(&query);
                 if measure.is_some_and(|measure| measure.strong_count() == Some(1)) {
-                    // All who waited for it have gone.
+                    // All callers have canceled.
                     return Err(Refusal::Stopped);
                 }
                 let mut length = KvsLength::default();
-                // Not before: another member's store may have come in the place of the one that was there.
+                // The store is fetched only here, since a Raft snapshot may have replaced it meanwhile.
                 let (pin, end) = store.get().visit_and_pin(&query, &mut length).map_err(refusal_of)?;
                 Ok(Arc::new(Source { pin, query, end, length }))
             }
         };
         let measured = async move {
             lane.run(client, measure).await.unwrap_or_else(|refusal| {
-                // It never began.
+                // The job never started, so its entry is still there.
                 measures.0.lock().remove(&query);
                 Err(refusal)
             })
@@ -92,12 +92,12 @@ impl Measures {
     }
 }
 
-/// The part that the client has not taken yet.
+/// The part of the range that is not sent yet.
 struct Rest {
     node: Arc<Node>,
     caller: Arc<Caller>,
     source: Arc<Source>,
-    /// The first key of it; `None` for that of the range.
+    /// The next key to read. `None` at the start of the range.
     next: Option<Vec<u8>>,
     length: KvsLength,
 }
@@ -114,7 +114,7 @@ impl Rest {
         parts.flat_map(stream::iter).boxed()
     }
 
-    /// Reads the next part, once there is room for it; `None` when all was read.
+    /// Reads the next part once the budget has capacity. `None` at the end.
     async fn part(&mut self) -> Result<Option<Vec<Bytes>>, Refusal> {
         if self.length.keys == 0 {
             return Ok(None);
@@ -129,12 +129,12 @@ impl Rest {
             let pieces = part.kvs.into_pieces().into_iter().flat_map(|piece| cut(counted(piece, &budget))).collect();
             Ok::<_, ReadError>((pieces, part.length, part.last))
         };
-        // The answer has begun, so it waits for as long as its client does.
+        // The response has begun, so it waits as long as its client does.
         let part =
             with_room(&self.node, (Use::LargeAnswer, &self.node.lanes.medium), &self.caller, Duration::MAX, read)
                 .await?;
         let (pieces, read, mut last) = part.map_err(refusal_of)?;
-        // The least key behind the last.
+        // The smallest key after the last.
         last.push(0);
         self.next = Some(last);
         let left =
@@ -149,7 +149,7 @@ impl Rest {
     }
 }
 
-/// Key-values of one part.
+/// The KV pairs of one part.
 struct Part {
     kvs: EncodedKvs,
     length: KvsLength,

@@ -1,4 +1,4 @@
-//! The Maintenance service: standing, alarms, hashes, defragmentation.
+//! The Maintenance service: status, alarms, hashes, defragmentation and leadership transfer.
 
 mod downgrade;
 
@@ -21,12 +21,12 @@ use super::{Node, refusal_of, status, unexpected, users};
 
 pub use self::downgrade::downgrade;
 
-/// This member as it is now. Not linearizable: it must be answered when nothing else is.
+/// This member's status. Not linearizable, since it has to work without a quorum.
 pub async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let versions = node.members.versions();
-    // Only what etcd tells here as well. Who runs a cluster for Kubernetes replaces a member that has an error.
+    // Only errors that etcd reports too: Kubernetes tooling replaces a member that reports any.
     let mut errors = Vec::new();
     if raft.leader.is_none() {
         errors.push(status::text(&Refusal::NoLeader).into_owned());
@@ -66,7 +66,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 
 pub async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
-        // etcd sends even this through the log, so that `etcdctl endpoint health` fails where nothing can be agreed on.
+        // etcd sends even this through Raft, so `etcdctl endpoint health` fails without a quorum.
         node.consensus.confirm().await?;
         let alarms = node.alarms.list(request.alarm);
         return Ok(AlarmResponse { header: Some(node.header()), alarms });
@@ -124,7 +124,7 @@ pub(crate) async fn hash_kv(
     })
 }
 
-/// Hands leadership over, and answers once another member leads. Handing it to the leader itself changes nothing.
+/// Transfers leadership, and responds once another member leads. A transfer to the leader itself changes nothing.
 pub(crate) async fn move_leader(
     node: Arc<Node>,
     _caller: Arc<Caller>,

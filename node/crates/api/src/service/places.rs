@@ -1,7 +1,7 @@
-//! Places for streams of which only a few may be under way, because each costs the member much.
+//! Slots that limit the number of expensive streams: snapshots and plugin uploads.
 //!
-//! A client decides how fast its stream goes, and so for how long it keeps its place. When all places are taken and somebody
-//! waits, the slowest stream ends. Whoever finds no place is told so before most clients give up.
+//! A client sets the speed of its stream, and so how long it holds its slot. When all slots are taken and a caller waits, the
+//! slowest stream is evicted. A caller that gets no slot is refused before most clients time out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,36 +12,36 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-/// How often somebody who waits looks for a stream that has to end, and how many times. That is six seconds in all.
+/// How often and how many times a waiting caller tries to evict a stream: six seconds in all.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const LOOKS_MAX: u32 = 24;
-/// The time for which a stream keeps its place, however slow it is.
+/// A stream is never evicted before this age.
 const KEPT: Duration = Duration::from_secs(2);
-/// A stream this fast keeps its place to its end. A client on a good line is many times faster.
+/// A stream this fast is never evicted. A client on a good network is many times faster.
 const QUICK_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// The places for one kind of stream. Cheap to clone.
+/// The slots for one kind of stream. Cheap to clone.
 #[derive(Clone)]
 pub struct Places(Arc<Inner>);
 
 struct Inner {
     free: Arc<Semaphore>,
-    // A lock, since clients are on all shards. Held to look at a few streams.
+    // A lock, since all I/O workers use it. Held to scan a few streams.
     taken: Mutex<Vec<Arc<Stream>>>,
 }
 
 struct Stream {
     begun: Instant,
-    /// Bytes that the client has taken or sent.
+    /// Bytes that the client has read or sent.
     moved_bytes: AtomicU64,
-    /// Becomes true when the stream has to end.
+    /// Becomes true when the stream is evicted.
     has_to_end: watch::Sender<bool>,
 }
 
-/// One place. Dropping it gives it to the next.
+/// One slot, released on drop.
 pub struct Place {
     places: Places,
-    /// Known from when the client sets the pace.
+    /// Set once the client controls the speed.
     stream: Option<Arc<Stream>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -51,7 +51,7 @@ impl Places {
         Places(Arc::new(Inner { free: Arc::new(Semaphore::new(count)), taken: Mutex::default() }))
     }
 
-    /// Waits for a place, for a bounded time.
+    /// Waits a bounded time for a slot.
     pub(super) async fn take(&self) -> Result<Place, Refusal> {
         let mut free = std::pin::pin!(Arc::clone(&self.0.free).acquire_owned());
         for _ in 0..LOOKS_MAX {
@@ -67,7 +67,7 @@ impl Places {
     fn end_slowest(&self, now: Instant) {
         let taken = self.0.taken.lock();
         if taken.iter().any(|stream| stream.has_ended()) {
-            // Its place is free in a moment.
+            // That stream's slot is about to be released.
             return;
         }
         let slow = taken.iter().filter_map(|stream| Some((stream.bytes_per_second(now)?, stream)));
@@ -79,7 +79,7 @@ impl Places {
 }
 
 impl Stream {
-    /// The speed since the beginning. `None` as long as the stream keeps its place anyway.
+    /// The average speed. `None` while the stream is too young to evict.
     fn bytes_per_second(&self, now: Instant) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.begun);
         let bytes = self.moved_bytes.load(Ordering::Relaxed);
@@ -92,7 +92,7 @@ impl Stream {
 }
 
 impl Place {
-    /// Notes that the client sets the pace from now on.
+    /// Starts measuring the speed, which the client controls from here on.
     pub(super) fn begin(&mut self) {
         let stream =
             Stream { begun: Instant::now(), moved_bytes: AtomicU64::new(0), has_to_end: watch::Sender::new(false) };
@@ -100,22 +100,22 @@ impl Place {
         self.places.0.taken.lock().push(Arc::clone(stream));
     }
 
-    /// Notes bytes that the client has taken or sent.
+    /// Counts bytes that the client has read or sent.
     pub(super) fn moved(&self, bytes: usize) {
         if let Some(stream) = &self.stream {
             stream.moved_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// Whether the stream has to end, since others wait and it is the slowest.
+    /// Whether the stream was evicted.
     pub(super) fn is_lost(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| stream.has_ended())
     }
 
-    /// Resolves when the stream has to end.
+    /// Resolves when the stream is evicted.
     pub async fn lost(&self) -> Refusal {
         match &self.stream {
-            // The sender is in the stream, so there is always an end to wait for.
+            // The stream owns the sender, so the channel cannot close.
             Some(stream) => drop(stream.has_to_end.subscribe().wait_for(|ends| *ends).await),
             None => std::future::pending().await,
         }
@@ -159,7 +159,7 @@ mod tests {
         taken.remove(1);
         end_after(10);
         assert_eq!(lost(&taken), [false, true, false]);
-        // A quick stream stays, though it is the only one.
+        // A fast stream stays, even as the only candidate.
         taken.drain(..2);
         end_after(10);
         assert_eq!(lost(&taken), [false]);

@@ -1,7 +1,7 @@
-//! The service `kuorum.v1.Plugins`: how operators bring plugins into force.
+//! The service `kuorum.v1.Plugins`: uploads, loads, activates and inspects plugins.
 //!
-//! Everything that changes something is proposed, and decided in apply ([`kuorum_state::policy::plugins`]). What is kept here is
-//! that a component has the SHA-256 it is called by: its last piece is proposed once that is known.
+//! Every change is proposed, and apply decides it ([`kuorum_state::policy::plugins`]). This module guarantees that a component
+//! matches its SHA-256: the last chunk is proposed only after the hash is verified.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,10 +34,10 @@ use super::caller::Caller;
 use super::places::Place;
 use super::{Node, full_disk, status, unexpected, users};
 
-/// How long a load waits for the members where it does not say: a large component takes some seconds to compile.
+/// How long a load waits for the members by default. A large component takes some seconds to compile.
 const LOAD_WAIT_MS: u64 = 60_000;
 const LOAD_WAIT_MS_MAX: u64 = 600_000;
-/// Letters that are remembered of the name of a user who changed a plugin.
+/// Characters of the user name that are stored with a plugin change.
 const USER_CHARS_MAX: usize = 128;
 
 pub async fn list(
@@ -110,7 +110,7 @@ pub async fn remove(
     Ok(PluginRemoveResponse { policy_epoch })
 }
 
-/// Records what plugins are asked on this member, and what they could be asked.
+/// Records the inputs that admission plugins get on this member, or would get if they were loaded.
 pub async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
     node.roster.recorders().open(&request)
 }
@@ -120,7 +120,7 @@ fn named(node: &Node, name: &str) -> Result<Plugin, Refusal> {
     node.plugins.get(name).ok_or_else(|| Refused::NoPlugin(name.to_owned()).into())
 }
 
-/// Has a change agreed on, and returns what came of it and the policy epoch after it.
+/// Proposes a change. Returns its outcome and the resulting policy epoch.
 async fn propose(
     node: &Arc<Node>,
     change: plugin_command::Change,
@@ -133,7 +133,7 @@ async fn propose(
     }
 }
 
-/// Has an operator's change agreed on, and writes down who asked for it and what came of it.
+/// Proposes an operator's change, and logs the user and the outcome.
 async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Caller) -> Result<(Outcome, u64), Refusal> {
     let (what, name, asked) = told(&change);
     plugins::check_name(&name)?;
@@ -167,7 +167,7 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
             );
         }
         Err(refusal) => {
-            // A change that was not answered in time may still come to be.
+            // A change that timed out may still be applied.
             let error = status::text(refusal).into_owned();
             info!(
                 "a change of a plugin was not confirmed",
@@ -204,10 +204,10 @@ fn told(change: &plugin_command::Change) -> (&'static str, String, u64) {
     }
 }
 
-/// Looks at the component that is to be loaded, before anything is agreed on: every member will, when it prepares it, and
-/// would only find the same.
+/// Validates the component before the load is proposed. Every member repeats these checks when it prepares the plugin, with the
+/// same result.
 async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<(), Refusal> {
-    // It may have come by way of another member.
+    // The component may have been uploaded through another member.
     node.consensus.read_barrier().await?;
     let bytes = node.plugins.component_bytes(&load.sha256).ok_or(Refused::NoComponent)?;
     let (store, trusted_keys, load) = (node.store.get(), node.trusted_keys.clone(), load.clone());
@@ -225,21 +225,21 @@ async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Res
     node.lanes.long.run(caller.peer, check).await?
 }
 
-/// How often a component may be on the disk at a time: in the log, and in the files of the store.
+/// Copies of a component that may be on disk at once: in the WAL and in the store's files.
 const WRITES_MAX: u64 = 3;
 
-/// A component on its way into the log.
+/// A component that is being proposed chunk by chunk.
 pub struct Upload {
     node: Arc<Node>,
     sha256: Bytes,
     component_bytes: u64,
-    /// Tells this attempt from others.
+    /// Distinguishes this attempt from others.
     number: u64,
-    /// The cluster had it before.
+    /// The cluster already has the component.
     was_there: bool,
     received_bytes: u64,
     hasher: Sha256,
-    /// Bytes that do not fill a piece yet.
+    /// Bytes that do not fill a chunk yet.
     rest: BytesMut,
     chunks: u32,
     place: Place,
@@ -259,12 +259,12 @@ impl Upload {
         }
         let mut place = node.uploads.take().await?;
         place.begin();
-        // What was removed by way of another member is still there for one that has not heard of that.
+        // The component may have been removed through another member.
         node.consensus.read_barrier().await?;
         let was_there = node.plugins.has_component(&sha256);
         let (db_bytes, quota_bytes) = node.gate.space();
         if !was_there && quota_bytes > 0 && db_bytes + component_bytes > quota_bytes {
-            // Half of it would raise the alarm, which stops all writes.
+            // A partial upload would raise the NOSPACE alarm, which stops all writes.
             return Err(Refusal::Invalid(format!(
                 "the component has {component_bytes} bytes, and {} are left below the quota",
                 quota_bytes.saturating_sub(db_bytes)
@@ -290,7 +290,7 @@ impl Upload {
         })
     }
 
-    /// Whether none of the bytes are needed.
+    /// Whether the upload can be skipped.
     pub(crate) fn is_over(&self) -> bool {
         self.was_there
     }
@@ -299,12 +299,12 @@ impl Upload {
         self.received_bytes
     }
 
-    /// Resolves when the upload has to end, since others wait for its place.
+    /// Resolves when the upload is evicted from its slot.
     pub async fn lost(&self) -> Refusal {
         self.place.lost().await
     }
 
-    /// The next bytes.
+    /// Accepts the next bytes.
     pub async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
         let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
             return Err(Refusal::Invalid("an upload goes on with bytes of the component".to_owned()));
@@ -316,7 +316,7 @@ impl Upload {
         }
         self.hasher.update(&bytes);
         self.rest.extend_from_slice(&bytes);
-        // The last piece is kept back, full or not.
+        // The last chunk is held back until the hash is verified, even if it is full.
         while self.rest.len() > CHUNK_BYTES {
             let data = self.rest.split_to(CHUNK_BYTES).freeze();
             self.propose(data).await?;
@@ -324,7 +324,7 @@ impl Upload {
         Ok(())
     }
 
-    /// All bytes have come.
+    /// Verifies length and hash, and proposes the last chunk.
     pub async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
         if self.was_there {
             return Ok(PluginUploadResponse { sha256: self.sha256, was_there: true });
@@ -356,7 +356,7 @@ impl Upload {
     }
 }
 
-/// A revision that was made, while the members prepare it.
+/// Reports progress while the members prepare a new plugin revision.
 pub struct Loading {
     node: Arc<Node>,
     name: String,
@@ -364,7 +364,7 @@ pub struct Loading {
     was_there: bool,
     deadline: Instant,
     changes: watch::Receiver<()>,
-    /// The last progress that was told.
+    /// The progress that was last sent.
     told: Option<PluginLoadProgress>,
 }
 
@@ -376,7 +376,7 @@ impl Loading {
         plugins::check_load(&load)?;
         plugins::check_json(&load.config).map_err(Refusal::Invalid)?;
         check_file(&node, &load, &caller).await?;
-        // Before the proposal, so that no answer of a member is missed.
+        // Subscribed before the proposal, so that no acknowledgement is missed.
         let changes = node.plugins_changed.clone();
         let wait_ms = if wait_ms == 0 { LOAD_WAIT_MS } else { wait_ms.min(LOAD_WAIT_MS_MAX) };
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
@@ -388,7 +388,7 @@ impl Loading {
         }
     }
 
-    /// How the members stand, once that is something new; `None` when all have answered or the time is over.
+    /// Waits for new progress. `None` once all members have acknowledged, or at the deadline.
     pub async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
         loop {
             if self.told.as_ref().is_some_and(|told| told.complete) {
@@ -440,7 +440,7 @@ fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation
     node.members.list().into_iter().map(preparation).collect()
 }
 
-/// The decisions and lines of a plugin on this member, while somebody follows it.
+/// Streams a plugin's decisions and log lines on this member.
 pub struct Following {
     node: Arc<Node>,
     listener: Listener,
@@ -457,11 +457,11 @@ impl Following {
         Ok(Following { node, listener })
     }
 
-    /// The next line; `None` when there will be none.
+    /// The next line. `None` at the end.
     pub async fn next(&mut self) -> Option<PluginTailLine> {
         let mut line = self.listener.next().await?;
         if line.what() == PluginTailWhat::Log {
-            // Whoever wrote the line knows nothing of modes.
+            // The plugin host, which wrote the line, does not know modes.
             line.set_mode(self.mode(&line).unwrap_or_default());
         }
         Some(line)

@@ -1,4 +1,4 @@
-//! The quota of the cluster, as an operator sets it and looks at it. A part of the service `kuorum.v1.Plugins`.
+//! Sets and shows the cluster's quota. Part of the service `kuorum.v1.Plugins`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub async fn show(
     })
 }
 
-/// The prefixes that plugins of quota in force are told about.
+/// The prefixes that the active quota plugins monitor.
 fn asked_for(node: &Node) -> Vec<Bytes> {
     let table = node.roster.table();
     let prefixes = table.of(Kind::Quota).iter().flat_map(|asked| match asked.readiness() {
@@ -93,8 +93,8 @@ fn shown(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
     }
 }
 
-/// Refuses a put that would go beyond a limit on a prefix, so that it takes no room in the log. Apply decides about
-/// transactions, whose branches depend on the keys at that time.
+/// Refuses a put that would exceed a prefix limit, so that it takes no space in the WAL. Apply checks transactions, since their
+/// branch depends on the keys at that time.
 pub(super) async fn check_limits(node: &Node, write: &Write) -> Result<(), Refusal> {
     let Write::Put(put) = write else { return Ok(()) };
     if !node.plugins.quota().has_limits() || put.ignore_value {
@@ -102,7 +102,7 @@ pub(super) async fn check_limits(node: &Node, write: &Write) -> Result<(), Refus
     }
     let check = || node.store.get().check_limits(&put.key, put.value.len());
     if check().is_err() {
-        // There may be room already, for all that this member knows.
+        // The local usage may be stale.
         node.consensus.read_barrier().await?;
         check().map_err(Refusal::OverLimit)?;
     }

@@ -1,8 +1,7 @@
-//! The answer to a Range, encoded while it is read: a key-value is copied once, from where it lies into the bytes that
-//! are sent.
+//! Encodes a RangeResponse while the range is read. Each KV pair is copied once, from the store into the send buffer.
 //!
-//! The fields stand in the order of their numbers, as encoders write them: header, kvs, more, count. Large answers come
-//! in pieces, so that nothing is copied when they grow.
+//! Fields are written in the order of their numbers, as other encoders do: header, kvs, more, count. A large response is a list
+//! of pieces, so growing it copies nothing.
 
 use std::ops::ControlFlow;
 
@@ -28,14 +27,14 @@ const KV_VERSION: u32 = 4;
 const KV_VALUE: u32 = 5;
 const KV_LEASE: u32 = 6;
 
-/// A piece is sent off at this size: larger ones gain nothing, and each costs an allocation.
+/// The size of a piece. Larger ones gain nothing, and each piece costs an allocation.
 const PIECE_BYTES: usize = 64 << 10;
-/// Key-values up to this size are copied behind the header rather than sent as a piece of their own.
+/// KV pairs up to this total size are copied behind the header instead of becoming a separate piece.
 const JOINED_BYTES_MAX: usize = 4 << 10;
-/// Room taken with the first key-value for what follows it, so that a single one needs no second allocation.
+/// Spare capacity for the trailing fields, so that a single KV pair needs no second allocation.
 const END_BYTES: usize = 32;
 
-/// Key-values as they stand in a RangeResponse.
+/// KV pairs, encoded as in a RangeResponse.
 #[derive(Default)]
 pub struct EncodedKvs {
     full: Vec<Bytes>,
@@ -63,11 +62,11 @@ impl Sink for EncodedKvs {
 }
 
 impl EncodedKvs {
-    /// Key-values that were sorted or filtered first.
+    /// Encodes KV pairs that were sorted or filtered first.
     pub fn of(kvs: &[KeyValue]) -> EncodedKvs {
         let mut encoded = EncodedKvs::default();
         let all = kvs.iter().try_for_each(|kv| encoded.push(Found::of(kv)));
-        debug_assert!(all.is_continue(), "it takes in whatever there is");
+        debug_assert!(all.is_continue(), "this sink never stops");
         encoded
     }
 
@@ -96,7 +95,7 @@ impl EncodedKvs {
     }
 }
 
-/// How long key-values are in a RangeResponse.
+/// The count and encoded length of KV pairs in a RangeResponse.
 #[derive(Clone, Copy, Default)]
 pub(super) struct KvsLength {
     pub(super) keys: usize,
@@ -127,7 +126,7 @@ impl RangeAnswer {
         RangeAnswer { head, kvs, end }
     }
 
-    /// The message in pieces, and how long it is.
+    /// Returns the first piece, the other pieces and the total length.
     pub fn pieces(self) -> (Bytes, Vec<Bytes>, usize) {
         let header_bytes = self.head.encoded_len();
         let joined_bytes = self.kvs.last.len().min(JOINED_BYTES_MAX);
@@ -156,7 +155,7 @@ impl RangeAnswer {
     }
 }
 
-/// The numbers of a key-value: three before the value, one behind it.
+/// The integer fields of a KV pair: three before the value, one after it.
 fn numbers(found: &Found<'_>) -> [(u32, u64); 4] {
     [
         (KV_CREATE_REVISION, found.created.0.cast_unsigned()),
@@ -175,7 +174,7 @@ fn kv_bytes(found: &Found<'_>, numbers: &[(u32, u64)]) -> usize {
     of_bytes(found.key) + of_bytes(found.value) + numbers.iter().map(of_number).sum::<usize>()
 }
 
-/// Bytes for a key-value of this length, with its tag and length.
+/// The encoded size of a KV pair of this length, with tag and length prefix.
 fn field_bytes(kv_bytes: usize) -> usize {
     1 + encoded_len_varint(kv_bytes as u64) + kv_bytes
 }

@@ -30,10 +30,10 @@ use super::users::{self, Permit};
 /// From etcd (initialStreamChunkLimit).
 const FIRST_CHUNK_KEYS: i64 = 10;
 
-/// A chunk ends at so many times the target size, whatever the limit.
+/// A chunk ends at this multiple of the target size, whatever its key limit.
 const CHUNK_SIZES_MAX: usize = 2;
 
-/// A stream under way.
+/// An open RangeStream.
 pub struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
@@ -42,7 +42,7 @@ pub struct RangeStream {
     query: RangeQuery,
     /// The order of the keys within each chunk.
     target: SortTarget,
-    /// The client wants no values though they are read.
+    /// Values are read for sorting, but the client asked for keys only.
     strips_values: bool,
     /// Keys that the client still wants.
     wanted: i64,
@@ -67,7 +67,7 @@ impl RangeStream {
             node.consensus.read_barrier().await?;
         }
         let permit = users::permit_read(&node, &caller, &query.key, &query.range_end).await?;
-        // Kept as long as the client takes.
+        // The bounds stay in memory for as long as the client reads.
         (query.key, query.range_end) = (shortened(&query.key), shortened(&query.range_end));
         let wanted = if query.limit > 0 { query.limit } else { i64::MAX };
         query.limit = wanted.min(FIRST_CHUNK_KEYS);
@@ -83,16 +83,16 @@ impl RangeStream {
         Ok(Some(encoded))
     }
 
-    /// The next chunk, with the room that it holds.
+    /// The next chunk, with its reservation in the budget.
     async fn next_chunk(&mut self) -> Result<Option<(RangeStreamResponse, Held)>, Refusal> {
         if self.ended {
             self.permit.confirm(&self.node)?;
             return Ok(None);
         }
         let (chunk, end, room) = self.read(self.query.clone()).await?;
-        // It may have waited for its turn, and have read what was written since.
+        // The read may have been queued, and may include writes from after the permission check.
         self.permit.confirm(&self.node)?;
-        // Behind a single key stand others, which nobody asked for.
+        // A single-key request must not continue to the following keys.
         let is_range = !self.query.range_end.is_empty();
         let (mut kvs, more) = (chunk.kvs, end.more || (is_range && chunk.is_full));
         if self.header_revision == 0 {
@@ -160,7 +160,7 @@ impl Read for Part {
 
     fn read(&self, store: &Store, meter: &mut Meter) -> Result<Self::Found, ReadError> {
         let mut chunk = Chunk { bytes_max: self.bytes_max, ..Chunk::default() };
-        // To count what is left at an old revision would take longer with each chunk.
+        // Counting the remaining keys at an old revision would get slower with each chunk.
         let end = match self.query.count_only {
             true => store.visit_within(&self.query, meter, &mut chunk)?,
             false => store.visit_on(&self.query, meter, &mut chunk)?,
@@ -175,7 +175,7 @@ impl Read for Part {
     }
 }
 
-/// Keys of a chunk. The limit goes by the chunks before, so that keys with much larger values could make it any size.
+/// Collects a chunk, bounded in bytes. The key limit derives from earlier chunks, and later values may be much larger.
 #[derive(Default)]
 struct Chunk {
     kvs: Vec<KeyValue>,
@@ -197,8 +197,8 @@ impl Sink for Chunk {
     }
 }
 
-/// A copy that has all keys on the same side, and takes no more memory than one of them may. The key itself is a part of the whole
-/// request.
+/// Copies a range bound, truncated so that it still compares the same with every valid key. The original keeps the buffer of
+/// the whole request alive.
 fn shortened(key: &Bytes) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)])
 }
@@ -223,7 +223,7 @@ fn no_progress() -> Refusal {
     Refusal::Internal("a range left keys out but returned none".into())
 }
 
-/// The least key above this one.
+/// The smallest key after this one.
 fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);

@@ -1,8 +1,8 @@
-//! Reads, each where it holds up nobody.
+//! Chooses where a read runs, so that it does not delay other clients.
 //!
-//! A read begins on the shard, where other clients wait for it. One that turns out to look at more than a little is given up
-//! there and done anew on a thread beside it (see [`super::lanes`]), and one that is too much for that lane in the one for long
-//! work. What a read finds is encoded in the same place, once there is room for it.
+//! A read starts on the I/O worker. If it exceeds a small limit, it restarts in the medium thread pool (see [`super::lanes`]).
+//! If it exceeds that pool's limit too, it restarts in the pool for long reads. The same thread encodes the result, once the
+//! budget has capacity for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,31 +17,31 @@ use super::encoded::MESSAGE_BYTES_MAX;
 use super::lanes::Lane;
 use super::{Node, refusal_of};
 
-/// The limits of a read on a shard: half a millisecond, twenty times the cost of the detour.
+/// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
 pub(super) const ON_SHARD: Meter = Meter { keys: 1_000, bytes: 512 << 10, scans: false, kept_bytes: usize::MAX };
-/// The limits of a read in the lane for medium work: some twenty milliseconds.
+/// The limits of a read in the medium pool: about twenty milliseconds.
 const MEDIUM: Meter = Meter { keys: 65_536, bytes: 8 << 20, scans: true, kept_bytes: usize::MAX };
-/// Bytes that a long read may find at first. If that is too little it begins anew, with [`GROWTH`] times as much.
+/// The initial result limit of a long read. A read that exceeds it restarts with [`GROWTH`] times as much.
 const FOUND_BYTES_FIRST: usize = 64 << 20;
 const GROWTH: usize = 4;
-/// An answer is in memory a second time once it is encoded.
+/// Encoding makes a second copy of the result.
 const COPIES: usize = 2;
 
-/// A read of the store. It may be carried out several times, each time within what a meter allows.
+/// A read of the store. It may run several times, each time within the limits of a meter.
 pub(super) trait Read: Send + Sync + 'static {
     type Found: Send + 'static;
-    /// The most that the read may find, in bytes of memory.
+    /// The limit on the result, in bytes of memory.
     const FOUND_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
     /// # Errors
-    /// `Large` and `TooLarge` where the meter allows no more.
+    /// `Large` or `TooLarge` when the meter is exhausted.
     fn read(&self, store: &Store, meter: &mut Meter) -> Result<Self::Found, ReadError>;
 
-    /// Whether what was found counts in the budget.
+    /// Whether the result counts against the budget.
     fn is_counted(found: &Self::Found) -> bool;
 }
 
-/// Carries out a read, all of whose answer is in memory at a time.
+/// Runs a read whose whole result is in memory at once.
 pub(super) async fn read<R: Read>(node: &Node, caller: &Arc<Caller>, read: R) -> Result<R::Found, Refusal> {
     if let Some(found) = on_shard(node, caller, &read).await? {
         return Ok(found);
@@ -53,7 +53,7 @@ pub(super) async fn read<R: Read>(node: &Node, caller: &Arc<Caller>, read: R) ->
     }
 }
 
-/// Carries out a read if it takes little time.
+/// Runs a read on the I/O worker. `None` if it needs a thread pool.
 pub(super) async fn on_shard<R: Read>(node: &Node, caller: &Caller, read: &R) -> Result<Option<R::Found>, Refusal> {
     while !caller.is_busy() {
         let was_full = node.budget.is_full(Use::SmallAnswer);
@@ -64,14 +64,14 @@ pub(super) async fn on_shard<R: Read>(node: &Node, caller: &Caller, read: &R) ->
         if !was_full || !found.as_ref().is_some_and(R::is_counted) {
             return Ok(found);
         }
-        // The smallest answers need no room. This one does, and is given up until there is some.
+        // Only the smallest responses bypass the budget. Drop this one, and retry when there is capacity.
         drop(found);
         node.room(Use::SmallAnswer).await?;
     }
     Ok(None)
 }
 
-/// Carries out a read unless it is a long one.
+/// Runs a read in the medium pool. `None` if it is too long for that.
 pub(super) async fn medium<R: Read>(node: &Node, caller: &Caller, read: &Arc<R>) -> Result<Option<R::Found>, Refusal> {
     let (store, read) = (node.store.get(), Arc::clone(read));
     let read = move || read.read(&store, &mut MEDIUM.clone());
@@ -85,17 +85,16 @@ fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>, Refusal> {
     }
 }
 
-/// Carries out a read whatever it has to look at.
+/// Runs a read in the long pool, with no limit on the keys that it visits.
 pub(super) async fn long<R: Read>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found, Refusal> {
-    // Others need some of what large answers may take.
+    // Leaves part of the budget for large responses to others.
     let most = (node.budget.mark(Use::Events) / COPIES).min(R::FOUND_BYTES_MAX);
-    // Less than all, so that on a small machine one slow client does not keep others from it.
+    // Starts below the maximum, so that on a small machine one slow client does not block the others.
     let mut kept_bytes = FOUND_BYTES_FIRST.min(most / 2);
     loop {
-        // For both copies, before the first is made. A read that finds more lets go of all, so none waits for another that waits
-        // for it.
+        // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
         let room = tokio::time::timeout(node.patience, node.budget.hold_large(kept_bytes * COPIES));
-        // Whoever goes before it is his turn gives it back at once.
+        // A read that is canceled while queued releases its reservation at once.
         let room = Waiting(Arc::new(Mutex::new(Some(room.await.map_err(|_| Refusal::NoRoom)?))));
         let (store, read, held) = (node.store.get(), Arc::clone(&read), Arc::clone(&room.0));
         let found = move || {
@@ -111,7 +110,7 @@ pub(super) async fn long<R: Read>(node: &Node, caller: &Caller, read: Arc<R>) ->
     }
 }
 
-/// Room for a read that has not begun.
+/// The reservation of a queued read.
 struct Waiting(Arc<Mutex<Option<Held>>>);
 
 impl Drop for Waiting {
@@ -120,8 +119,8 @@ impl Drop for Waiting {
     }
 }
 
-/// Has a lane do work whose result waits for a client. It begins only while there is room, for which it waits for so long. So no
-/// more is in memory beyond the budget than what the threads of the lane are at.
+/// Runs a job in a pool, once the budget has capacity for its result. Waits at most `patience` for that. So memory exceeds the
+/// budget by at most one result per pool thread.
 pub(super) async fn with_room<T: Send + 'static>(
     node: &Node,
     (purpose, lane): (Use, &Lane),

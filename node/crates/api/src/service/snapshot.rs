@@ -1,8 +1,8 @@
-//! Maintenance.Snapshot: the whole store as a file that etcd's tools take, piece by piece.
+//! Maintenance.Snapshot: streams the whole store as a file that etcd's tools accept.
 //!
-//! A thread of its own reads the store and makes the file while it goes out. It waits for the client, never a shard. When
-//! the client goes, the thread ends at its next piece, or soon while it still reads the store. A client that reads slowly
-//! gives its place up when others wait for it ([`super::places`]).
+//! A dedicated thread reads the store and builds the file while it is sent. That thread blocks on the client, so no I/O worker
+//! does. If the client disconnects, the thread ends at its next piece, or soon if it is still reading the store. A slow client
+//! loses its slot when others wait ([`super::places`]).
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -25,23 +25,23 @@ use super::caller::Caller;
 use super::places::{Place, Places};
 use super::{Node, users};
 
-/// Snapshots under way at a time. Each may hold a copy of the store on disk.
+/// Concurrent snapshots. Each may hold a copy of the store on disk.
 const SNAPSHOTS_MAX: usize = 4;
-/// Snapshots for which the store is read at a time. That takes its time whatever the clients do.
+/// Snapshots that read the store concurrently. The duration of that phase does not depend on the client.
 const READS_MAX: usize = 2;
-/// How long a snapshot may wait until the store is read for it.
+/// How long a snapshot waits for its permit to read the store.
 const READ_PATIENCE: Duration = Duration::from_secs(60);
 /// Bytes of the file in one message (etcd: snapshotSendBufferSize).
 const PIECE_BYTES: usize = 32 << 10;
-/// Messages that may wait for the client: a mebibyte.
+/// Messages that may be queued for the client: 1 MiB.
 const PIECES_MAX: usize = 32;
-/// How often a full queue is looked at, and for how long. The snapshot of a client that takes nothing for a minute ends.
+/// How often and how many times a full queue is polled. A client that reads nothing for a minute is cut off.
 const QUEUE_POLL: Duration = Duration::from_millis(2);
 const QUEUE_POLLS_MAX: u32 = 30_000;
 
-/// The parts that snapshots share.
+/// The directory and limits that all snapshots share.
 pub struct Snapshots {
-    /// Where histories are sorted that do not fit into memory.
+    /// For the external sort of histories that do not fit into memory.
     dir: PathBuf,
     places: Places,
     reads: Arc<Semaphore>,
@@ -56,12 +56,12 @@ impl Snapshots {
 /// A snapshot on its way to a client.
 pub struct SnapshotStream {
     messages: mpsc::Receiver<Bytes>,
-    /// Told when the thread ends. Apart from the messages, since a client that takes nothing leaves no room among them.
+    /// The thread's result. A separate channel, since a stalled client leaves the message queue full.
     outcome: oneshot::Receiver<Result<(), Refusal>>,
 }
 
 impl SnapshotStream {
-    /// Waits for a place, and starts the thread.
+    /// Waits for a slot and starts the thread.
     pub async fn open(
         node: Arc<Node>,
         caller: Arc<Caller>,
@@ -79,7 +79,7 @@ impl SnapshotStream {
             ended.send(send(&node, &sender, (place, author), read)).ok();
         };
         let started = std::thread::Builder::new().name("snapshot".into()).spawn(send);
-        started.map_err(|error| Refusal::Internal(format!("the system gives no thread: {error}")))?;
+        started.map_err(|error| Refusal::Internal(format!("cannot start a thread: {error}")))?;
         Ok(SnapshotStream { messages, outcome })
     }
 
@@ -93,7 +93,7 @@ impl SnapshotStream {
     }
 }
 
-/// Reads the store, for which `read` is the permit, and sends what it makes of it. `author` has asked for it.
+/// Reads the store under the permit `read`, and sends the snapshot that `author` asked for.
 fn send(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
@@ -104,10 +104,10 @@ fn send(
     Outgoing::check_room(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
     let outgoing = Outgoing::read(&store, dir, &|| !client.is_closed());
     if let Err(refused) = node.users.auth.see().check_root(&author) {
-        // It may hold what was written after the caller's rights ended. Clients log in after `OldRevision`.
+        // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.
         return Err(if author.is_nobody() { Refused::OldRevision } else { refused }.into());
     }
-    // Another store may come in its place while the client reads.
+    // A Raft snapshot may replace the store while the client reads.
     drop((store, read));
     place.begin();
     outgoing.and_then(|outgoing| write(node, client, &place, outgoing)).map_err(|error| {
@@ -138,18 +138,18 @@ fn write(node: &Node, client: &mpsc::Sender<Bytes>, place: &Place, outgoing: Out
     Ok(())
 }
 
-/// Makes messages of the file.
+/// Splits the file into messages.
 struct Pieces<'a> {
     client: &'a mpsc::Sender<Bytes>,
     place: &'a Place,
-    /// The version of the storage.
+    /// The storage version.
     version: String,
     piece: BytesMut,
     remaining_bytes: u64,
 }
 
 impl Pieces<'_> {
-    /// Sends a message, and waits for the client if too many wait for it.
+    /// Sends a message. Blocks while the queue is full.
     fn send(&self, blob: Bytes) -> io::Result<()> {
         let version = self.version.clone();
         let response = SnapshotResponse { header: None, remaining_bytes: self.remaining_bytes, blob, version };
@@ -183,7 +183,7 @@ impl Write for Pieces<'_> {
         Ok(taken)
     }
 
-    /// Sends what is there as a shorter piece.
+    /// Sends the buffered bytes as a shorter piece.
     fn flush(&mut self) -> io::Result<()> {
         if self.piece.is_empty() {
             return Ok(());

@@ -1,7 +1,7 @@
-//! What clients are told: the code and text of every refusal. The only place that knows either.
+//! Maps every refusal to a gRPC code and a text. No other module knows either.
 //!
-//! Clients match on the texts, so they are etcd's to the letter (`rpctypes`, seen on etcd 3.7.3). The codes are those of gRPC, which
-//! etcd's other ways in use too. Kuorum's own refusals say which value is wrong and what is allowed.
+//! Clients match on the texts, so they are exactly etcd's (`rpctypes`, seen on etcd 3.7.3). The JSON gateway uses the same
+//! codes. Kuorum's own refusals say which value is wrong and what is allowed.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use kuorum_state::policy::plugins::Refused;
 use kuorum_state::refusal::{DenialCode, NoTurn, Refusal, Unjudged};
 use tonic::Code;
 
-/// The text alone, for pages that show it.
+/// The text alone, for HTTP endpoints and log lines.
 pub fn text(refusal: &Refusal) -> Cow<'static, str> {
     describe(refusal).1
 }
@@ -35,7 +35,7 @@ pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
         Refusal::Unjudged(unjudged) => (Code::Unavailable, unjudged_text(unjudged).into()),
-        // etcd's server asks as a client, which loses the code.
+        // etcd implements locks and elections through an internal client, which loses the code.
         Refusal::InTurn(refusal) => (Code::Unknown, text(refusal)),
         Refusal::NoTurn(lacks) => (Code::Unknown, no_turn_text(*lacks).into()),
         Refusal::WatchCancelled(reason) => (Code::FailedPrecondition, reason.clone().into()),
@@ -49,7 +49,7 @@ pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
     }
 }
 
-// What etcd has no words for.
+// Refusals that etcd has no text for.
 const SHOWN_TOO_LARGE: &str =
     "kuorum: the request is done, but what it asks to read is too large for one answer; read it in parts";
 const ANSWER_TOO_LARGE: &str =
@@ -103,7 +103,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::BadMemberUrls => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
         Refusal::NotForLearner => (Code::FailedPrecondition, "etcdserver: rpc not supported for learner"),
         Refusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
-        // etcd has no words for it: its client waits until the request times out.
+        // etcd has no text for this: its client waits until the request times out.
         Refusal::ReconfigurationPending => {
             (Code::Unavailable, "etcdserver: another change of the members is under way; try again when it is done")
         }
@@ -111,7 +111,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         Refusal::NoRoom => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
-        // A write that was not done. etcd can't tell.
+        // The write is known not to be applied. etcd cannot tell that.
         Refusal::LeaderChanged => {
             (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure")
         }
@@ -149,7 +149,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
     })
 }
 
-/// etcd's client library has no codes for them, and so its server has none.
+/// etcd's client library has no codes for these errors, so its server sends none.
 fn no_turn_text(lacks: NoTurn) -> &'static str {
     match lacks {
         NoTurn::LeaderUnnamed => "\"leader\" field must be provided",
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn every_refusal_has_a_code_and_a_text() {
         use Refusal::*;
-        // Beside `fixed`, which the compiler keeps complete: those that it leaves out must be answered all the same.
+        // The compiler keeps `fixed` complete. The refusals that it leaves out need a text too.
         let plugin = Plugin(Box::new(Refused::NoComponent));
         for refusal in [KeyTooLarge, Invalid("x".into()), plugin, Unimplemented("x"), Internal("x".into())] {
             assert!(fixed(&refusal).is_none());

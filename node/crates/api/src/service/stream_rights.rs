@@ -1,7 +1,7 @@
-//! The rights of a stream of Kuorum's own services, which last only while its caller is root.
+//! Re-authorizes streams of Kuorum's own services, which last only while their caller is root.
 //!
-//! They are checked before each message, so nothing is sent that happened after they ended, and now and then on an idle stream.
-//! etcd's streams are checked as etcd checks them: clients count on watches that outlast their token.
+//! The check runs before each message, so nothing is sent that happened after the rights ended. It also runs periodically on
+//! an idle stream. etcd's streams are checked only as etcd checks them: clients rely on watches that outlive their token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub struct StreamRights {
 }
 
 impl StreamRights {
-    /// Begins to follow the rights of a caller who has just passed [`users::guard`].
+    /// Starts checking a caller who has just passed [`users::guard`].
     pub fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<StreamRights, Refusal> {
         let mut rights = StreamRights { node, caller, password: None };
         rights.check()?;

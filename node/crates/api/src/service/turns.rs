@@ -1,9 +1,8 @@
-//! Keys under one name take turns. The oldest of them has the turn, and the next one gets it when that key is deleted.
+//! The wait queue behind locks and elections. The oldest key under a name is the holder. When it is deleted, the next follows.
 //!
-//! Elections and locks are both made of this, on the server as in etcd's client library: a candidate is a key
-//! `NAME/LEASE`, held by the lease. So clients of either kind meet in the same election. All of it is done by the services that
-//! every client uses, as the caller and within the caller's limits. Only the key of a caller that has gone is deleted with
-//! the cluster's rights ([`place`]).
+//! As in etcd's client library, a candidate is a key `NAME/LEASE`, attached to that lease. So server-side and client-side
+//! candidates meet in the same election. All steps use the ordinary services, with the caller's rights and limits. Only the key
+//! of a caller that has gone is deleted with the cluster's rights ([`place`]).
 
 mod place;
 
@@ -27,17 +26,17 @@ use super::caller::Caller;
 use super::encoded::Encoded;
 use super::{Node, kv, lease, watch};
 
-/// The lease that the server makes for a caller without one (etcd: defaultSessionTTL).
+/// The TTL of the lease that the server grants to a caller without one (etcd: defaultSessionTTL).
 const OWN_LEASE_SECONDS: i64 = 60;
 
-/// Who asks, and of which node. Cheap to clone.
+/// An in-process client that calls the services as `caller`. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Asker {
     pub(super) node: Arc<Node>,
     pub(super) caller: Arc<Caller>,
 }
 
-/// A key that takes part.
+/// A candidate's key.
 #[derive(Clone)]
 pub(super) struct Turn {
     pub(super) key: Bytes,
@@ -45,7 +44,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Deletes the key if it is still the one that was created then.
+    /// A txn that deletes the key, unless it was recreated since.
     fn deletion(&self) -> TxnRequest {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
         TxnRequest {
@@ -56,7 +55,7 @@ impl Turn {
     }
 }
 
-/// The keys under a name.
+/// The keys under the name of a lock or an election.
 #[derive(Clone)]
 pub(super) struct Line {
     pub(super) prefix: Bytes,
@@ -73,7 +72,7 @@ impl Line {
         [&self.prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
     }
 
-    /// Asks for the key-value that was created first.
+    /// A request for the key that was created first.
     pub(super) fn oldest(&self) -> RangeRequest {
         RangeRequest { sort_order: range_request::SortOrder::Ascend.into(), ..self.one_by_creation() }
     }
@@ -88,7 +87,7 @@ impl Line {
         }
     }
 
-    /// The first key behind all of the line. The prefix ends with a slash, and `0` follows that.
+    /// The range end of the queue. The prefix ends with `/`, and `0` is the next byte.
     pub(super) fn end(&self) -> Bytes {
         let mut end = self.prefix.to_vec();
         *end.last_mut().expect("a prefix ends with a slash") += 1;
@@ -96,12 +95,12 @@ impl Line {
     }
 }
 
-/// The same without values. Whoever waits for a turn keeps the answer, and there may be many.
+/// Makes a range keys-only. Each waiter keeps its response in memory, and there may be many.
 pub(super) fn without_values(range: RangeRequest) -> RangeRequest {
     RangeRequest { keys_only: true, ..range }
 }
 
-/// Compares the revision that created a key. It is 0 for a key that does not exist.
+/// Compares a key's create revision, which is 0 if the key does not exist.
 pub(super) fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: compare::CompareResult::Equal.into(),
@@ -125,7 +124,7 @@ pub(super) fn one(key: &Bytes) -> RangeRequest {
     RangeRequest { key: key.clone(), ..RangeRequest::default() }
 }
 
-/// The first key-value that the range at this place of a transaction found.
+/// The first KV pair of the range response at this index of a txn.
 pub(super) fn found(response: &TxnResponse, place: usize) -> Option<&KeyValue> {
     match response.responses.get(place)?.response.as_ref()? {
         response_op::Response::ResponseRange(range) => range.kvs.first(),
@@ -137,7 +136,7 @@ pub(super) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Passes on what the node refuses. Policies keep their codes, which etcd does not know.
+/// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such refusals.
 pub(super) fn in_turn(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::Denied(_) | Refusal::Unjudged(_) => refusal,
@@ -145,7 +144,7 @@ pub(super) fn in_turn(refusal: Refusal) -> Refusal {
     }
 }
 
-/// Decodes what a service gives to every way in.
+/// Decodes a service's encoded response.
 pub(super) fn decoded<M: Message + Default>(encoded: Encoded) -> Result<M, Refusal> {
     let Encoded { first, rest, later: None, .. } = encoded else { return Err(Refusal::AnswerTooLarge) };
     let whole = if rest.is_empty() { first } else { [&[first][..], &rest].concat().concat().into() };
@@ -161,7 +160,7 @@ impl Asker {
         decoded(kv::range(Arc::clone(&self.node), Arc::clone(&self.caller), range).await.map_err(in_turn)?)
     }
 
-    /// The lease that the caller names, or a new one.
+    /// Returns the caller's lease, or grants one.
     pub(super) async fn lease(&self, named: i64) -> Result<i64, Refusal> {
         if named != 0 {
             return Ok(named);
@@ -170,7 +169,7 @@ impl Asker {
         Ok(lease::grant(Arc::clone(&self.node), Arc::clone(&self.caller), grant).await.map_err(in_turn)?.id)
     }
 
-    /// Waits until no key of the line is older than this one. A caller that fails or goes meanwhile gives its place up.
+    /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is deleted.
     pub(super) async fn wait_for(&self, place: &mut Place) -> Result<(), Refusal> {
         let (line, turn) = place.begin_waiting();
         loop {
@@ -191,7 +190,7 @@ impl Asker {
         Ok(())
     }
 
-    /// Refuses a caller whose key is gone: its lease may have ended, or an earlier call of the same lease gave the place up.
+    /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have deleted it.
     pub(super) async fn check(&self, turn: &Turn, refusal: NoTurn) -> Result<Option<ResponseHeader>, Refusal> {
         let response = self.range(one(&turn.key)).await?;
         match response.kvs.first().is_some_and(|found| found.create_revision == turn.create_revision) {
@@ -200,15 +199,15 @@ impl Asker {
         }
     }
 
-    /// Deletes a key if it is still the one that was created then.
+    /// Deletes a key, unless it was recreated since.
     pub(super) async fn leave(&self, turn: &Turn) -> Result<TxnResponse, Refusal> {
         self.txn(turn.deletion()).await
     }
 }
 
-/// Changes of some keys.
+/// An in-process watch.
 pub(super) struct Events {
-    /// Kept, since a stream is one of both.
+    /// Dropping this half would close the stream.
     _requests: WatchRequests,
     responses: WatchResponses,
 }
@@ -222,7 +221,7 @@ impl Events {
         Events { _requests: requests, responses }
     }
 
-    /// The next changes. `None` when some of them are compacted already: the caller has to look at the keys again.
+    /// The next events. `None` if some are compacted, and the caller has to read the keys again.
     pub(super) async fn next(&mut self) -> Result<Option<WatchResponse>, Refusal> {
         let response = self.responses.next().await.ok_or(Refusal::Stopped)?.decode();
         match response.canceled {

@@ -1,10 +1,10 @@
-//! Who a caller is, and whether they may have what they ask for.
+//! Authentication and authorization of callers.
 //!
-//! A caller is known by the token of a login, or by the common name of a certificate. What only root may call, or only somebody
-//! with a name, stands in the table of methods. Keys are checked by `admission::permission`.
+//! A caller is identified by an auth token, or by the common name of a client certificate. The method table says which methods
+//! need root or an authenticated user. `admission::permission` checks access to keys.
 //!
-//! A refusal may rest on users and roles that have changed elsewhere, so it is told once this member knows the newest. While
-//! authentication is off each check is one look at a number.
+//! A refusal may be based on stale users and roles, so the check is repeated after a read barrier. While authentication is off,
+//! each check only reads one number.
 
 use std::sync::Arc;
 
@@ -25,17 +25,17 @@ use super::Node;
 use super::caller::Caller;
 use super::jwt::Jwt;
 
-/// The tokens of users who have logged in.
+/// The token provider.
 #[derive(Clone)]
 pub enum Logins {
-    /// Nobody can log in.
+    /// Logins are disabled.
     None,
     Simple(Tokens),
     Signed(Arc<Jwt>),
 }
 
 impl Logins {
-    /// The tokens that apply keeps.
+    /// The simple tokens, which apply maintains.
     pub fn tokens(&self) -> Option<&Tokens> {
         match self {
             Logins::Simple(tokens) => Some(tokens),
@@ -49,19 +49,19 @@ pub struct Users {
     pub auth: Auth,
     pub logins: Logins,
     pub bcrypt_cost: u32,
-    /// Whether a client without a token is the user whose name its certificate has.
+    /// Whether a client without a token is authenticated by its certificate's common name.
     pub names_by_certificate: bool,
 }
 
-/// The leave to do something, and who has it.
+/// A passed permission check, and the user who passed it.
 pub(super) struct Permit {
-    /// The state of users and roles that it rests on. `None` while authentication is off, and for the cluster.
+    /// The users and roles that it is based on. `None` while authentication is off, and for the cluster itself.
     users: Option<Seen>,
     pub(super) author: Author,
 }
 
 impl Permit {
-    /// To be asked after a read: whether all of it was permitted.
+    /// Checks after a read that the permission held throughout.
     ///
     /// # Errors
     /// `OldRevision` when users or roles have changed meanwhile.
@@ -84,7 +84,7 @@ impl Permit {
         }
     }
 
-    /// The caller with name and roles, as policies are told of them. `None` where the caller has no name.
+    /// The caller with user name and roles, as plugins see it. `None` for an anonymous caller.
     pub(super) fn named(&self, caller: &Caller) -> Option<Arc<Caller>> {
         let users = self.users.as_ref().filter(|_| !self.author.is_nobody())?;
         let roles = users.roles_of(&self.author.user).unwrap_or_default().to_vec();
@@ -92,7 +92,7 @@ impl Permit {
     }
 }
 
-/// Refuses a call that only root, or only somebody with a name, may make. For every way in, before the service is called.
+/// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.
 pub async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
     let permit = match method.asker() {
         Asker::Anybody => return Ok(()),
@@ -102,7 +102,7 @@ pub async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), R
     permit.map(drop)
 }
 
-/// Asks whether a caller may do something.
+/// Authenticates the caller and runs a permission check.
 pub(super) async fn permit(
     node: &Node,
     caller: &Caller,
@@ -130,7 +130,7 @@ async fn checked(
 ) -> Result<Permit, Refusal> {
     let users = node.users.auth.see();
     let author = match (&node.users.logins, &caller.token) {
-        // The first look at a signature may take milliseconds.
+        // Verifying a signature that is not cached may take milliseconds.
         (Logins::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.remembers(token) => {
             let (jwt, token, now) = (Arc::clone(jwt), token.clone(), unix_ms() / 1_000);
             let known = node.lanes.medium.run(caller.peer, move || jwt.author_of(&token, now)).await?;
@@ -142,7 +142,7 @@ async fn checked(
     Ok(Permit { users: Some(users), author })
 }
 
-/// The name of a caller, for those who write down who did what. `None` for a signature that nobody has checked yet.
+/// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     if let (Logins::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
         && !jwt.remembers(token)
@@ -153,15 +153,15 @@ pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     Some(author.user).filter(|name| !name.is_empty())
 }
 
-/// The caller in whose name this member cleans up after a call, when the login or the user may be gone. It has the cluster's
-/// rights. Policies are still asked, and see the name and the roles that the caller has now.
+/// The caller for cleanup after a call, when its token or user may be gone. It has the cluster's rights. Plugins are still
+/// called, and see the caller's current name and roles.
 pub(super) fn for_cleanup(node: &Node, caller: &Caller) -> Arc<Caller> {
     let user = node.users.auth.is_enabled().then(|| name_of(node, caller)).flatten();
     let roles = user.as_ref().and_then(|user| Some(node.users.auth.see().roles_of(user).ok()?.to_vec()));
     caller.with_cluster_rights(user, roles.unwrap_or_default())
 }
 
-/// Who a caller is, as far as this member knows. It counts as a use of a simple token.
+/// Authenticates a caller from local state. This extends the life of a simple token.
 fn author_of(node: &Node, caller: &Caller, users: &State) -> Result<Author, Refused> {
     identify(node, caller, users, Lookup::Use)
 }
@@ -178,7 +178,7 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &State, lookup: Look
         Logins::Simple(tokens) => {
             match tokens.user_of(token, node.consensus.status().applied, now_ms(node.started), lookup) {
                 Known::User(user) => Ok(at_once(&user)),
-                // The caller asks again behind a barrier.
+                // `permit` retries after a read barrier.
                 Known::NotYet | Known::Nobody => Err(Refused::BadToken),
             }
         }
@@ -196,7 +196,7 @@ pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -
     permit(node, caller, |users, author| Check::new(users, author, &node.leases).txn(txn)).await
 }
 
-/// Checks the shape of a deletion before anybody's rights, as etcd does.
+/// Validates a delete request before checking permissions, as etcd does.
 pub(super) async fn permit_delete(
     node: &Node,
     caller: &Caller,
@@ -206,7 +206,7 @@ pub(super) async fn permit_delete(
     permit(node, caller, |users, author| Check::new(users, author, &node.leases).delete(request)).await
 }
 
-/// Asks whether a caller may have a write proposed. Apply asks again.
+/// Checks the permission for a write before it is proposed. Apply checks it again.
 pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &Write) -> Result<Permit, Refusal> {
     let check = |users: &State, author: &Author| match write {
         Write::Put(put) => Check::new(users, author, &node.leases).put(put),
@@ -216,17 +216,17 @@ pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &Write) ->
     permit(node, caller, check).await
 }
 
-/// How many of these leases a caller may renew, from the first on.
+/// Counts the leading leases that the caller may renew.
 ///
 /// # Errors
-/// Why not even the first.
+/// When the caller may not renew the first.
 pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -> Result<usize, Refusal> {
     if !node.users.auth.is_enabled() {
         return Ok(ids.len());
     }
     let first = ids.first().copied().unwrap_or_default();
     let renews = |users: &State, author: &Author, id: i64| {
-        // Root may with an old token, too.
+        // Root may renew even with an outdated token.
         if users.check_root(author).is_ok() {
             return Ok(());
         }
@@ -238,9 +238,9 @@ pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -
     Ok(ids.iter().take_while(|id| renews(&users, &author, **id).is_ok()).count().max(1))
 }
 
-/// Why a caller may not read keys; `None` if they may. The shape of the range is not checked.
+/// Returns the refusal if the caller may not read these keys. Does not validate the range.
 ///
-/// It does not wait, as between two messages of a watch stream. So it rests on what this member knows.
+/// Uses local state without a read barrier, since it runs between two messages of a watch stream.
 pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Option<Refusal> {
     if !node.users.auth.is_enabled() {
         return None;
@@ -253,13 +253,13 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
     permitted.err().map(Refusal::from)
 }
 
-/// The caller of a stream that will ask again and again, by what this member knows from now on. A token that is found bad is never
-/// looked at again.
+/// Authenticates the caller of a stream whose later checks use local state only. A token that is invalid here is never verified
+/// again.
 ///
 /// # Errors
-/// `Timeout`, where the token may be one that this member is yet to hear of. Clients then log in again, and never after `BadToken`.
+/// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after `BadToken`.
 pub async fn settled(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
-    // What was permitted by way of another member counts here, too. Without a quorum what is known has to do.
+    // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to do.
     let is_newest = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());
     match permit(node, caller, |_, _| Ok(())).await {

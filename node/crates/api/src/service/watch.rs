@@ -1,4 +1,4 @@
-//! The Watch service: hands requests to the hub. Its answers come encoded and are only passed on.
+//! The Watch service: passes requests to the hub, whose responses are already encoded.
 
 use kuorum_proto::etcdserverpb::WatchRequest;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
@@ -8,12 +8,12 @@ use kuorum_state::watch::WatchRequests;
 use super::caller::Caller;
 use super::{Node, status, users};
 
-/// Does what the client asks. A request that asks for nothing is passed over, as in etcd. Returns why a watch was refused, if the
-/// caller may not read the keys.
+/// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller may not
+/// read the keys.
 pub fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
-            // etcd looks at the revision before it looks who asks.
+            // etcd checks the revision before the permission.
             let refusal = (create.start_revision >= 0)
                 .then(|| users::refuse_read(node, caller, &create.key, &create.range_end))
                 .flatten();

@@ -1,4 +1,4 @@
-//! Takes a member in anew whose data is of no use: the others remove it, and add it under another id.
+//! Replaces a member whose data is unusable: its peers remove it, and add it again under a new id.
 
 use std::sync::Arc;
 
@@ -24,12 +24,12 @@ impl From<Refusal> for Unreplaced {
     }
 }
 
-/// Replaces the member at these URLs by one that has not started yet, and returns its id. A request that comes again finds what
-/// was done. `is_again` says that it may come again, so that nobody may be left at these URLs.
+/// Replaces the member at these URLs with an unstarted one, and returns the new id. `is_again` marks a possible retry, which
+/// continues an earlier attempt. That attempt may have left no member at these URLs.
 ///
 /// # Errors
-/// `MemberNotFound` when nobody is at these URLs, `Invalid` while the member is connected or if it has another name, and what
-/// any change of the members may be refused for.
+/// `MemberNotFound` if no member has these URLs, `Invalid` if the member is connected or has another name, and any refusal of a
+/// membership change.
 pub(crate) async fn replace_member(
     node: Arc<Node>,
     name: &str,
@@ -42,7 +42,7 @@ pub(crate) async fn replace_member(
     let members = node.members.list();
     let known = members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
     let is_learner = match known {
-        // One that has just begun may have voted already, and not be known to have started.
+        // Only on a retry: a member that has just started may have voted before it is listed as started.
         Some(member) if is_again && !member.has_started() => return Ok(member.id),
         Some(member) => {
             check_name(member, name).map_err(Unreplaced::Untouched)?;
@@ -57,19 +57,19 @@ pub(crate) async fn replace_member(
         None => return Err(Unreplaced::Untouched(Refusal::MemberNotFound)),
     };
     forget_alarms(&node).await?;
-    // An id is made of the URLs and the second, and one that was removed never comes back.
+    // An id derives from the URLs and the time in seconds. A removed id is never reused.
     let seconds = unix_ms() / 1_000;
     let id =
         (seconds..).map(|seconds| MemberId::when_added(&peer_urls, seconds)).find(|id| !node.members.was_removed(*id));
     let id = id.expect("few members were ever removed");
-    // As a voter at once if it was one. Where the number of voters is odd, the others need no larger majority for that.
+    // A voter comes back as a voter. With an odd number of voters, that does not raise the quorum.
     let change = Change::Add { id, peer_urls, is_learner, learners_max: node.rules.learners_max };
     carry_out(&node, change, |_| Ok(())).await?;
     Ok(id)
 }
 
-/// Refuses to take away a member in the place of another. Members whose addresses have changed hands keep their names. The
-/// name is empty if an earlier build asks.
+/// Refuses to remove the wrong member: members that have swapped addresses keep their names. A request without a name is not
+/// checked.
 fn check_name(member: &Member, name: &str) -> Result<(), Refusal> {
     if name.is_empty() || !member.has_started() || member.name == name {
         return Ok(());
@@ -80,7 +80,7 @@ fn check_name(member: &Member, name: &str) -> Result<(), Refusal> {
     )))
 }
 
-/// Refuses to take away a member that runs, and one without which the others are no quorum of all.
+/// Refuses to remove a running member, or any member while the connected voters are no quorum.
 fn check(node: &Node, members: &[Member], member: &Member) -> Result<(), Refusal> {
     if member.id == node.facts.member_id || node.peers.connected_for(member.id).is_some() {
         return Err(Refusal::Invalid(format!("member {} is connected; stop it first", member.id)));
@@ -92,7 +92,7 @@ fn check(node: &Node, members: &[Member], member: &Member) -> Result<(), Refusal
     Ok(())
 }
 
-/// Clears the alarms CORRUPT of members that are gone, which would stop every write for ever.
+/// Clears the CORRUPT alarms of removed members, which would block all writes forever.
 async fn forget_alarms(node: &Node) -> Result<(), Refusal> {
     for alarm in node.alarms.list(AlarmType::Corrupt.into()) {
         if node.members.was_removed(MemberId(alarm.member_id)) {
@@ -113,7 +113,7 @@ mod tests {
         let unstarted = Member::unstarted(MemberId(7), vec!["http://b:1".to_owned()], false);
         let started = Member { name: "b".to_owned(), ..unstarted.clone() };
         assert_eq!(check_name(&started, "b"), Ok(()));
-        assert_eq!(check_name(&started, ""), Ok(()), "asked by an earlier build");
+        assert_eq!(check_name(&started, ""), Ok(()), "a request without a name");
         assert_eq!(check_name(&unstarted, "a"), Ok(()));
         assert!(matches!(check_name(&started, "a"), Err(Refusal::Invalid(_))));
     }

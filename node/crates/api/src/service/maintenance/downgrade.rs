@@ -1,4 +1,4 @@
-//! Downgrade: whether the cluster can work at the version before, and making it do so.
+//! Maintenance.Downgrade: validates, enables or cancels a downgrade to the previous cluster version.
 
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
-//! The key of a caller in the queue of a lock or an election. It is deleted when the call ends without the turn, because
-//! others would wait for it until its lease ends.
+//! A guard for a caller's key in the queue of a lock or an election. It deletes the key if the call ends without acquiring,
+//! because others would otherwise wait until the lease expires.
 //!
 //! By then the caller's token, permission or user may be gone, so the key is deleted with the cluster's rights. A [`Place`]
 //! exists only for a key that the caller was permitted to write.
 //!
-//! A client may call again with the same lease, and be given the turn for the same key. So a deletion that can come after such
-//! a call spares a key that is first in the queue.
+//! A client may retry with the same lease and acquire through the same key. So a deletion that can run after such a retry
+//! spares a key that is first in the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,19 +21,19 @@ use tokio::sync::Semaphore;
 use super::{Asker, Line, Turn, created_at, found, revision_of};
 use crate::service::{status, users};
 
-/// How often a deletion is tried again, and the pause before that. It outlasts several elections.
+/// Retries of a deletion, and the pause before each. Together they outlast several Raft elections.
 const RETRIES_MAX: usize = 30;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Deletions that may wait for a retry. Further keys go with their leases.
+/// Deletions that may wait for a retry. Further keys expire with their leases.
 const RETRYING_MAX: usize = 10_000;
-/// How often a member that stops looks whether all first attempts have ended.
+/// How often a stopping member checks whether all first attempts have ended.
 const LEAVING_POLL: Duration = Duration::from_millis(5);
 
 static RETRYING: Semaphore = Semaphore::const_new(RETRYING_MAX);
-/// First attempts under way.
+/// First deletion attempts in flight.
 static LEAVING: AtomicUsize = AtomicUsize::new(0);
 
-/// A key in a queue. Dropping it gives the key up, unless it is [kept](Place::keep).
+/// A key in a queue. Dropping the guard deletes the key, unless it is [kept](Place::keep).
 pub(in crate::service) struct Place {
     /// Has the cluster's rights.
     cleaner: Asker,
@@ -47,13 +47,13 @@ enum Stage {
     /// This call has created the key, and does not wait yet.
     Created,
     Waiting,
-    /// The key is that of an earlier call, or the caller has the turn.
+    /// The key belongs to an earlier call, or the caller has acquired the lock or won the election.
     Kept,
 }
 
 impl Asker {
-    /// Runs a transaction that creates `key` on success, and else reads it first. It goes on if the caller goes away, since only
-    /// its answer tells whether there is a key to give up.
+    /// Runs a txn that creates `key` on success, and otherwise reads it as its first operation. The txn continues if the caller
+    /// cancels, since only its response tells whether there is a key to delete.
     pub(in crate::service) async fn enter(
         &self,
         line: Line,
@@ -84,7 +84,7 @@ impl Place {
         (&self.line, &self.turn)
     }
 
-    /// The caller hears that it has the turn.
+    /// Disarms the guard, because the caller is about to learn that it has acquired.
     pub(in crate::service) fn keep(mut self) -> Turn {
         self.stage = Stage::Kept;
         self.turn.clone()
@@ -109,7 +109,7 @@ impl Drop for Place {
             Stage::Waiting => self.turn.deletion(),
             Stage::Kept => return,
         };
-        // Without a runtime the process is ending, and the lease does it.
+        // Without a runtime the process is exiting, and the key expires with its lease.
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(give_up(self.cleaner.clone(), first, self.deletion_unless_first(), Leaving::begin()));
         }
@@ -153,7 +153,7 @@ fn is_transient(refusal: &Refusal) -> bool {
     }
 }
 
-/// A first attempt under way.
+/// Counts a first deletion attempt until dropped.
 struct Leaving;
 
 impl Leaving {
@@ -169,7 +169,7 @@ impl Drop for Leaving {
     }
 }
 
-/// Waits until the key of each caller that has gone was deleted, or that was tried once.
+/// Waits until the deletion of each canceled caller's key has been attempted once.
 pub(crate) async fn all_have_left() {
     while LEAVING.load(Ordering::Acquire) > 0 {
         tokio::time::sleep(LEAVING_POLL).await;

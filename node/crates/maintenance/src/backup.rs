@@ -1,24 +1,24 @@
-//! Backups of the store, and any moment restored from them.
+//! Scheduled backups and point-in-time restore.
 //!
 //! ```text
-//!   apply --tap--> collecting --> spool        entries since the last backup, on this member's disk
-//!   WAL -------------^              |          what the tap lacks after a crash or a burst
-//!   snapshot ------> host <---------+          takes backups, proves them, deletes old ones
+//!   apply --tap--> collector --> spool         entries since the last backup, on this member's disk
+//!   WAL -------------^             |           what the tap lacks after a crash or a burst
+//!   snapshot --> backup thread <---+           takes backups, verifies them, deletes old ones
 //!                     |
-//!                   target                     a plain directory, or whatever a plugin reaches
+//!                   target                     a plain directory, or storage behind a plugin
 //!                     |
-//!                  history                     the way from the backups to a moment
+//!                  restore                     replays backups up to a revision or a time
 //! ```
 //!
-//! A full backup is a snapshot in etcd's format. An increment has the log entries that followed, as they were carried out.
-//! A restore carries them out again, up to the moment that was asked for. So nothing depends on the history that
-//! is still in the store: clients compact it every few minutes, and no compaction waits for a backup.
+//! A full backup is a snapshot in etcd's format. An increment (incremental backup) holds the Raft entries applied since its base.
+//! A chain is a full backup and the increments that build on it. A restore replays them up to the restore point. So nothing
+//! depends on the MVCC history in the store: clients compact it every few minutes, and no compaction waits for a backup.
 //!
-//! Backups may be encrypted for public keys, see [`sealed`].
+//! Backups may be encrypted to age recipients.
 //!
-//! Increments need all entries since the backup before. Each member collects them as they are applied, so another can go on where
-//! the one that took the backups is lost. Where an entry is missing, the next backup is a full one, and the [`gap`] is
-//! reported. Each backup names its [`origin`], so that clusters with the same id are told apart.
+//! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over from a
+//! member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each backup names its
+//! [`origin`], which tells clusters with the same id apart.
 
 mod block;
 mod collecting;
@@ -71,24 +71,24 @@ pub use proving::{CHILD_FLAG, prepare_child};
 pub use standing::{Handle, Request, Taken};
 pub use target::Target;
 
-/// The directory of the spool, below this member's directory for backups.
+/// The spool's directory, below this member's backup state directory.
 const SPOOL: &str = "spool";
 
-/// The threads that back up.
+/// The running `backup` and `collect` threads.
 pub struct Running(Collector);
 
-/// Makes the tap for a store at this revision. To be called before anything is applied. The tap is open, and the WAL releases
-/// nothing, until the threads know better.
+/// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL retains
+/// all entries, until the threads know whether this member takes backups.
 pub fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision) -> Tap {
     let refused = Refused::open(dir.join(SPOOL).join(spool::REFUSED), opening);
     wal.keep_behind(Some(refused.after()));
     Tap::new(refused, opening.applied, revision)
 }
 
-/// Starts both threads. They end when the stop channel closes. `dir` is this member's own directory for backups under way.
+/// Starts both threads. They end when the stop channel closes. `dir` holds this member's spool and backup state.
 ///
 /// # Errors
-/// When the system gives no thread.
+/// When the OS cannot spawn a thread.
 pub fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) -> io::Result<Running> {
     let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL))));
     let collector = Collector { tap, wal, gate, spool };
@@ -108,10 +108,10 @@ pub fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) 
 }
 
 impl Running {
-    /// Keeps what was applied last, for the next start. To be called when nothing is applied any more.
+    /// Spools the last applied entries for the next start. Call it after apply has stopped.
     pub fn finish(self) {
         self.0.collect();
-        // What is not durable is read from the WAL.
+        // If the sync fails, the next start reads the entries from the WAL.
         self.0.sync().ok();
     }
 }

@@ -1,16 +1,16 @@
-//! Snapshots in etcd's format, and stores made from them. etcd's own tools accept these snapshots.
+//! Saves the store as a snapshot in etcd's format, and restores a store from one. etcd's own tools accept these snapshots.
 //!
 //! ```text
-//! the store here        keys in order, each with its newest version first    (mvcc)
+//! Kuorum's store        keys in order, each with its newest version first    (mvcc)
 //!   v  Outgoing    ^  Incoming
-//! sorted                the same rows in the other order                     (sorted)
+//! external sort         the same records in the other order                  (sorted)
 //!   v              ^
 //! etcd's ten buckets    revisions in order, leases, alarms, members ...      (etcd)
 //!   v              ^
-//! a file of bbolt       pages, and a SHA-256 behind them                     (bolt)
+//! a bbolt file          pages, followed by a SHA-256                         (bolt)
 //! ```
 //!
-//! Entries of a log can be carried out on the new store, see [`Replay`]. A snapshot leaves out plugins, because etcd has no place for them. Nothing here knows of clients or flags.
+//! Raft entries can be replayed on the new store, see [`Replay`]. A snapshot omits plugins, because etcd has no bucket for them.
 
 mod bolt;
 mod contents;
@@ -38,15 +38,15 @@ use std::path::Path;
 
 use kuorum_base::files;
 
-/// Describes the state of a database of etcd by the number of its last change and a checksum. Every start of etcd raises the
-/// number. Databases that were made of snapshots may have the same. The checksum is left out if a page can't be read.
+/// Fingerprints an etcd database by its last transaction id and a checksum. Every start of etcd raises the id, but databases
+/// restored from snapshots may share one. The checksum is omitted if a page can't be read.
 pub fn state(path: &Path) -> Result<String, Unfit> {
     let reader = bolt::Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
     let sum = sum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
     Ok(format!("{}{sum}", reader.transaction()))
 }
 
-/// A CRC-32C over the rows. Of the history only the newest change counts, since reading all of it may take minutes.
+/// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.
 fn sum(reader: &bolt::Reader) -> Result<u32, bolt::ReadError> {
     let (root, mut sum) = (reader.root()?, 0);
     let mut add = |row: &bolt::Row| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &row.key), &row.value);

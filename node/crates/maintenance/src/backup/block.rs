@@ -1,13 +1,13 @@
-//! Blocks of log entries, in the spool of a member and in increments.
+//! Blocks of Raft entries: the record format of the spool and of increments.
 //!
 //! ```text
 //! block    length u32 | crc u32 | after u64 | through u64 | revision i64 | time u64 | entry ...
 //! entry    length u32 | crc u32 | index u64 | content
 //! ```
 //!
-//! All numbers are little-endian. A length counts the bytes behind its checksum. The checksum covers the length too, so
-//! no flipped bit makes a reader believe a wrong one. A block has the entries behind `after` up to `through` that were
-//! carried out, the store's revision there, and the time in milliseconds since 1970.
+//! All numbers are little-endian. A length counts the bytes after its checksum. The checksum covers the length too, so a
+//! flipped bit in a length is detected. A block holds the applied entries in the range (`after`, `through`], the store's
+//! revision at `through`, and the Unix time in milliseconds.
 
 use std::io::{self, Read};
 
@@ -15,23 +15,23 @@ use bytes::{Buf as _, Bytes};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-/// The size of a block without entries, behind its checksum.
+/// The size of an empty block, without its length and checksum.
 const HEAD_BYTES: usize = 32;
 /// Length and checksum of a block or an entry.
 pub(super) const FRAME_BYTES: usize = 8;
-/// The revision of a block that ends within a run of entries from the WAL. The last block of the run has the true one.
+/// The revision of a block that ends within a run of entries read from the WAL. Only the run's last block has the real one.
 pub(super) const UNKNOWN_REVISION: Revision = Revision(0);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Block {
     /// The entry before this block.
     pub(super) after: Index,
-    /// The last entry that this block speaks for.
+    /// The last index that this block covers.
     pub(super) through: Index,
     pub(super) revision: Revision,
     /// The time at which the last entry was known to be applied.
     pub(super) at_ms: u64,
-    /// Index and content, ascending.
+    /// Index and payload of each entry, in ascending order.
     pub(super) entries: Vec<(Index, Bytes)>,
 }
 
@@ -54,10 +54,10 @@ impl Block {
         out
     }
 
-    /// Reads the bytes of the next block. `None` at the zero that stands behind the last one.
+    /// Reads the bytes of the next block. `None` at the zero length that follows the last block.
     ///
     /// # Errors
-    /// `InvalidData` for a damaged block, `UnexpectedEof` for one that was cut short.
+    /// `InvalidData` for a corrupt block, `UnexpectedEof` for a truncated one.
     pub(super) fn read_bytes(from: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
         let mut length = [0; 4];
         from.read_exact(&mut length)?;
@@ -66,7 +66,7 @@ impl Block {
         }
         let mut bytes = length.to_vec();
         let rest = 4 + u64::from(u32::from_le_bytes(length));
-        // Memory grows with what is there, not with what a damaged length says.
+        // Allocate as bytes arrive, since the length may be corrupt.
         if from.take(rest).read_to_end(&mut bytes)? as u64 != rest {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -135,7 +135,7 @@ fn crc_of(frame: &[u8]) -> u32 {
 }
 
 pub(super) fn damaged() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a checksum does not fit: the data is damaged")
+    io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch: the data is corrupt")
 }
 
 #[cfg(test)]

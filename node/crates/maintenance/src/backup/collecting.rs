@@ -1,8 +1,8 @@
-//! The collect thread: brings the entries that apply carried out into the spool.
+//! The `collect` thread: copies applied entries into the spool.
 //!
-//! Most come from the tap. After a burst the tap has only their numbers, and after a crash the store may be ahead of the
-//! spool. Then they are read from the WAL, without those that apply refused. For that the WAL keeps every entry that is not
-//! yet durable in the spool, unless it gets too long.
+//! Most entries come from the tap. After a burst the tap has only their indexes, and after a crash the store may be ahead of the
+//! spool. Such entries are read from the WAL, except those that apply refused. So the WAL retains every entry that is not yet
+//! durable in the spool, up to the WAL's size limit.
 
 use std::io;
 use std::sync::Arc;
@@ -21,13 +21,13 @@ use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
 use crate::maintenance::clock::DISK_RESERVE_BYTES;
 
-/// How often the thread looks.
+/// How often the thread polls the tap.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Looks between two syncs of the spool: a second.
+/// Polls between two syncs of the spool: one second.
 const LOOKS_PER_SYNC: u32 = 20;
-/// Syncs for which the spool keeps its entries on a disk that is nearly full: a minute, in which a backup can take them.
+/// Syncs for which the spool keeps its entries on a nearly full disk: one minute, in which a backup can save them.
 const SYNCS_WITHOUT_ROOM_MAX: u32 = 60;
-/// Free space that the spool leaves to the log and the store, in bytes.
+/// Free space that the spool leaves to the WAL and the store, in bytes.
 const DISK_FREE_BYTES_MIN: u64 = 2 * DISK_RESERVE_BYTES;
 /// The size at which a block of entries from the WAL ends.
 const BLOCK_BYTES: usize = 4 << 20;
@@ -38,8 +38,8 @@ pub(super) struct Collector {
     pub(super) tap: Tap,
     pub(super) wal: Reader,
     pub(super) gate: Gate,
-    // A lock, since the backup thread reads what this one writes. It copies nothing under the lock: files that it reads
-    // are not written any more.
+    // A lock, since the backup thread reads what the collect thread writes. No data is copied under the lock: the backup thread
+    // reads only closed segments.
     pub(super) spool: Arc<Mutex<Spool>>,
 }
 
@@ -72,9 +72,9 @@ impl Collector {
         }
     }
 
-    /// Takes what was applied since the last call.
+    /// Spools the entries applied since the last call.
     pub(super) fn collect(&self) {
-        // First, so that two threads that collect add their pieces in order.
+        // Lock first, so that two collecting threads add their batches in order.
         let mut spool = self.spool.lock();
         let pieces = if spool.is_loaded { self.tap.take() } else { Vec::new() };
         let Some(last) = pieces.last().map(|last| last.through) else { return };
@@ -112,12 +112,12 @@ impl Collector {
 
     fn has_room(&self) -> bool {
         let free_bytes = self.gate.disk_free_bytes();
-        // 0 until the disk was looked at.
+        // 0 until free space is first measured.
         free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + room::kept_bytes())
     }
 }
 
-/// Adds pieces to the spool. Entries that are neither in the tap nor in the WAL leave a gap.
+/// Adds applied batches to the spool. Entries that are in neither the tap nor the WAL leave a gap.
 ///
 /// # Errors
 /// When the spool can't be written.
@@ -133,7 +133,7 @@ fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> 
         if !is_in_wal {
             spool.add(block)?;
         } else if let Err(reason) = source.fill(spool, block.clone())? {
-            warn!("changes for backups can't be read from the WAL", index = through.get(), reason = reason);
+            warn!("entries for backups can't be read from the WAL", index = through.get(), reason = reason);
             spool.add(Block { after: through, ..block })?;
         }
     }
@@ -144,25 +144,25 @@ fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> 
 struct Wal<'a> {
     tap: &'a Tap,
     reader: &'a Reader,
-    /// The last entry that will be asked for. One scan of the WAL finds all up to it.
+    /// The last entry that will be read. One scan of the WAL locates all entries up to it.
     last: Index,
-    /// The places of the entries from `first` on.
+    /// The index of the entry at `positions[0]`.
     first: Index,
     positions: Vec<Position>,
 }
 
 impl Wal<'_> {
-    /// Adds a block without entries to the spool, with those of the WAL. The inner error says why the WAL can't give them.
+    /// Fills an empty block from the WAL and adds it to the spool. The inner error says why the WAL can't supply the entries.
     fn fill(&mut self, spool: &mut Spool, whole: Block) -> io::Result<Result<(), String>> {
         let (after, through) = (whole.after.max(spool.end().through), whole.through);
         if after >= through {
             return spool.add(whole).map(Ok);
         }
         let Some(refused) = self.tap.refused().between(after, through) else {
-            return Ok(Err("it is not known which of them were refused".to_owned()));
+            return Ok(Err("the list of refused entries does not cover them".to_owned()));
         };
         if self.positions.is_empty() {
-            // A later piece may be found where this one is not.
+            // The WAL may have a later batch even if it lacks this one.
             match self.reader.locate(after.next(), self.last) {
                 Ok(positions) => (self.first, self.positions) = (after.next(), positions),
                 Err(error) => return Ok(Err(error.to_string())),

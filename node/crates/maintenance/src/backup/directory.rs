@@ -1,13 +1,13 @@
-//! A plain directory as a place for backups.
+//! A plain directory as a backup target.
 //!
 //! ```text
 //! DIR/ID/backup          the bytes
-//! DIR/ID/meta.json       the facts beside them
+//! DIR/ID/meta.json       the metadata
 //! DIR/ID.part/           a backup that was never finished, or one that is being removed
 //! ```
 //!
-//! A backup gets its name in one step, when all of it is on disk. So none that is listed as whole lacks a part. Where a disk
-//! lost something later, the backup is listed as one that is not whole. Everything else in the directory is left alone.
+//! A backup is renamed into place once all of it is on disk, so a complete backup never lacks a part. If the disk loses a
+//! part later, the backup is listed as incomplete. Everything else in the directory is left alone.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -25,7 +25,7 @@ use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetEr
 const DATA: &str = "backup";
 const META: &str = "meta.json";
 const PART: &str = ".part";
-/// The largest file of facts that is read. One has a few hundred bytes.
+/// The largest `meta.json` that is read. A normal one has a few hundred bytes.
 const META_BYTES_MAX: u64 = 16 << 10;
 
 pub struct Directory {
@@ -48,10 +48,10 @@ struct Facts {
 
 impl Facts {
     fn to_json(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("numbers and texts are always JSON")
+        serde_json::to_vec(self).expect("numbers and strings always serialize")
     }
 
-    /// Reads a text. `None` if it is damaged.
+    /// Parses `meta.json`. `None` if it is corrupt.
     fn read(text: &[u8]) -> Option<Facts> {
         let mut facts: Facts = serde_json::from_slice(text).ok()?;
         let crc = std::mem::take(&mut facts.crc);
@@ -60,17 +60,17 @@ impl Facts {
 }
 
 impl Directory {
-    /// Takes a directory. It must exist when it is used.
+    /// The directory need not exist until it is used.
     pub fn new(path: &Path) -> Directory {
         Directory { path: path.to_owned() }
     }
 
-    /// Whether there is a backup that was whole once. A disk may have lost a part of it since.
+    /// Whether this backup was ever completed. The disk may have lost a part of it since.
     pub(crate) fn was_whole(&self, id: &str) -> bool {
         self.place(id).is_ok_and(|place| place.exists())
     }
 
-    /// The file of a whole backup.
+    /// The data file of a complete backup.
     pub fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
         Ok(self.place(id)?.join(DATA))
     }
@@ -87,7 +87,7 @@ impl Directory {
         File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(failed(&self.path))
     }
 
-    /// The newest names in the directory. Those that can't be a backup's go first where there are too many.
+    /// The newest `max` names in the directory. Names that are no backup ids are dropped first.
     fn names(&self, max: usize) -> Result<BTreeSet<(bool, String)>, TargetError> {
         let mut names = BTreeSet::new();
         for entry in fs::read_dir(&self.path).map_err(failed(&self.path))? {
@@ -100,14 +100,14 @@ impl Directory {
         Ok(names)
     }
 
-    /// Reads an entry of the directory by its name, which is the id of a whole backup. `None` if it is no backup.
+    /// Reads a directory entry by name: a backup's id, with `.part` if it is unfinished. `None` if it is no backup.
     pub(super) fn object(&self, name: &str) -> Result<Option<Object>, TargetError> {
         let (id, is_complete) = name.strip_suffix(PART).map_or((name, true), |id| (id, false));
         if check_id(id).is_err() {
             return Ok(None);
         }
         let dir = self.path.join(name);
-        // Whoever takes an error for a missing file deletes backups that are only out of reach.
+        // Other errors must not pass for a missing file, or backups that are only unreachable would be deleted.
         let bytes = match fs::metadata(dir.join(DATA)) {
             Ok(file) => file.len(),
             Err(error) if is_missing(&error) => 0,
@@ -129,9 +129,9 @@ impl Directory {
         let file = files::named::open(&dir.join(META));
         match file.and_then(|file| file.take(META_BYTES_MAX).read_to_end(&mut text)) {
             Ok(_) => {}
-            // The disk has lost the facts of a backup.
+            // The disk has lost this backup's metadata.
             Err(error) if is_missing(&error) && Name::parse(id).is_some() && dir.is_dir() => {}
-            // Another directory, or a backup that somebody removes at this moment.
+            // An unrelated directory, or a backup that is being removed.
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(failed(&dir)(error)),
         }
@@ -152,11 +152,11 @@ impl Target for Directory {
             return Err(TargetError::Permanent(format!("{} exists already", place.display())));
         }
         let part = part_of(&place);
-        // Others must not read the files, since they hold all keys.
+        // Other users must not read the files, since they hold all keys and values.
         DirBuilder::new().mode(0o700).create(&part).map_err(failed(&part))?;
         let data = part.join(DATA);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&data).map_err(|error| {
-            // Or it would be in the way of the next attempt.
+            // An empty directory would block the next attempt.
             fs::remove_dir(&part).ok();
             failed(&data)(error)
         })?;
@@ -175,7 +175,7 @@ impl Target for Directory {
         let mut objects = Vec::new();
         for (is_known, name) in self.names(LISTED_MAX)? {
             match self.object(&name) {
-                // Something of others that this process may not read.
+                // An unrelated entry that this process may not read.
                 Err(_) if !is_known => {}
                 found => objects.extend(found?),
             }
@@ -198,7 +198,7 @@ impl Target for Directory {
             fs::rename(&place, &part).map_err(failed(&place))?;
             self.sync()?;
         }
-        // At once, and not little by little: whoever copies the backup now still gets all of it.
+        // Unlink the files without truncating them, so that a copy in progress still reads the whole backup.
         removed(&part, fs::remove_dir_all(&part))
     }
 }
@@ -216,7 +216,7 @@ struct Writing<'a> {
 
 impl Upload for Writing<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
-        // Where the disk for backups is not mounted, this is the store's.
+        // If the backup disk is not mounted, these writes go to the store's disk.
         room::check(&self.part, chunk.len() as u64).map_err(failed(&self.part))?;
         self.unsynced.write(chunk, &self.file).map_err(failed(&self.part))?;
         self.bytes += chunk.len() as u64;
@@ -245,7 +245,7 @@ impl Upload for Writing<'_> {
     }
 
     fn abort(self: Box<Self>) {
-        // Best effort. A part that stays is listed as such, and removed later.
+        // Best effort. A leftover is listed as incomplete, and removed later.
         remove_all(&self.part).ok();
     }
 }
@@ -264,7 +264,8 @@ impl Download for Reading {
     }
 }
 
-/// Whether there is no such file. One in the place of a directory, or a pipe in that of a file, is somebody else's.
+/// Whether there is no such file. A file in place of a directory, or a pipe in place of a file, is not ours and counts as
+/// missing.
 fn is_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidInput)
@@ -276,7 +277,7 @@ fn part_of(place: &Path) -> PathBuf {
     part.into()
 }
 
-/// Removes what was never a backup.
+/// Removes an unfinished backup.
 fn remove_all(part: &Path) -> Result<(), TargetError> {
     removed(part, removal::remove_dir_all(part))
 }
@@ -288,7 +289,7 @@ fn removed(part: &Path, outcome: io::Result<()>) -> Result<(), TargetError> {
     }
 }
 
-/// Names the place of an error. A disk may have room again, or be mounted again, so each may pass.
+/// Adds the path to an I/O error. All are transient: the disk may get free space, or be mounted again.
 fn failed(path: &Path) -> impl Fn(io::Error) -> TargetError {
     move |error| TargetError::Transient { text: format!("{}: {error}", path.display()), retry_ms: 0 }
 }
@@ -333,7 +334,7 @@ mod tests {
         let mut download = target.open("one").unwrap();
         assert_eq!([3, 3, 3].map(|max| download.read(max).unwrap()), [&b"tex"[..], b"t", b""]);
         drop(download);
-        // Cut short by somebody else.
+        // Truncated by another process.
         fs::write(dir.path().join("one").join(DATA), "te").unwrap();
         assert!(!target.list().unwrap()[0].is_complete);
         target.remove("one").unwrap();
@@ -385,10 +386,10 @@ mod tests {
         target.begin(&meta(id)).unwrap().finish([1; 32]).unwrap();
         let data = dir.path().join(id).join(DATA);
         fs::remove_file(&data).unwrap();
-        // A link to itself stands for a disk of another machine that has an error: nobody can say how long the file is.
+        // A symlink loop stands in for a failing network disk: `stat` returns an error.
         std::os::unix::fs::symlink(&data, &data).unwrap();
         assert!(target.list().unwrap_err().to_string().contains(id));
-        // What others keep there may be out of reach.
+        // Unrelated entries may be unreadable.
         fs::remove_dir_all(dir.path().join(id)).unwrap();
         let foreign = dir.path().join("postgres").join(DATA);
         fs::create_dir(dir.path().join("postgres")).unwrap();

@@ -1,6 +1,6 @@
 //! Revisions between two chains of backups that can't be restored.
 //!
-//! A gap follows from the list of a target. So every member finds the same ones, and so does a command without a member.
+//! Gaps are computed from a target's listing alone, so every member and the offline commands find the same ones.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,9 +10,9 @@ use kuorum_state::policy::backup::Existing;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Gap {
-    /// The last backup before it.
+    /// The last backup before the gap.
     pub before: Existing,
-    /// The full backup behind it.
+    /// The full backup after the gap.
     pub after: Existing,
 }
 
@@ -22,7 +22,7 @@ impl fmt::Display for Gap {
     }
 }
 
-/// The end of a backup, in words that a restore accepts.
+/// The revision and time at which a backup ends, in the form that a restore accepts.
 pub(super) fn moment(backup: &Existing) -> String {
     format!("revision {} at {}", backup.revision, date::exact(backup.taken_ms))
 }

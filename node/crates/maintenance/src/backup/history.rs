@@ -1,4 +1,4 @@
-//! The history that the backups of a target hold, and the way to any moment in it.
+//! Point-in-time restore: finds the backups in a target, checks them, and replays a chain up to a restore point.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};
@@ -24,21 +24,21 @@ use super::taking::Failure;
 use super::target::{Download, Meta, Object, Target, TargetError};
 use crate::snapshot::{Incoming, Replay, Unfit};
 
-/// A moment in the history of a store.
+/// The point in a store's history to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Moment {
     /// The end of the newest backup.
     Newest,
     Revision(Revision),
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     Time(u64),
 }
 
-/// A state to restore.
+/// A restore point, and the cluster that it belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
     pub moment: Moment,
-    /// The cluster or the history that the backups are of. `None` where it has to be clear by itself.
+    /// A cluster id or a history id. With `None`, the backups must leave no doubt.
     pub cluster: Option<u64>,
 }
 
@@ -52,7 +52,7 @@ impl From<RestoreMoment> for Moment {
     }
 }
 
-/// The whole backups in a target's list, sorted by id. `cluster` names a cluster or a history, and leaves out all others.
+/// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one history.
 pub fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
     let proven: BTreeSet<&str> = proofs(objects).map(|(_, base)| base).collect();
     let backup = |object: &Object| {
@@ -82,7 +82,7 @@ pub fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
     let is_named =
         |(backup, meta): &(Existing, &Meta)| cluster.is_none_or(|id| id == meta.cluster || id == backup.history);
     let mut existing: Vec<Existing> = all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
-    // Whatever a verified backup goes on from was restored with it.
+    // Verifying a backup restores its whole chain, so its bases count as verified.
     let mut verified: BTreeSet<String> = BTreeSet::new();
     for backup in existing.iter().rev().filter(|backup| backup.is_verified) {
         if !verified.contains(&backup.id) {
@@ -94,7 +94,7 @@ pub fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
     existing
 }
 
-/// The notes that a backup was verified, each with its id and that of the backup.
+/// The verification markers, each as its own id and the id of the verified backup.
 pub(super) fn proofs(objects: &[Object]) -> impl Iterator<Item = (&str, &str)> {
     let whole = objects.iter().filter(|object| object.is_complete);
     whole.filter_map(|object| {
@@ -103,8 +103,7 @@ pub(super) fn proofs(objects: &[Object]) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Copies these backups into a directory. A target that hands out more than its list says would fill the disk, so it is
-/// followed no further.
+/// Copies these backups into a directory. Reads no more than the listed size, so that a faulty target can't fill the disk.
 pub(super) fn copy(
     target: &mut dyn Target,
     objects: &[Object],
@@ -120,19 +119,19 @@ pub(super) fn copy(
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
-            return Err(Failure::new(format!("backup {} is not the {bytes} bytes that the list names", backup.id)));
+            return Err(Failure::new(format!("backup {} does not have its listed size of {bytes} bytes", backup.id)));
         }
         sink.finish()?;
     }
     Ok(())
 }
 
-/// The backups that a plugin keeps. Where it has only a part of one, that one was never finished, unless others go on from it.
+/// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
 pub fn listed(objects: &[Object], cluster: Option<u64>) -> Inventory {
     Inventory::new(objects, cluster, &|_| false)
 }
 
-/// Copies the backups that lead to a moment into a directory. Returns their ids. The error is a sentence.
+/// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the user.
 pub fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
     let inventory = listed(&objects, wanted.cluster);
@@ -148,16 +147,16 @@ pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetEr
     let ids = objects.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.clone());
     let damaged: BTreeSet<String> = ids.filter(|id| directory.was_whole(id)).collect();
     if !damaged.is_empty() {
-        // A member may have finished one of them after the look at it.
+        // A member may have finished one of them since the first listing.
         objects = directory.list()?;
     }
     Ok(Inventory::new(&objects, cluster, &|id| damaged.contains(id)))
 }
 
-/// Opens the store as of a moment, from the backups in a directory.
+/// Opens the backups in a directory for a restore to the wanted point.
 ///
 /// # Errors
-/// What is wrong with a backup, or which moments there are.
+/// Says which backup is unusable, or which restore points exist.
 pub fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
     let inventory = inventory(dir, wanted.cluster).map_err(unreadable)?;
     let route = route_to(&inventory, wanted).map_err(Unfit::Backups)?;
@@ -171,7 +170,7 @@ pub fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
     })
 }
 
-/// The backups that lead to a moment. Warns if the cluster was chosen among several. The error is a sentence.
+/// The chain to restore. Warns if it picks one of several clusters. The error is a message for the user.
 fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, String> {
     if let Some(cluster) = wanted.cluster.filter(|_| inventory.items.is_empty()) {
         return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
@@ -187,10 +186,10 @@ fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, Str
     Ok(route)
 }
 
-/// Opens the store as of the end of one backup in a directory.
+/// Opens the backups in a directory for a restore to the end of backup `id`.
 ///
 /// # Errors
-/// What is wrong with it, or with those that it goes on from.
+/// When that backup or one of its bases is unusable.
 pub fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unfit> {
     let directory = Directory::new(dir);
     let existing = with_bases(&directory, id).map_err(unreadable)?;
@@ -198,7 +197,7 @@ pub fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unfit> {
     open_route(directory, &route, (Moment::Newest, false), keys)
 }
 
-/// A backup and all that it goes on from. Looks at no others, of which there may be very many.
+/// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
 fn with_bases(directory: &Directory, id: &str) -> Result<Vec<Existing>, TargetError> {
     let (mut objects, mut next) = (Vec::new(), Some(id.to_owned()));
     while let Some(id) = next {
@@ -213,7 +212,7 @@ fn unreadable(error: impl ToString) -> Unfit {
     Unfit::Backups(error.to_string())
 }
 
-/// `is_partial` says that the route ends at the revision that is wanted, while the history went on.
+/// `is_partial` is true if the chain ends at the wanted revision although the history continues.
 fn open_route(
     directory: Directory,
     route: &[&Existing],
@@ -230,7 +229,7 @@ fn open_route(
             match way.follow(backup, &|| opened(&directory, &backup.id, &keys), replay) {
                 Ok(true) => replay.at_ms = Some(backup.taken_ms),
                 Ok(false) => break,
-                // The backups before it have the revision. Damage behind them must not keep anybody from it.
+                // The earlier backups reach the revision. Corruption in a later one must not prevent the restore.
                 Err(Stop::Unreadable(_)) if moment == Moment::Revision(Revision(base.revision)) => {
                     replay.is_partial = true;
                     break;
@@ -247,8 +246,7 @@ fn open_route(
     Ok(incoming.followed_by(Box::new(follow)))
 }
 
-/// Reads all backups in a directory to their ends, and compares all checksums. Returns the backups, and what is wrong with each that
-/// is damaged or missing.
+/// Reads all backups in a directory and verifies their checksums. Returns them, and a message for each corrupt or missing one.
 ///
 /// # Errors
 /// When the directory can't be read.
@@ -272,26 +270,26 @@ fn check_one(directory: &Directory, backup: &Existing, keys: &Keys) -> Result<()
     Ok(())
 }
 
-/// Opens a whole backup, which may be encrypted.
+/// Opens a complete backup, decrypting it if needed.
 fn opened(directory: &Directory, id: &str, keys: &Keys) -> io::Result<Box<dyn Download>> {
     let file = files::named::open(&directory.file(id).map_err(io::Error::other)?)?;
     Ok(Box::new(Opened { content: Content::open(file, keys)?, at: 0 }))
 }
 
-/// How far a restore has come.
+/// The progress of a restore through a chain.
 struct Way {
     moment: Moment,
     /// The last entry that is in the store.
     reached: Index,
-    /// The last entry before the time that is wanted, once it is known.
+    /// The last entry before the wanted time, once it is known.
     last: Option<Index>,
 }
 
-/// The reason why an increment was not carried out.
+/// The reason why an increment was not replayed.
 enum Stop {
-    /// Its file is damaged, or can't be opened.
+    /// The file is corrupt, or can't be opened.
     Unreadable(io::Error),
-    /// It does not fit what came before.
+    /// The increment does not match the state before it.
     Wrong(String),
     /// The new store failed.
     Storage(StorageError),
@@ -310,7 +308,7 @@ impl From<StorageError> for Stop {
 }
 
 impl Way {
-    /// Carries out the entries of an increment, up to the moment. Returns whether that were all of them.
+    /// Replays an increment up to the restore point. Returns true if it replayed all entries.
     fn follow(
         &mut self,
         backup: &Existing,
@@ -334,38 +332,38 @@ impl Way {
         Ok(false)
     }
 
-    /// Carries out the entries of a block, up to the revision behind the moment. Returns whether that were all of them.
+    /// Replays a block, stopping before the first write past the wanted revision. Returns true if it replayed all entries.
     fn carry_out(&mut self, block: Block, witness: &mut Option<Witness>, replay: &mut Replay) -> Result<bool, Stop> {
         let Block { after, through, revision, at_ms, entries } = block;
         if after > self.reached {
             let reached = self.reached;
-            return Err(Stop::Wrong(format!("it goes on after entry {after}, and what is before ends with {reached}")));
+            return Err(Stop::Wrong(format!("it starts after entry {after}, but its base ends with entry {reached}")));
         }
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
             if self.moment == Moment::Revision(replay.revision()) && replay.would_write(&data)? {
                 return Ok(false);
             }
             if !replay.apply(index, data)? {
-                return Err(Stop::Wrong(format!("entry {index} was carried out there, and is refused here")));
+                return Err(Stop::Wrong(format!("entry {index} was applied by the member, but is refused on replay")));
             }
             replay.at_ms = Some(at_ms);
             Way::compare(witness, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
             let here = replay.revision();
-            return Err(Stop::Wrong(format!("entry {through} led to revision {revision} there, and to {here} here")));
+            return Err(Stop::Wrong(format!("entry {through} led to revision {revision}, but to {here} on replay")));
         }
         self.reached = self.reached.max(through);
         Ok(true)
     }
 
-    /// Compares the store with the member's, if both stand at the same point.
+    /// Compares the store's hash with the member's, if both are at the same revision and compacted revision.
     fn compare(witness: &mut Option<Witness>, replay: &mut Replay) -> Result<(), Stop> {
         let here = (replay.revision(), replay.compacted());
         let Some(seen) = witness.take_if(|seen| (seen.revision, seen.compacted) == here) else { return Ok(()) };
         let hash = replay.hash().map_err(|error| Stop::Wrong(error.to_string()))?;
         if hash.hash != seen.hash {
-            return Err(Stop::Wrong(format!("at revision {} the member had another hash", seen.revision)));
+            return Err(Stop::Wrong(format!("at revision {} the member had a different hash", seen.revision)));
         }
         replay.proven = seen.revision;
         Ok(())
@@ -381,8 +379,8 @@ impl Way {
     }
 }
 
-/// Finds the last entry of an increment that was applied by a time. A block that is dated later than its increment was applied
-/// while the clock was ahead. It goes with the next block.
+/// Finds the last entry of an increment that was applied by `at_ms`. A block dated later than its increment was applied while
+/// the clock was ahead, so it takes the time of the next block.
 fn last_until(mut increment: Increment<'_>, at_ms: u64, taken_ms: u64) -> io::Result<Index> {
     let mut last = Index::new(0);
     while let Some(block) = increment.next_block()? {
@@ -442,7 +440,7 @@ pub(super) mod tests {
         for (id, base) in [(&ids[0], None), (&ids[1], Some(ids[0].as_str())), (&ids[2], None)] {
             directory.begin(&object(id, base).meta).unwrap().finish([0; 32]).unwrap();
         }
-        // Whoever looks at this one gets an error.
+        // Reading this backup returns an error.
         let data = directory.file(&ids[2]).unwrap();
         std::fs::remove_file(&data).unwrap();
         std::os::unix::fs::symlink(&data, &data).unwrap();
@@ -451,7 +449,7 @@ pub(super) mod tests {
         assert_eq!(found.iter().map(|backup| &backup.id).collect::<Vec<_>>(), [&ids[0], &ids[1]]);
     }
 
-    /// A target that hands out these bytes, whatever its list says.
+    /// A target that returns these bytes, whatever its listing says.
     struct Liar(&'static [u8]);
 
     impl Target for Liar {

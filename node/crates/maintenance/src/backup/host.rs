@@ -51,33 +51,33 @@ use super::turn;
 use crate::roster::Roster;
 use crate::snapshot::Outgoing;
 
-/// How often the thread looks whether something is due.
+/// How often the thread checks whether anything is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the target is asked for its list while nothing is due: as often as backups are taken, within these bounds, and at
-/// most one part in so many of the time.
+/// Bounds on the listing interval while nothing is due; within them it is the backup interval. Listing takes at most
+/// 1/`LIST_SHARE` of the time.
 const LIST_INTERVAL_MS_MIN: u64 = 5_000;
 const LIST_INTERVAL_MS_MAX: u64 = 60_000;
 const LIST_SHARE: u64 = 100;
-/// Lists for operators take at most one part in so many of the time.
+/// Listings for operators take at most one part in this many of the time.
 const ASKED_LIST_SHARE: u64 = 4;
-/// Changes that are backed up without waiting for the interval, so that the spool never has to drop any.
+/// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
 const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
-/// How long a backup waits for the leader's word that this member knows everything.
+/// How long a backup waits for a read index, which confirms that this member has all committed entries.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
-/// A backup of this age is new enough for whoever asks for one.
+/// A backup younger than this satisfies an operator's request, if nothing has changed since.
 const FRESH_MS: u64 = 10_000;
-/// A list of this age needs no second look before a backup.
+/// A listing younger than this is not repeated before a backup.
 const LIST_FRESH_MS: u64 = 1_000;
-/// The pause after the first failure. It doubles with each further one, up to the bound.
+/// The backoff after the first failure. It doubles with each further failure, up to the bound.
 const RETRY_MS: u64 = 2_000;
 const RETRY_MS_MAX: u64 = 300_000;
-/// How long a backup may be due before operators are told.
+/// How long a backup may be due before it is reported as overdue.
 const OVERDUE_MS: u64 = 1_800_000;
 /// How long an increment waits for the entries up to the revision that it was hashed at.
 const COLLECT_POLL: Duration = Duration::from_millis(20);
 const COLLECT_POLLS_MAX: u32 = 250;
-/// The time that a member gets for a backup before another one takes over. For a full one it gets more, the larger the store is. A
-/// member whose clients write all the time makes twice as many bytes in this time.
+/// The most time that a member gets for a backup before another takes over. A full backup gets extra time by the store's size,
+/// at half the rate that a member reaches under constant writes.
 const TURN_MS_MAX: u64 = 600_000;
 const FULL_BYTES_PER_MS: u64 = 3_000;
 /// How many entries this member may lag behind and still take backups. With the same lag a leader refuses proposals.
@@ -89,13 +89,13 @@ pub struct Parts {
     pub members: Members,
     pub facts: Arc<Facts>,
     pub places: Places,
-    /// The public keys that backups are encrypted for.
+    /// The age recipients that backups are encrypted to.
     pub recipients: Vec<Recipient>,
     pub schedule: Schedule,
     pub roster: Roster,
     pub registry: Registry,
     pub handle: Handle,
-    /// True if this member was just made a cluster of its own. The backups of the others may have what it does not.
+    /// True after `--force-new-cluster`. Backups by the former members may have entries that this member lacks.
     pub is_forced_alone: bool,
     /// The start of monotonic time in this process.
     pub started: Instant,
@@ -105,46 +105,46 @@ pub struct Parts {
 
 pub(super) struct Host {
     parts: Parts,
-    /// The directory of this member for notes, and for what is needed for a while.
+    /// This member's directory for the backup state and temporary files.
     dir: PathBuf,
     collector: Collector,
     notes: Notes,
     planner: Planner,
-    /// All that the target has, sorted by id.
+    /// The target's listing, sorted by id.
     objects: Vec<Object>,
     /// This member's history, see [`super::origin`].
     history: u64,
-    /// The whole backups of that history.
+    /// The complete backups of that history.
     backups: Vec<Existing>,
-    /// The last of the newest chain.
+    /// The last backup of the newest chain.
     newest: Option<Existing>,
     /// The ages of the newest full backup and of the newest of all.
     full_age: Age,
     tip_age: Age,
     ageing: Ageing,
-    /// When the target was asked for its list, and when to ask again.
+    /// When the target was last listed, and when to list it again.
     listed_ms: Option<u64>,
     list_at_ms: u64,
-    /// The earliest time of a list for an operator.
+    /// The earliest time of the next listing for an operator.
     asked_list_at_ms: u64,
-    /// The earliest time at which a gap or a wrong date has a full backup taken before it is due.
+    /// The earliest time at which a gap or a wrong date may trigger an early full backup.
     mend_at_ms: u64,
     /// The earliest time to delete old backups.
     delete_at_ms: u64,
-    /// Since when a backup is due.
+    /// The time since which a backup has been due.
     due_since_ms: Option<u64>,
-    /// The earliest time of the next attempt, and the pause after one more failure.
+    /// The earliest time of the next attempt, and the backoff after the next failure.
     next_ms: u64,
     retry_ms: u64,
-    /// The earliest time of the next proof.
+    /// The earliest time of the next verification.
     prove_at_ms: u64,
-    /// A backup that waits for its proof, and the member's hash to compare it with.
+    /// A backup that awaits verification, and this member's hash to compare it with.
     witness: Option<(String, Witness)>,
-    /// The reason why the last proof failed, and how many have failed one after the other.
+    /// Why the last verification failed, and the number of consecutive failures.
     distrusted: Option<(String, u32)>,
     /// The last download for a verification.
     downloaded: Option<Download>,
-    /// The keys of the current chain, by backup. They are in memory alone.
+    /// The file keys of the current chain, by backup id. They are never written to disk.
     keys: BTreeMap<String, FileKey>,
 }
 
@@ -154,7 +154,7 @@ impl Host {
         if parts.is_forced_alone
             && let Err(error) = notes.force()
         {
-            warn!("backups can't note that this member goes on alone", error = error.to_string());
+            warn!("--force-new-cluster can't be recorded in the backup state", error = error.to_string());
         }
         let ageing = Ageing::from(notes.ageing_ms());
         let planner = Planner {
@@ -195,11 +195,11 @@ impl Host {
         }
     }
 
-    /// Works until the stop channel closes.
+    /// Runs until the stop channel closes.
     pub(super) fn run(mut self) {
         rest::be_nice(rest::NICENESS);
         rest::begin();
-        // A process that was killed leaves a whole store there. What can't be removed is said before the next trial.
+        // A killed process leaves a restored store there. The next verification reports it if it can't be removed.
         clear(&self.dir.join(WORK)).ok();
         if self.notes.loss().is_some() && self.parts.places.are_there() {
             self.show_loss();
@@ -237,7 +237,7 @@ impl Host {
     fn serve(&mut self, request: Request) {
         let Some(mut place) = self.parts.places.choose() else {
             let reason = match self.parts.places.are_there() {
-                true => "the plugin that keeps backups is not ready on this member: see kuorum plugin list",
+                true => "the backup-target plugin is not ready on this member: see kuorum plugin list",
                 false => "this member takes no backups: start it with --backup-dir",
             };
             return (request.done)(Err(reason.to_owned()));
@@ -254,14 +254,14 @@ impl Host {
             self.notes.set_loss(None)?;
             self.show_loss();
         }
-        // What was confirmed a moment ago may not be here yet.
+        // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
         let Some(newest) = self.newest.clone().filter(|_| !request.is_full) else {
             return self.take(&mut *place.target, None);
         };
         let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
         if is_fresh && self.owns_newest() && self.base().is_some() && !self.has_changes() {
-            // It has everything already, and reaches this moment.
+            // The newest backup is recent and lacks nothing.
             let Existing { id, revision, bytes, .. } = newest;
             let kind = if newest.base.is_none() { Kind::Full } else { Kind::Increment };
             return Ok(Taken { location: id.clone(), id, kind, revision, bytes });
@@ -269,30 +269,30 @@ impl Host {
         self.take(&mut *place.target, Some(&newest.id))
     }
 
-    /// Lists the backups anew, since another member may have taken some.
+    /// Refreshes the listing, since another member may have taken backups.
     fn list_for_operator(&mut self) {
         let Some(mut place) = self.parts.places.choose().filter(|_| self.now_ms() >= self.asked_list_at_ms) else {
             return;
         };
         let outcome = self.list(&mut place);
-        // A list that works says nothing about writes, and trouble that is known counts once.
+        // A successful listing says nothing about writes, so it clears no error. A known error is not counted again.
         if outcome.is_err() && self.parts.handle.trouble().is_none() {
             self.settle(outcome);
         }
     }
 
-    /// Checks that the target has a backup that it has taken. An operator may count on it before its proof.
+    /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is verified.
     fn check_listed(&mut self, place: &mut Place, taken: Taken) -> Result<Taken, Failure> {
         let unsure =
-            |failure| Failure::new(format!("the target took {}, but gives no list: {failure}", taken.location));
+            |failure| Failure::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location));
         self.list(place).map_err(unsure)?;
         if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
             return Ok(taken);
         }
-        Err(Failure::new(format!("the target took {}, but does not list it: check the target", taken.location)))
+        Err(Failure::new(format!("the target accepted {}, but does not list it: check the target", taken.location)))
     }
 
-    /// Notes the outcome of a step, and when to take the next one.
+    /// Publishes the outcome of a step, and backs off after a failure.
     fn settle(&mut self, outcome: Result<(), Failure>) {
         let now_ms = self.now_ms();
         let trouble = match &outcome {
@@ -300,7 +300,7 @@ impl Host {
                 let distrust = || self.distrusted.as_ref().map(|(reason, _)| reason.clone());
                 let silence = || {
                     let plugin = self.planner.silent()?;
-                    Some(format!("the plugin {plugin} does not decide about backups, so old ones stay"))
+                    Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
                 };
                 let trouble = self.parts.places.trouble().or_else(|| self.overdue(now_ms));
                 trouble.or_else(distrust).or_else(silence)
@@ -312,7 +312,7 @@ impl Host {
             Err(failure) => {
                 metrics::get().backups().failures.increment(1);
                 self.next_ms = now_ms + pause_ms(self.retry_ms, failure.retry_ms);
-                // Nobody knows how much of the last step was done.
+                // The failed step may have changed the target, so list it again.
                 self.list_at_ms = 0;
                 self.retry_ms = (2 * self.retry_ms).min(RETRY_MS_MAX);
             }
@@ -320,7 +320,7 @@ impl Host {
         if trouble != self.parts.handle.trouble() {
             match &trouble {
                 Some(reason) => error!("there is no new backup", reason = reason.as_str()),
-                None => info!("backups go on"),
+                None => info!("backups have resumed"),
             }
             self.parts.handle.set_trouble(trouble);
         }
@@ -332,9 +332,9 @@ impl Host {
         (now_ms - due_ms > OVERDUE_MS).then(|| format!("a backup is overdue, the last one: {last}"))
     }
 
-    /// Does what is due.
+    /// Does what is due: lists, deletes, takes a backup, verifies.
     fn look(&mut self) -> Result<(), Failure> {
-        // A plugin may need some seconds until it is ready. The changes of that time count too.
+        // A target plugin may need seconds to get ready. Entries are collected in that time too.
         if !self.parts.places.are_there() {
             return Ok(self.collector.close()?);
         }
@@ -344,7 +344,7 @@ impl Host {
             self.list(&mut place)?;
         }
         let plan = self.plan();
-        // Before the new backup, which may need the room. It is taken even where the old ones can't be deleted.
+        // Delete first, since the new backup may need the space. A failed deletion does not prevent the backup.
         if self.owns_newest() && self.now_ms() >= self.delete_at_ms {
             self.delete(&mut *place.target, &plan);
         }
@@ -358,7 +358,7 @@ impl Host {
             return Ok(());
         }
         if !self.owns_newest() && self.is_newest_young(&plan.action) {
-            // Whoever took it is at work on a full one, as it seems.
+            // The member that took the newest backup is probably taking a full one.
             self.due_since_ms = None;
             return Ok(());
         }
@@ -367,13 +367,13 @@ impl Host {
         if self.patience_ms(&plan.action).is_none_or(|patience_ms| now_ms < due_ms + patience_ms) {
             return Ok(());
         }
-        // Another member may have done it meanwhile.
+        // Another member may have taken the backup meanwhile.
         if self.listed_ms.is_none_or(|listed_ms| self.now_ms() > listed_ms + LIST_FRESH_MS) {
             self.list(place)?;
         }
         let (plan, target) = (self.plan(), &mut *place.target);
         if plan.action != Action::Nothing && !self.owns_newest() && self.now_ms() >= self.delete_at_ms {
-            // The member whose task it was is gone, and there may be no room.
+            // The member that should have deleted old backups is gone, and the target may be full.
             self.delete(target, &plan);
         }
         match plan.action {
@@ -393,18 +393,18 @@ impl Host {
         self.objects = listed.inspect_err(|_| self.notice_missing_dir(place))?;
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.objects.retain(|object| !self.notes.is_spoiled(&object.meta.id));
-        // This member ended while it wrote that backup, or does not know whether it became whole.
+        // This member stopped while writing that backup, or does not know whether the upload completed.
         if let Some(unfinished) = self.notes.unfinished().cloned() {
             let found = self.objects.iter().find(|object| object.meta.id == unfinished.id);
             if found.is_some_and(|found| found.is_complete) {
-                // Others may have gone on from it.
+                // Keep it: other backups may build on it.
                 let is_full = found.is_some_and(|found| found.meta.base.is_none());
                 self.notes.finish(unfinished, is_full)?;
             } else {
                 if let Err(error) = place.target.remove(&unfinished.id) {
-                    // Some places let nobody remove anything. New backups go there all the same.
+                    // Some targets forbid removal. They still get new backups.
                     let (id, error) = (unfinished.id.as_str(), error.to_string());
-                    warn!("a backup that was interrupted stays", id = id, error = error);
+                    warn!("an interrupted backup can't be removed", id = id, error = error);
                 }
                 self.objects.retain(|object| object.meta.id != unfinished.id);
                 self.notes.forget_unfinished()?;
@@ -423,21 +423,21 @@ impl Host {
         self.release()
     }
 
-    /// Lets go of the changes that no further backup needs. Those since the one before the newest stay, because a full backup that
-    /// is under way may begin between the two, see [`Host::full`].
+    /// Releases spooled entries that no further backup needs. Those since the newest backup's base stay, because a full backup in
+    /// progress may begin between the two, see [`Host::full`].
     fn release(&self) -> Result<(), Failure> {
         let Some(newest) = &self.newest else { return Ok(()) };
         let before = self.last_entry(newest.base.as_ref().unwrap_or(&newest.id)).unwrap_or_default();
         Ok(self.collector.spool.lock().release(before, Index::new(newest.index))?)
     }
 
-    /// Finds the backups in the list.
+    /// Recomputes the backups after a change to the cached listing.
     fn look_through(&mut self) {
         self.objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         self.choose_from(&self.of_all_histories());
     }
 
-    /// Takes the backups of this member's history.
+    /// Selects the backups of this member's history.
     fn choose_from(&mut self, all: &[Existing]) {
         let backups: Vec<Existing> = all.iter().filter(|backup| backup.history == self.history).cloned().collect();
         if backups != self.backups {
@@ -457,7 +457,7 @@ impl Host {
     }
 
     fn plan(&mut self) -> Plan {
-        // A backup that can't be restored is as good as none, also while nothing changes.
+        // A backup that failed verification must be replaced, even if nothing has changed.
         let (now_ms, has_changes) = (self.now_ms(), self.distrusted.is_some() || self.has_changes());
         self.ageing.look(now_ms, unix_ms(), self.parts.schedule.keep_ms, &self.backups);
         let (ages, is_urgent, ageing, backups) = (self.ages(), self.is_urgent(), &self.ageing, &self.backups);
@@ -477,14 +477,14 @@ impl Host {
         is_much || (self.needs_new_chain() && self.now_ms() >= self.mend_at_ms)
     }
 
-    /// Whether no increment can go on from the newest backup, with all changes and with the right time.
+    /// Whether the newest backup is useless as a base: entries after it are missing, or it is dated in the future.
     fn needs_new_chain(&self) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             newest.is_misdated(unix_ms()) || !self.collector.spool.lock().has_all_behind(Index::new(newest.index))
         })
     }
 
-    /// Whether this member took the newest backup. Then the next one is its task, too.
+    /// Whether this member took the newest backup, and so should take the next one.
     fn owns_newest(&self) -> bool {
         matches!((self.notes.tip(), &self.newest), (Some(own), Some(newest)) if own.id == newest.id)
     }
@@ -493,13 +493,13 @@ impl Host {
         find(&self.objects, id)
     }
 
-    /// The last log entry in a backup, whoever took it.
+    /// The last Raft index in a backup, whichever member took it.
     fn last_entry(&self, id: &str) -> Option<Index> {
         Some(Index::new(self.object(id)?.meta.raft_index))
     }
 
-    /// The newest backup, if this member has the changes that follow it, up to now or up to a gap. The log is the same on all
-    /// members, so each can go on from another's backup.
+    /// The newest backup, if the spool has the entries that follow it, up to the present or a gap. All members have the same Raft
+    /// log, so each can build on another's backup.
     fn base(&self) -> Option<Tip> {
         let newest = self.newest.as_ref().filter(|_| !self.notes.needs_full())?;
         let end = self.collector.spool.lock().end_behind(Index::new(newest.index));
@@ -513,16 +513,16 @@ impl Host {
         newest.revision != self.revision().0 || changed.get() > newest.index
     }
 
-    /// Whether the newest backup shows that its member is alive. It takes an increment right before each full backup.
+    /// Whether the newest backup suggests that its member is alive. That member takes an increment right before each full backup.
     fn is_newest_young(&self, due: &Action) -> bool {
         let (schedule, ages) = (&self.parts.schedule, self.ages());
         let young_ms = schedule.increment_interval_ms.min(TURN_MS_MAX) + self.taking_ms(due);
-        // It may go on with increments, and fail at each full one.
+        // That member may keep taking increments while each full backup fails.
         let is_full_late = *due == Action::Full && ages.full_ms > schedule.full_interval_ms.saturating_add(young_ms);
         !is_full_late && ages.tip_ms < young_ms
     }
 
-    /// How long the backup may take that is due.
+    /// How long the due backup may take.
     fn taking_ms(&self, due: &Action) -> u64 {
         let full_ms = self.parts.store.get().in_use_bytes() / FULL_BYTES_PER_MS;
         match (due, &self.newest) {
@@ -538,7 +538,7 @@ impl Host {
         self.parts.store.get().revision()
     }
 
-    /// How long this member waits before it does what is due. `None` if it should not do it at all.
+    /// How long this member waits for its turn. `None` if it should not take the backup at all.
     fn patience_ms(&self, due: &Action) -> Option<u64> {
         let status = self.parts.consensus.status();
         if status.committed.since(status.applied) > LAG_MAX {
@@ -552,7 +552,7 @@ impl Host {
 
     /// Takes an increment on this base if that is possible, and a full backup otherwise.
     fn take(&mut self, target: &mut dyn Target, base: Option<&str>) -> Result<Taken, Failure> {
-        // On a busy machine the thread that does this may not have come by since the last backup.
+        // On a busy machine the collect thread may not have run since the last backup.
         self.collector.collect();
         let (wanted, needs_new_chain) = (self.revision(), self.needs_new_chain());
         let mut increment = None;
@@ -561,7 +561,7 @@ impl Host {
                 let witness = self.hash_if_due();
                 let taken = self.increment(target, &newest, witness).inspect_err(|failure| {
                     if failure.is_of_spool {
-                        // The next one is a full one.
+                        // Without the spool, the next backup is a full one.
                         self.collector.spool.lock().clear().ok();
                     }
                 })?;
@@ -570,7 +570,7 @@ impl Host {
                 increment = Some(taken).filter(|taken| taken.revision >= wanted.0);
             }
             (Some(_), Some(base)) => {
-                info!("changes go on from the newest backup only: a full one is taken", asked = base);
+                info!("an increment can only build on the newest backup: taking a full one", asked = base);
             }
             (None, _) | (_, None) => {}
         }
@@ -589,8 +589,8 @@ impl Host {
         Ok(taken)
     }
 
-    /// Takes a full backup. The chain before gets its last increment first, so that no moment between the two is missing, even if
-    /// this member does not live to the end of the full backup.
+    /// Takes a full backup. The previous chain first gets a last increment, so that no restore point between the two is missing,
+    /// even if this member fails during the full backup.
     fn full(&mut self, target: &mut dyn Target) -> Result<Taken, Failure> {
         let mut before = self.base();
         let has_gap = |base: &mut Tip| !self.collector.spool.lock().has_all_behind(Index::new(base.raft_index));
@@ -606,7 +606,7 @@ impl Host {
         let witness = self.hash(revision.0);
         drop(store);
         if let Some(Err(failure)) = before.map(|before| self.increment(target, &before, witness)) {
-            warn!("the backups before end early", reason = failure.to_string());
+            warn!("the previous chain of backups ends early", reason = failure.to_string());
         }
         let tip = Tip { id: Name { taken_ms, revision, kind: Kind::Full }.to_string(), raft_index: index.get() };
         self.collector.collect();
@@ -619,14 +619,14 @@ impl Host {
         self.finish(tip, Kind::Full, revision, stored)
     }
 
-    /// Backs up the changes between the newest backup and a gap. The spool lets go of them, since its disk may be full.
+    /// Backs up the entries between the newest backup and a gap. The spool then releases them, since its disk may be full.
     fn end_at_gap(&mut self, target: &mut dyn Target, base: &Tip) -> Result<(), Failure> {
         let run = self.collector.spool.lock().run_behind(Index::new(base.raft_index));
         let Some(run) = run.filter(|run| run.end.changed.get() > base.raft_index) else { return Ok(()) };
         match self.take_run(target, base, (&run, 0), None) {
             Ok(_) => Ok(self.collector.spool.lock().release(run.end.through, run.end.through)?),
             Err(failure) if failure.is_of_spool => {
-                warn!("the backups before end early", reason = failure.to_string());
+                warn!("the previous chain of backups ends early", reason = failure.to_string());
                 Ok(())
             }
             Err(failure) => Err(failure),
@@ -635,10 +635,10 @@ impl Host {
 
     fn increment(&mut self, target: &mut dyn Target, base: &Tip, witness: Option<Witness>) -> Result<Taken, Failure> {
         let after = Index::new(base.raft_index);
-        // It reaches to this moment, also where nothing was written lately, if this member knows what the others wrote.
+        // If this member has all committed entries, the increment is valid up to this time, even without recent writes.
         let asked_ms = unix_ms();
         let knows_all = self.parts.consensus.confirm_and_wait(CONFIRMED_WITHIN).is_ok();
-        // All that clients know of when they ask for a backup, and the revision of the witness.
+        // This revision covers every write acknowledged before the request, and the revision that was hashed.
         let wanted = self.revision();
         self.collector.collect();
         for _ in 0..COLLECT_POLLS_MAX {
@@ -657,7 +657,7 @@ impl Host {
         self.take_run(target, base, (&run, if knows_all && has_all { asked_ms } else { 0 }), witness)
     }
 
-    /// Takes an increment of a run. Nothing else happened until `asked_ms`.
+    /// Takes an increment of a run. No other entry was committed up to the given time.
     fn take_run(
         &mut self,
         target: &mut dyn Target,
@@ -671,9 +671,9 @@ impl Host {
         self.finish(tip, Kind::Increment, run.end.revision, stored)
     }
 
-    /// Names the increment of a run.
+    /// The id and last index for the increment of a run.
     fn increment_of(base: &Tip, run: &Run, asked_ms: u64) -> Tip {
-        // An id sorts behind that of its base, whatever the clock says.
+        // An id sorts after that of its base, whatever the clock says.
         let after_ms = Name::parse(&base.id).map_or(0, |base| base.taken_ms + 1);
         let taken_ms = run.end.at_ms.min(unix_ms()).max(asked_ms).max(after_ms);
         let name = Name { taken_ms, revision: run.end.revision, kind: Kind::Increment };
@@ -691,13 +691,13 @@ impl Host {
         self.write(target, &tip.id, |writing| writing.increment((base, tip), (head, &origin), run))
     }
 
-    /// Notes that a backup is about to be written.
+    /// Records that a backup is about to be written.
     fn begin(&mut self, tip: &Tip) -> Result<(), Failure> {
         self.notes.set_history(self.history)?;
         Ok(self.notes.begin(tip, self.ageing.time_ms)?)
     }
 
-    /// Notes that a backup is whole.
+    /// Records that a backup is complete.
     fn finish(&mut self, tip: Tip, kind: Kind, revision: Revision, stored: Stored) -> Result<Taken, Failure> {
         self.notes.finish(tip.clone(), kind == Kind::Full)?;
         Ok(Taken { id: tip.id, kind, revision: revision.0, bytes: stored.bytes, location: stored.location })
@@ -730,7 +730,7 @@ impl Host {
             self.notes.spoil(id).ok();
         }
         if !is_begun {
-            // A backup that has this name is another member's. Where this can't be noted, it is looked at again.
+            // A backup with this id is another member's. If this can't be recorded, the next listing checks again.
             self.notes.forget_unfinished().ok();
         }
         self.keys.extend(key.map(|key| (id.to_owned(), key)));
@@ -742,7 +742,7 @@ impl Host {
     }
 }
 
-/// The pause after a failure. The hint comes from a plugin or a server, which may say anything.
+/// The backoff after a failure. The hint comes from a plugin or a server, so it is capped.
 fn pause_ms(retry_ms: u64, hint_ms: u32) -> u64 {
     retry_ms.max(hint_ms.into()).min(RETRY_MS_MAX)
 }

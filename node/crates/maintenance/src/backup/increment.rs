@@ -1,4 +1,4 @@
-//! The file of an increment: all that happened between two backups.
+//! The file format of an increment: all changes between two backups.
 //!
 //! ```text
 //! KUORUMI1 | head | block ... | 0 u32 | SHA-256 of all before
@@ -6,11 +6,11 @@
 //! head     length u32 | crc u32 | cluster u64 | revision i64 | compacted revision i64 | HashKV u32
 //! ```
 //!
-//! Blocks hold the entries of the log that were carried out, see [`super::block`]. A restore begins with the backup
-//! before and carries the entries out again, up to any of them. So an increment has every change of keys, leases, users,
-//! roles and alarms, and a restore needs no history that a compaction removed.
+//! Blocks hold the applied Raft entries, see [`super::block`]. A restore starts from the base backup and replays the entries, up
+//! to any of them. So an increment has every change to keys, leases, users, roles and alarms, and a restore needs no compacted
+//! history.
 //!
-//! The head also has the member's answer to HashKV at a revision in the increment, to compare a restored store with.
+//! The header also has the member's HashKV at a revision in the increment, to check a restored store against.
 //! Revision 0 stands for none.
 
 #[cfg(any(test, feature = "fuzz"))]
@@ -28,21 +28,21 @@ use super::target::Download;
 /// The beginning of `meta.format` for this file.
 pub(super) const FORMAT: &str = "kuorum-increment-1";
 const MAGIC: &[u8; 8] = b"KUORUMI1";
-/// The size of the head behind its checksum.
+/// The size of the header, without its length and checksum.
 const HEAD_BYTES: usize = 28;
 
-/// The facts at the front of the file.
+/// The file's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Head {
     pub(super) cluster: u64,
     pub(super) witness: Option<Witness>,
 }
 
-/// A member's answer to HashKV.
+/// A member's HashKV response, which a restored store must reproduce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Witness {
     pub(super) revision: Revision,
-    /// The compacted revision at that moment. -1 before the first compaction.
+    /// The compacted revision at that time. -1 before the first compaction.
     pub(super) compacted: Revision,
     pub(super) hash: u32,
 }
@@ -56,7 +56,7 @@ pub(super) fn begin(out: &mut Sink<'_>, head: Head) -> io::Result<()> {
     out.write_all(&block::frame(&[&head.cluster.to_le_bytes(), &revision, &compacted, &hash.to_le_bytes()]))
 }
 
-/// Writes everything behind the blocks.
+/// Writes everything after the blocks.
 pub(super) fn end(out: &mut Sink<'_>) -> io::Result<()> {
     out.write_all(&0_u32.to_le_bytes())?;
     let hash = out.hash();
@@ -75,7 +75,7 @@ impl<'a> Increment<'a> {
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "no increment that this release can read"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "not an increment that this release can read"));
         }
         let frame = Block::read_bytes(&mut source)?.unwrap_or_default();
         let mut rest =
@@ -86,7 +86,7 @@ impl<'a> Increment<'a> {
         Ok(Increment { source, head: Head { cluster, witness } })
     }
 
-    /// Returns the next block. `None` after the last one, once the hash of the whole file was found right.
+    /// Returns the next block. `None` after the last one, once the file's SHA-256 is verified.
     pub(super) fn next_block(&mut self) -> io::Result<Option<Block>> {
         if let Some(bytes) = Block::read_bytes(&mut self.source)? {
             return Block::decode(bytes).map(Some);

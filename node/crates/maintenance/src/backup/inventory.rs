@@ -1,7 +1,7 @@
-//! The backups in a target: which of them can be restored, and which lead to a moment.
+//! The backups in a target: which can be restored, and which chain reaches a restore point.
 //!
-//! A place can lose a backup, or a part of it. Then all that go on from it are of no use, and the state that can be restored
-//! is older than the one that was saved. Nobody is given that one without having asked for it.
+//! A target can lose a backup, or a part of one. All backups that build on it are then useless, and the newest restorable state
+//! is older than the one that was saved. A restore falls back to that older state only if the user asks for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,11 +24,11 @@ pub struct Item {
     pub cluster: Option<u64>,
     /// Its history. `None` for a backup that is lost.
     pub history: Option<u64>,
-    /// The reason why it can't be restored: it is lost, or one that it goes on from.
+    /// Why the backup can't be restored: it is lost, or one of its bases is.
     pub fault: Option<Fault>,
 }
 
-/// A backup that was whole once.
+/// A backup that was completed, and is corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
     id: String,
@@ -64,24 +64,23 @@ impl Item {
     }
 }
 
-/// All backups that are known of.
+/// All known backups.
 pub struct Inventory {
     /// The oldest first.
     pub items: Vec<Item>,
-    /// Those that can be restored.
+    /// The backups that can be restored.
     restorable: Vec<Existing>,
 }
 
 impl Inventory {
-    /// Reads a target's list. `cluster` leaves out the backups of others. `was_whole` tells a backup that is damaged from one
-    /// that was never finished.
+    /// Reads a target's listing. `cluster` selects one cluster. `was_whole` tells a corrupt backup from an unfinished one.
     pub(super) fn new(objects: &[Object], cluster: Option<u64>, was_whole: &dyn Fn(&str) -> bool) -> Inventory {
         let objects_by_id: BTreeMap<&str, &Object> =
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
         let whole = existing(objects, cluster);
-        // A history stands for its cluster, where a backup says no more.
+        // Incomplete backups name no history, so filter them by the cluster of the selected history.
         let cluster = whole.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
         let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
         let newest = whole.last().map_or("", |newest| newest.id.as_str()).to_owned();
@@ -95,19 +94,19 @@ impl Inventory {
         items.extend(
             damaged.filter_map(|object| Item::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
         );
-        // The note that a backup was verified may be all that is left of the newest one.
+        // A verification marker may be all that is left of the newest backup.
         let gone = proofs(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
         let gone = gone.filter(|(proof, _)| is_wanted(cluster_of(proof)));
         items.extend(gone.filter_map(|(proof, base)| Item::lost(base, cluster_of(proof), None)));
         Inventory::of(items)
     }
 
-    /// Takes the whole backups that a member knows of.
+    /// The inventory of the complete backups that a member knows of.
     pub fn of_member(backups: Vec<Existing>) -> Inventory {
         Inventory::of(backups.into_iter().map(|backup| Item::whole(None, backup)).collect())
     }
 
-    /// Adds the backups that others go on from and that are missing, and finds out what can be restored.
+    /// Adds the missing bases, and works out what can be restored.
     fn of(mut items: Vec<Item>) -> Inventory {
         let known: BTreeSet<&str> = items.iter().map(|item| item.backup.id.as_str()).collect();
         let missing = items.iter().filter_map(|item| {
@@ -118,7 +117,7 @@ impl Inventory {
         items.extend(missing);
         items.sort_by(|one, other| one.backup.id.cmp(&other.backup.id));
         items.dedup_by(|one, other| one.backup.id == other.backup.id);
-        // A base is older than what goes on from it, so it is always looked at before.
+        // A base is older than its increments, so it is always visited first.
         let mut faults: BTreeMap<String, Option<Fault>> = BTreeMap::new();
         for item in &mut items {
             if let (None, Some(base)) = (&item.fault, &item.backup.base) {
@@ -147,7 +146,7 @@ impl Inventory {
         gap::gaps(&self.restorable)
     }
 
-    /// Whether a history went on behind a backup, as far as anything in the target shows it.
+    /// Whether anything in the target shows that a history continued after this backup.
     pub(super) fn goes_on_behind(&self, last: &Existing) -> bool {
         self.items.iter().any(|Item { backup, history, .. }| match history {
             Some(history) => *history == last.history && (backup.revision, backup.index) > (last.revision, last.index),
@@ -160,10 +159,10 @@ impl Inventory {
         self.items.iter().any(|item| item.fault.is_some()).then(|| self.newest().err()).flatten()
     }
 
-    /// The backups that lead to a moment: a full one, and the increments that follow it.
+    /// The chain that reaches a restore point: a full backup, and the increments that follow it.
     ///
     /// # Errors
-    /// A sentence that says why there are none, and what can be restored.
+    /// A message that says why there is no such chain, and what can be restored.
     pub fn route(&self, moment: Moment) -> Result<Vec<&Existing>, String> {
         let (place, wanted, route): (fn(&Existing) -> i64, i64, _) = match moment {
             Moment::Newest => {
@@ -199,15 +198,15 @@ impl Inventory {
         })
     }
 
-    /// The full backups that can be restored, the furthest first.
+    /// The restorable full backups, the most advanced first.
     fn fulls(&self) -> Vec<&Existing> {
         let mut fulls: Vec<&Existing> = self.restorable.iter().filter(|backup| backup.base.is_none()).collect();
         fulls.sort_by_key(|full| std::cmp::Reverse(full.order()));
         fulls
     }
 
-    /// Users, leases and alarms change without a new revision. So the route ends with the first backup that has a later one, or
-    /// else with the furthest that has this one.
+    /// Users, leases and alarms change without a new revision. So the chain ends with the first backup that has a later revision,
+    /// or else with the most advanced backup at this revision.
     fn route_to_revision(&self, revision: i64) -> Option<Vec<&Existing>> {
         let mut furthest: Option<Vec<&Existing>> = None;
         for full in self.fulls().into_iter().filter(|full| full.revision <= revision) {
@@ -228,7 +227,7 @@ impl Inventory {
 
     fn route_to_time(&self, at_ms: u64) -> Option<Vec<&Existing>> {
         let dated = || self.restorable.iter().filter(|backup| backup.taken_ms <= at_ms);
-        // Histories take turns, so the time belongs to the last one before it.
+        // Histories do not overlap in time, so the time belongs to the last one before it.
         let history = dated().next_back()?.history;
         let reached =
             dated().filter(|backup| backup.history == history).map(|backup| (backup.revision, backup.index)).max()?;
@@ -237,15 +236,15 @@ impl Inventory {
             let mut chain = chain_from(&self.restorable, full);
             let last = chain.iter().position(|backup| backup.taken_ms >= at_ms)?;
             chain.truncate(last + 1);
-            // One that is dated later than a backup with more was taken while a clock was ahead.
+            // A backup that is dated later than a more advanced one was taken while a clock was ahead.
             ((chain[last].revision, chain[last].index) >= reached || chain[last].taken_ms == at_ms).then_some(chain)
         })
     }
 
-    /// The backups that lead to the end of the newest one: the furthest of the history that was backed up last.
+    /// The chain of the newest backup, which is the most advanced one of the history that was backed up last.
     ///
     /// # Errors
-    /// A sentence if it can't be restored, or if nobody can tell which it is.
+    /// A message if that backup can't be restored, or can't be determined.
     pub fn newest(&self) -> Result<Vec<&Existing>, String> {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
@@ -256,7 +255,7 @@ impl Inventory {
             let is_same = |full: &Existing| history.is_none_or(|history| history == full.history);
             !fulls.iter().any(|full| is_same(full) && *base < full.id && *revision <= full.revision)
         };
-        // One that was taken while a clock was ahead, and that nobody needs any more.
+        // Skip a backup that is dated in the future if another one covers it.
         let now_ms = unix_ms();
         let is_misdated = |late: &Item| {
             let is_as_good = |other: &Existing| {
@@ -301,15 +300,15 @@ impl Inventory {
         }
     }
 
-    /// The words that name two histories.
+    /// A hint to choose between two histories.
     fn choice(&self, one: u64, other: u64) -> String {
         let names = self.names();
         let [one, other] = [one, other].map(|history| names.get(&history).copied().unwrap_or(history));
         format!("name one by --cluster, such as {one:x} or {other:x}")
     }
 
-    /// Refuses a revision that several histories had. A cluster that was restored goes on from an earlier revision of the one
-    /// before, and gives the next ones to other changes.
+    /// Refuses a revision that several histories had. A restored cluster continues from an earlier revision of the old one, and
+    /// reuses the following revisions for other changes.
     fn check_timeline(&self, revision: i64) -> Result<(), String> {
         let mut reaching =
             self.items.iter().filter(|item| item.backup.revision >= revision).filter_map(|item| item.history);
@@ -321,8 +320,8 @@ impl Inventory {
         ))
     }
 
-    /// Refuses a newest backup if a cluster with the same id was further before. A cluster that lost all its data and was started
-    /// anew has the same id.
+    /// Refuses the newest backup if a cluster with the same id once had a higher revision. A cluster that lost all its data and
+    /// was bootstrapped again has the same id.
     fn check_rise(&self, newest: &Existing) -> Result<(), String> {
         let cluster = self.items.iter().find(|item| item.backup.id == newest.id).and_then(|item| item.cluster);
         let others = self.items.iter().filter(|item| item.cluster == cluster && item.fault.is_none());
@@ -338,8 +337,8 @@ impl Inventory {
         }
     }
 
-    /// Refuses histories that were backed up at the same time. A cluster that was restored takes its backups after those of the
-    /// one before, so there each time belongs to one of them.
+    /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old one, so in
+    /// that case each time belongs to one history.
     fn check_turns(&self) -> Result<(), String> {
         let now_ms = unix_ms();
         let dated = self.items.iter().filter(|item| check_time(&item.backup, now_ms).is_ok());
@@ -362,7 +361,7 @@ fn check_time(newest: &Existing, now_ms: u64) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the newest backup can't be told, since {} is dated in the future: look at this machine's clock, or name a cluster by \
+        "the newest backup is unclear, since {} is dated in the future: check this machine's clock, or name a cluster by \
          --cluster, or a revision ({} for this backup)",
         newest.id, newest.revision
     ))
@@ -383,12 +382,12 @@ mod tests {
         Moment::Revision(Revision(revision))
     }
 
-    /// The first revision of the route and its length.
+    /// The first revision of the chain, and its length.
     fn way(inventory: &Inventory, moment: Moment) -> Result<(i64, usize), String> {
         inventory.route(moment).map(|route| (route[0].revision, route.len()))
     }
 
-    /// A full backup, two increments, the next full backup, the last increment before it, and one that goes on from it.
+    /// A full backup, two increments, a second full backup, the first chain's last increment, and the second chain's first.
     fn objects() -> Vec<Object> {
         let ids = [
             name(10, 100, Kind::Full),
@@ -478,7 +477,7 @@ mod tests {
                 let inventory = inventory(&objects);
                 let fault = format!("{} is {state}", id(lost));
                 let marked = inventory.items.iter().find(|item| item.backup.id == id(lost));
-                // Nothing goes on from the last increment of a chain, so nobody knows that it is gone.
+                // Nothing builds on the last increment of a chain, so its loss goes unnoticed.
                 let marked = marked.map(|item| item.fault.as_ref().unwrap().to_string());
                 assert_eq!(marked, (lost != 4 || state == "damaged").then(|| fault.clone()));
                 let newest = way(&inventory, Moment::Newest);

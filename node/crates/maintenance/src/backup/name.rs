@@ -1,6 +1,6 @@
 //! The id of a backup. It says when the backup was taken, at which revision, and whether it is a full one.
 //!
-//! The interface of targets has no place for the time, so the id has it.
+//! The target interface has no field for the time, so the id carries it.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub enum Kind {
     Full,
     /// The changes since another backup.
     Increment,
-    /// No backup. Says that its base was restored and compared.
+    /// Not a backup, but a marker that its base was restored and verified.
     Proof,
 }
 
@@ -37,7 +37,7 @@ impl Kind {
 }
 
 impl Name {
-    /// Reads an id. `None` if it is no backup's.
+    /// Parses an id. `None` if it is no backup id.
     pub fn parse(id: &str) -> Option<Name> {
         let [taken, revision, kind] = <[&str; 3]>::try_from(id.split('-').collect::<Vec<_>>()).ok()?;
         let kind = [Kind::Full, Kind::Increment, Kind::Proof].into_iter().find(|known| known.as_str() == kind)?;

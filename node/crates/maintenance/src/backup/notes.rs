@@ -1,4 +1,4 @@
-//! The facts about backups that a member keeps for its next start.
+//! The backup state that a member persists across restarts, in `notes.json`.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,16 +15,16 @@ const HALF_WRITTEN: &str = "notes.json.part";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Tip {
     pub(super) id: String,
-    /// The last log entry in it.
+    /// The last Raft index in the backup.
     pub(super) raft_index: u64,
 }
 
 /// Backups that the target has lost.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Loss {
-    /// The newest of them.
+    /// The id of the newest lost backup.
     pub(super) id: String,
-    /// The time at which it would have been deleted, in milliseconds since 1970.
+    /// The Unix time at which that backup would have expired, in milliseconds.
     pub(super) until_ms: u64,
 }
 
@@ -32,7 +32,7 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "backup {} is missing, or one that it goes on from: mount the disk or bring the backups back, or run \
+            "backup {} is missing, or one that it builds on: mount the disk or bring the backups back, or run \
              `kuorum backup now --accept-loss` for this member",
             self.id
         )
@@ -45,16 +45,16 @@ struct Content {
     tip: Option<Tip>,
     /// The backup that is being written. A process that was killed leaves it behind.
     unfinished: Option<Tip>,
-    /// The time that backups got old by when the last one was begun, in milliseconds since 1970.
+    /// The retention clock when the last backup was begun, as Unix time in milliseconds.
     #[serde(default)]
     ageing_ms: u64,
-    /// True while this member goes on from no backup that is there. Its next one is a full one.
+    /// True while no existing backup may serve as a base. The next backup is then a full one.
     #[serde(default)]
     needs_full: bool,
-    /// The newest backup that was there when this member first looked. `None` before that.
+    /// The newest backup in this member's first listing. `None` before that listing.
     #[serde(default)]
     found: Option<String>,
-    /// The last backups that the target has and that are wrong, the newest first.
+    /// Recent backups that the target lists although their upload failed, the newest first.
     #[serde(default, rename = "wrong")]
     spoiled: VecDeque<String>,
     /// The history that this member's backups belong to.
@@ -62,16 +62,16 @@ struct Content {
     /// True from `--force-new-cluster` until this member's next backup.
     #[serde(default)]
     is_forced: bool,
-    /// The revision of the last full backup before which this member looked for gaps.
+    /// The revision of the last full backup up to which this member checked for gaps.
     gaps_noticed: Option<i64>,
-    /// The place of the last list.
+    /// The target of the last listing.
     place: Option<String>,
-    /// The newest backup there, whoever took it.
+    /// The newest backup in that target, whichever member took it.
     newest: Option<String>,
     loss: Option<Loss>,
 }
 
-/// How many wrong backups are noted. The target has been asked to remove them.
+/// How many invalid backups are remembered. The target has been asked to remove them.
 const SPOILED_MAX: usize = 16;
 
 pub(super) struct Notes {
@@ -80,7 +80,7 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    /// Reads the notes. Notes that can't be read are as good as none: the next backup is then a full one.
+    /// Reads the state. An unreadable file counts as empty: the next backup is then a full one.
     pub(super) fn read(dir: &Path) -> Notes {
         let path = dir.join(NAME);
         let content = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
@@ -107,7 +107,7 @@ impl Notes {
         self.content.is_forced
     }
 
-    /// Notes that the backups of other members may have entries that this one does not.
+    /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks.
     pub(super) fn force(&mut self) -> io::Result<()> {
         self.change(|content| content.is_forced = true)
     }
@@ -120,7 +120,7 @@ impl Notes {
         self.change(|content| content.gaps_noticed = Some(revision))
     }
 
-    /// Notes where backups go. Another place is not expected to have those of the one before.
+    /// Records the target. A new target is not expected to have the backups of the previous one.
     pub(super) fn set_place(&mut self, place: &str) -> io::Result<()> {
         self.change(|content| {
             if content.place.replace(place.to_owned()).is_some_and(|before| before != place) {
@@ -165,22 +165,22 @@ impl Notes {
         self.content.spoiled.iter().any(|spoiled| spoiled == backup)
     }
 
-    /// Notes that a backup is of no use, whatever the target says of it.
+    /// Records that a backup is invalid, whatever the target lists.
     pub(super) fn spoil(&mut self, backup: &str) -> io::Result<()> {
         self.content.spoiled.truncate(SPOILED_MAX - 1);
         self.content.spoiled.push_front(backup.to_owned());
         self.write()
     }
 
-    /// Whether a backup without an origin has the history of this member's log.
+    /// Whether a backup without an origin belongs to the history of this member's Raft log.
     ///
-    /// A cluster that lost all its data and was started anew with the same flags has the same id, and counts its entries from 1
-    /// again. So chains that were begun before this member first looked may be of another history.
+    /// A cluster that lost all its data and was bootstrapped again with the same flags has the same id, and counts its entries
+    /// from 1 again. So chains begun before this member's first listing may belong to another history.
     pub(super) fn shares_log_with(&self, full: &str) -> bool {
         self.content.found.as_deref().is_some_and(|found| full > found)
     }
 
-    /// To be called with the newest backup after each look. Only the first one counts.
+    /// Call it with the newest backup after each listing. Only the first call counts.
     pub(super) fn find(&mut self, newest: Option<&str>) -> io::Result<()> {
         if self.content.found.is_some() {
             return Ok(());
@@ -189,20 +189,20 @@ impl Notes {
         self.write()
     }
 
-    /// Has this member go on from no backup that is there now.
+    /// Makes this member's next backup a full one.
     pub(super) fn require_full(&mut self) -> io::Result<()> {
         self.content.needs_full = true;
         self.write()
     }
 
-    /// To be called before a backup is written.
+    /// Call it before a backup is written.
     pub(super) fn begin(&mut self, backup: &Tip, ageing_ms: u64) -> io::Result<()> {
         self.content.unfinished = Some(backup.clone());
         self.content.ageing_ms = ageing_ms;
         self.write()
     }
 
-    /// To be called once a backup is whole.
+    /// Call it once a backup is complete.
     pub(super) fn finish(&mut self, backup: Tip, is_full: bool) -> io::Result<()> {
         (self.content.tip, self.content.unfinished) = (Some(backup), None);
         self.content.needs_full &= !is_full;
@@ -216,7 +216,7 @@ impl Notes {
         self.write()
     }
 
-    /// Changes the notes, and writes them if they differ.
+    /// Changes the state, and writes it if it differs.
     fn change(&mut self, change: impl FnOnce(&mut Content)) -> io::Result<()> {
         let before = self.content.clone();
         change(&mut self.content);
@@ -226,7 +226,7 @@ impl Notes {
     fn write(&self) -> io::Result<()> {
         let half_written = self.path.with_file_name(HALF_WRITTEN);
         let mut file = File::create(&half_written)?;
-        file.write_all(&serde_json::to_vec(&self.content).expect("numbers and texts are always JSON"))?;
+        file.write_all(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))?;
         file.sync_all()?;
         fs::rename(half_written, &self.path)
     }

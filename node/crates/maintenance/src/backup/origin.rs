@@ -1,8 +1,8 @@
-//! The history that a backup belongs to.
+//! The history that a backup belongs to. A history is one line of descent of a Raft log, like a timeline in PostgreSQL.
 //!
-//! A cluster's id does not tell it. Two restores of one revision with the same flags have the same id, and so have a
-//! copied data directory and a member that was forced to go on alone. So each backup names its origin. Targets keep no
-//! other text beside a backup than its format, so the origin stands there:
+//! The cluster id does not identify it. Two restores of one revision with the same flags have the same id, and so do a copied
+//! data directory and a member started with `--force-new-cluster`. So each backup names its origin. The format is the only free
+//! text that targets store with a backup, so the origin is appended to it:
 //!
 //! ```text
 //! etcd-snapshot+h5f0c91d2a4e7b863+t9a41c07e+m1d0b77f3+m80e2c5a9.age
@@ -19,16 +19,16 @@ use kuorum_state::policy::backup::Existing;
 use super::sealed;
 use super::target::Meta;
 
-/// Members that an origin names. A format has 256 letters at most.
+/// The most members that an origin names. A format has at most 256 characters.
 const MEMBERS_MAX: usize = 9;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
-    /// A random number that all members of the cluster come to share.
+    /// The history's id: a random number that all members of the cluster converge on.
     pub(super) history: u64,
     /// The checksum of the last change in the backup, see [`super::spool::End::tail`].
     pub(super) tail: Option<u32>,
-    /// The lower halves of the random numbers of the members' data directories.
+    /// The lower 32 bits of the random ids of the members' data directories.
     pub(super) members: Vec<u32>,
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Backups that go on from each other, by their places in the list.
+/// A chain of backups, by the indexes of its ends in the listing.
 struct Chain {
     cluster: u64,
     first: usize,
@@ -59,7 +59,7 @@ struct Chain {
     named: Option<u64>,
 }
 
-/// Gives each backup its history. `metas` has the facts of each, and both lists are sorted by id.
+/// Gives each backup its history. `metas` has the metadata of each, and both lists are sorted by id.
 pub(super) fn assign(backups: &mut [Existing], metas: &[&Meta]) {
     let (mut chains, mut chain_of) = (Vec::<Chain>::new(), Vec::<usize>::with_capacity(metas.len()));
     for (place, meta) in metas.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The place where this member's backups go.
+//! Chooses this member's backup target: a plugin, or the directory of `--backup-dir`.
 
 use std::path::PathBuf;
 
@@ -9,20 +9,20 @@ use super::plugin_target::PluginTarget;
 use super::target::Target;
 use crate::roster::{Readiness, Roster};
 
-/// A target, and the directory that it stands for, if any.
+/// The chosen target.
 pub(super) struct Place {
     pub(super) target: Box<dyn Target>,
-    /// Where the backups lie as files. Those of any other target are copied before they are restored.
+    /// The directory, if the backups are local files. Backups in any other target are downloaded before they are restored.
     pub(super) dir: Option<PathBuf>,
-    /// Changes when the operator chooses another place.
+    /// Changes when the operator chooses another target.
     pub(super) name: String,
 }
 
-/// The ways to keep backups that this member has.
+/// The targets that this member can use.
 pub struct Places {
     /// The value of `--backup-dir`.
     pub dir: Option<PathBuf>,
-    /// Knows the plugin that keeps backups, if one is in force. It goes before the directory.
+    /// Has the active `backup-target` plugin, if any. That plugin takes precedence over the directory.
     pub roster: Roster,
 }
 
@@ -32,22 +32,22 @@ impl Places {
         self.dir.is_some() || self.roster.table().decider(Kind::BackupTarget).is_some()
     }
 
-    /// Why this member can't ask the plugin that keeps backups. `None` while it is prepared, too.
+    /// Why this member can't call the target plugin. `None` while the plugin is being prepared, too.
     pub(super) fn trouble(&self) -> Option<String> {
         let table = self.roster.table();
         let asked = table.decider(Kind::BackupTarget)?;
         match asked.readiness() {
             Readiness::Failed(reason) | Readiness::Hindered(reason) => {
-                Some(format!("this member can't ask the plugin {}, which keeps backups: {reason}", asked.name))
+                Some(format!("this member can't call the backup-target plugin {}: {reason}", asked.name))
             }
             Readiness::Ready(_) | Readiness::Preparing => None,
         }
     }
 
-    /// Chooses the place for the next step. `None` while there is none.
+    /// Chooses the target for the next step. `None` while there is none.
     pub(super) fn choose(&self) -> Option<Place> {
         if let Some(asked) = self.roster.table().decider(Kind::BackupTarget) {
-            // While this member can't ask the plugin, it leaves backups to the others.
+            // While this member can't call the plugin, it leaves backups to the other members.
             let Readiness::Ready(prepared) = asked.readiness() else { return None };
             let name = format!("plugin {}, revision {}", asked.name, asked.revision);
             return Some(Place { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });

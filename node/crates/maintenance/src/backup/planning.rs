@@ -1,8 +1,8 @@
-//! Decides what to do next: by the plugin of the kind `backup-schedule` that is in force, or else by the native schedule.
+//! Plans the next backup and the deletions, by the active `backup-schedule` plugin or else by the native schedule.
 //!
-//! The first enforced plugin by name decides. Plugins in shadow are asked too, and their plans are logged and not followed.
-//! Each is asked again when it wishes, within bounds. Its plan holds until then. Where the enforced one has no answer,
-//! the native schedule stands in. But then nothing is deleted, since the plugin may want to keep it.
+//! The first enforced plugin by name decides. Plugins in shadow mode are called too, and their plans are only logged. Each plugin
+//! says when to call it again, within bounds, and its plan holds until then. If the enforced plugin fails, the native schedule
+//! takes over but deletes nothing, since the plugin may want to keep those backups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,9 +32,9 @@ pub(super) struct Planner {
 
 /// A plugin's last answer.
 pub(super) struct Answer {
-    /// `None` if it had none.
+    /// `None` if the call failed.
     plan: Option<Plan>,
-    /// When to ask again.
+    /// When to call the plugin again.
     until_ms: u64,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Now<'a> {
 }
 
 impl Planner {
-    /// The plan that holds now.
+    /// The current plan.
     pub(super) fn plan(&mut self, now: Now<'_>) -> Plan {
         let table = self.roster.table();
         let decider = table.decider(Kind::BackupSchedule);
@@ -73,7 +73,7 @@ impl Planner {
         native
     }
 
-    /// The plugin that should decide and has no answer.
+    /// The name of the enforced plugin, if its last call failed.
     pub(super) fn silent(&self) -> Option<String> {
         let table = self.roster.table();
         let decider = table.decider(Kind::BackupSchedule)?;
@@ -81,7 +81,7 @@ impl Planner {
         answer.plan.is_none().then(|| decider.name.clone())
     }
 
-    /// Forgets what plugins said, since the backups are others than before.
+    /// Expires the plans that call for a backup, since the set of backups has changed.
     pub(super) fn begin_anew(&mut self) {
         for answer in self.answers.values_mut() {
             if answer.plan.as_ref().is_some_and(|plan| plan.action != Action::Nothing) {
@@ -112,7 +112,7 @@ impl Planner {
                 info!(words, plugin = plugin, action = action, reason = reason);
             }
             Err(reason) if before.is_some() || !self.answers.contains_key(&key) => {
-                warn!("a plugin does not decide about backups", plugin = asked.name.as_str(), reason = reason.as_str());
+                warn!("a plugin returned no backup plan", plugin = asked.name.as_str(), reason = reason.as_str());
             }
             Ok(_) | Err(_) => {}
         }
@@ -124,12 +124,12 @@ impl Planner {
         let prepared = match asked.readiness() {
             Readiness::Ready(prepared) => prepared,
             Readiness::Failed(reason) | Readiness::Hindered(reason) => return Err(reason.to_owned()),
-            Readiness::Preparing => unreachable!("looked at before"),
+            Readiness::Preparing => unreachable!("the caller skips a plugin that is being prepared"),
         };
         let store = self.store.get();
         let status = self.consensus.status();
         let newest = tip(now.backups).map_or(0, |newest| newest.revision);
-        // A plugin goes by the machine's clock. It would wait for the date of a backup from the future.
+        // A plugin uses the wall clock. Given a backup dated in the future, it would wait for that date.
         let clock_ms = unix_ms();
         let dated = now.backups.iter().filter(|backup| !backup.is_misdated(clock_ms));
         let existing: Vec<backups::Backup<'_>> = dated.map(shown).collect();

@@ -1,16 +1,16 @@
-//! A plugin as a place for backups.
+//! A plugin as a backup target.
 //!
-//! A plugin may be any program, so its word is checked where that is possible. Its receipt has to name what it was handed, and
-//! names that can't be a backup's are left out. Whether the bytes are right shows when the backup itself is read.
+//! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and invalid ids
+//! are dropped from its listing. The content is checked only when the backup is read.
 
 use kuorum_plugin_host::{BackupMeta, Failure, KeptBackup, PluginDownload, PluginUpload, Prepared};
 
 use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetError, Upload, check_id};
 
-/// Letters that are kept of a text of a plugin.
+/// The longest format string accepted from a plugin.
 const TEXT_CHARS_MAX: usize = 256;
 
-/// A plugin that keeps backups.
+/// A plugin that stores backups.
 pub struct PluginTarget(Prepared);
 
 struct Writing {
@@ -24,7 +24,7 @@ struct Reading {
     download: PluginDownload,
 }
 
-/// The name of a plugin, which goes before all that it says.
+/// A plugin's name, which prefixes all its errors.
 #[derive(Clone)]
 struct Named(String);
 
@@ -76,8 +76,8 @@ impl Target for PluginTarget {
         let kept = self.0.list_backups().map_err(|failure| plugin.error(&failure))?;
         let mut objects: Vec<Object> = kept.into_iter().filter_map(object).collect();
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        // A server may send a part of its list twice. Where two have one id and differ, nobody knows which of them would come
-        // back, so they count as a backup that was never finished.
+        // A server may repeat a part of its listing. If two entries with one id differ, a download could return either, so the
+        // backup counts as unfinished.
         objects.dedup_by(|later, earlier| {
             let is_twice = later.meta.id == earlier.meta.id;
             earlier.is_complete &= !is_twice || later == earlier;
@@ -100,7 +100,7 @@ impl Target for PluginTarget {
     }
 }
 
-/// An entry of a plugin's list. `None` if it can't be a backup of ours.
+/// Converts an entry of a plugin's listing. `None` if it can't be one of our backups.
 fn object(kept: KeptBackup) -> Option<Object> {
     let KeptBackup { meta, bytes, complete } = kept;
     let fits = check_id(&meta.id).is_ok()

@@ -1,7 +1,7 @@
-//! Proof of a backup: a restore of it into a directory that is removed again.
+//! Verifies a backup by restoring it into a temporary directory.
 //!
-//! The restore runs in a process of its own, `kuorum backup verify`. So it takes no memory of this member, does not count in
-//! its metrics, and can't take it down. It dies with this member.
+//! The restore runs in a child process, `kuorum backup verify`. So it uses none of this member's memory, does not count in its
+//! metrics, and can't crash it. The child dies with this member.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -18,11 +18,11 @@ use super::increment::Witness;
 use super::taking::Failure;
 use crate::maintenance::clock::DISK_RESERVE_BYTES;
 
-/// The path of the running program. It works even after the file was replaced.
+/// The path of the running binary. It works even after the file is replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
-/// The nice value of the process, added to that of this thread.
+/// The nice value of the child, added to that of this thread.
 const NICER_BY: i32 = 15;
-/// The hidden flag of a process that a member has started. Its value is the backup to restore.
+/// The hidden flag that marks the child process. Its value is the backup to restore.
 pub const CHILD_FLAG: &str = "--for-member";
 
 /// The output of `kuorum backup verify`, as far as it is needed.
@@ -39,16 +39,15 @@ pub(super) struct Restored {
     pub(super) proven: i64,
 }
 
-/// Whether backups of these sizes fit on the disk as a store, and as two copies: what a plugin gives back, and the history while
-/// it is sorted. The sizes come from a target, which may say anything.
+/// Whether backups of these sizes fit on the disk three times: as a store, as a download, and as the MVCC history while it is
+/// sorted. The sizes come from a target and are untrusted.
 pub(super) fn has_room(sizes: impl Iterator<Item = u64>, free_bytes: u64) -> bool {
     let bytes = sizes.fold(0, u64::saturating_add);
-    // 0 where the disk was not looked at, or tells no sizes.
+    // 0 if free space is not measured yet, or the file system does not report it.
     free_bytes == 0 || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + room::kept_bytes())
 }
 
-/// Restores a backup in a directory. `work_dir` needs room for its store, and `keys` are for backups that are encrypted, one
-/// a line.
+/// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
 pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<Restored, Failure> {
     let mut command = Command::new(OWN_PROGRAM);
     command
@@ -58,8 +57,8 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
         .arg(dir);
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    // A process that ended before it read them says why.
-    child.stdin.take().expect("it was asked for").write_all(keys.as_bytes()).ok();
+    // If the child exits before reading the keys, its stderr says why.
+    child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
     let output = child.wait_with_output()?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
@@ -70,8 +69,7 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     serde_json::from_slice(&output.stdout).map_err(|error| Failure::new(error.to_string()))
 }
 
-/// Prepares a process that a member has started: others go first, and it ends with the member. To be called by the thread that
-/// does the work.
+/// Lowers the child process's priority and makes it die with the member. Call it on the thread that does the work.
 pub fn prepare_child() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::nice(NICER_BY)?;
@@ -79,13 +77,13 @@ pub fn prepare_child() -> io::Result<()> {
     Ok(())
 }
 
-/// The time between two full backups after so many failed proofs. Each failure is followed by a full backup, and the cause may
-/// be this member's. Without a pause that grows they would fill any place.
+/// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the cause may
+/// be in this member. Without exponential backoff those backups would fill any target.
 pub(super) fn distrust_ms(schedule: &Schedule, proofs: u32) -> u64 {
     schedule.increment_interval_ms.saturating_mul(1 << (proofs - 1).min(16)).min(schedule.full_interval_ms)
 }
 
-/// Whether a restored backup is known to have the member's data. False if a compaction made that impossible to say.
+/// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.
 pub(super) fn is_equal(restored: &Restored, seen: Witness) -> Result<bool, Failure> {
     let is_there = (seen.revision.0, seen.compacted.0) == (restored.revision, restored.compacted);
     if is_there && seen.hash != restored.hash {
@@ -94,7 +92,7 @@ pub(super) fn is_equal(restored: &Restored, seen: Witness) -> Result<bool, Failu
     Ok(is_there || restored.proven > 0)
 }
 
-/// The place for a restore, below this member's directory for backups.
+/// The directory for the restore, below this member's backup state directory.
 pub(super) const WORK: &str = "work";
 
 pub(super) fn clear(work_dir: &Path) -> std::io::Result<()> {

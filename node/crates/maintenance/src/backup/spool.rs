@@ -1,15 +1,15 @@
 //! The entries since the last backup, on this member's disk.
 //!
-//! Clients compact history every few minutes, and the log forgets its head. So the entries of an increment are collected
-//! as they are applied, in files of some mebibytes. A backup copies them and then lets go of them.
+//! Clients compact history every few minutes, and the Raft log is truncated. So the entries of an increment are collected as
+//! they are applied, in segment files. A backup copies the entries and then releases them.
 //!
-//! Every member that could take backups does this, so that another can go on where one is lost. Each lets go of the entries
-//! that it finds in somebody's backup.
+//! Every member that could take backups has a spool, so that it can take over from a failed member. Each releases the entries
+//! that it finds in any member's backup.
 //!
-//! Entries that follow each other without a gap are a run. A gap arises when the disk is too full, when another store was
-//! installed, and when too much waits here. The run before it stays until a backup has it, and a full backup follows.
+//! A run is a sequence of entries without a gap. A gap arises when the disk is too full, when a Raft snapshot is installed, and
+//! when the spool overflows. The run before a gap stays until it is backed up, and a full backup follows.
 //!
-//! The spool is synced each second. What a crash takes from its end is applied again, or read from the WAL.
+//! The spool is synced each second. Entries that a crash cuts off are applied again, or read from the WAL.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -24,12 +24,12 @@ use kuorum_wal::Index;
 
 use super::block::{self, Block, UNKNOWN_REVISION};
 
-/// The size at which the next file is begun.
+/// The size at which a new segment is started.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Bytes that may wait for a backup. Past that a full one is cheaper for most stores.
 pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
-/// The file of [`kuorum_wal::Refused`]. A build that does not keep it up takes it for a torn segment, and removes it.
+/// The file of [`kuorum_wal::Refused`]. A release that does not maintain it takes it for a torn segment, and removes it.
 pub(super) const REFUSED: &str = "refused.spool";
 
 pub(super) struct Spool {
@@ -71,9 +71,9 @@ struct Segment {
     is_synced: bool,
 }
 
-/// Entries without a gap, in files that are not written any more.
+/// Entries without a gap, in closed segments.
 pub(super) struct Run {
-    /// Each file with the bytes of its whole blocks.
+    /// Each file, with the length of its complete blocks.
     files: Vec<(PathBuf, u64)>,
     after: Index,
     pub(super) end: End,
@@ -86,7 +86,7 @@ impl Spool {
         Spool { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
     }
 
-    /// Takes up what an earlier process left. To be called first.
+    /// Loads the segments on disk. Call it first.
     pub(super) fn load(&mut self) -> io::Result<()> {
         self.is_loaded = true;
         fs::create_dir_all(&self.dir)?;
@@ -103,7 +103,7 @@ impl Spool {
         paths.into_iter().try_for_each(|path| self.take_up(path))
     }
 
-    /// Adds a segment that was found on disk. Cuts off what is damaged at its end.
+    /// Adds a segment found on disk, truncating it at the first corrupt block.
     fn take_up(&mut self, path: PathBuf) -> io::Result<()> {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let mut reader = BufReader::new(&file);
@@ -146,12 +146,12 @@ impl Spool {
         self.skipped > self.end().through
     }
 
-    /// Notes that the entries up to this one will not come.
+    /// Records that the entries up to this index are lost to the spool.
     pub(super) fn skip_through(&mut self, index: Index) {
         self.skipped = index;
     }
 
-    /// The size of the files with entries behind this one.
+    /// The size of the segments with entries after this index.
     pub(super) fn bytes_behind(&self, index: Index) -> u64 {
         self.segments.iter().filter(|segment| segment.end.through > index).map(|segment| segment.bytes).sum()
     }
@@ -166,12 +166,12 @@ impl Spool {
         })
     }
 
-    /// The end of the run that goes on from this entry. `None` if there is none.
+    /// The end of the run that continues from this index. `None` if there is none.
     pub(super) fn end_behind(&self, index: Index) -> Option<End> {
         self.segments_from(index).last().map(|last| last.end)
     }
 
-    /// Whether all entries behind this one are here.
+    /// Whether the spool has all entries after this index.
     pub(super) fn has_all_behind(&self, index: Index) -> bool {
         self.end_behind(index).is_some_and(|end| end.through == self.seen_through())
     }
@@ -193,7 +193,7 @@ impl Spool {
     /// Adds entries that were just applied.
     ///
     /// # Errors
-    /// When the disk refuses. All that was added before stays.
+    /// When the write fails. Entries added earlier stay.
     pub(super) fn add(&mut self, mut block: Block) -> io::Result<()> {
         let end = self.end().through;
         if block.through <= end {
@@ -209,14 +209,14 @@ impl Spool {
         self.write(&block).inspect_err(|_| {
             self.file = None;
             if let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) {
-                // What can't be removed is found to be of no use at the next start.
+                // If this fails, the next start removes the empty segment.
                 fs::remove_file(empty.path).ok();
             }
         })
     }
 
-    /// Keeps to the bound. First goes what a backup has. Then a gap is made behind three quarters: the entries before it lead
-    /// on from the last backup, and the newest ones will from the next.
+    /// Enforces the size bound. Segments that are backed up go first. Then a gap is cut after three quarters of the bound: the
+    /// entries before it continue the last backup, and the newest ones will continue the next.
     fn make_room(&mut self) -> io::Result<()> {
         while self.segments.len() > 1 && self.bytes_behind(Index::new(0)) > self.bytes_max {
             let mut bytes = 0;
@@ -260,7 +260,7 @@ impl Spool {
         File::open(&self.dir)?.sync_all()
     }
 
-    /// The run that goes on from this entry. Ends the last file, so that others can read it.
+    /// The run that continues from this index. Closes the last segment, so that it can be read without the lock.
     pub(super) fn run_behind(&mut self, after: Index) -> Option<Run> {
         self.file = None;
         let behind = self.segments_from(after).filter(|segment| segment.end.through > after);
@@ -268,7 +268,7 @@ impl Spool {
         Some(Run { files, after, end: self.end_behind(after)? })
     }
 
-    /// Removes the files without an entry behind `index`. The last one stays, since it says where the spool ends. `backed_up`
+    /// Removes the segments without an entry after `index`. The last one stays, since it says where the spool ends. `backed_up`
     /// is the last entry of the newest backup.
     pub(super) fn release(&mut self, index: Index, backed_up: Index) -> io::Result<()> {
         self.backed_up = backed_up;
@@ -317,7 +317,7 @@ fn checksum((index, data): &(Index, Bytes)) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
 }
 
-/// A function that is shown blocks, each as its bytes and as what they say.
+/// Receives each block, both encoded and decoded.
 type Visitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
 
 impl Run {
@@ -325,7 +325,7 @@ impl Run {
         self.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Shows the blocks.
+    /// Calls the visitor for each block of the run.
     pub(super) fn visit(&self, visitor: Visitor<'_>) -> io::Result<()> {
         let mut within = |bytes: &[u8], block: &Block| {
             let is_within = block.through > self.after && block.through <= self.end.through;
@@ -349,7 +349,7 @@ impl Run {
     }
 }
 
-/// Shows the blocks in the first bytes of a file.
+/// Calls the visitor for each block in the first `length` bytes of a file.
 fn visit(path: &Path, length: u64, visitor: Visitor<'_>) -> io::Result<()> {
     let (mut reader, mut read) = (BufReader::new(File::open(path)?), 0);
     while read < length {
@@ -372,7 +372,7 @@ pub(super) mod tests {
         spool
     }
 
-    /// The entries of the run that goes on from this entry.
+    /// The indexes in the run that continues from `after`.
     pub(in crate::backup) fn indexes(spool: &mut Spool, after: u64) -> Vec<u64> {
         let mut indexes = Vec::new();
         let read = spool.run_behind(Index::new(after)).unwrap().visit(&mut |_, block| {

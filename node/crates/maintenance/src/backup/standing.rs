@@ -1,4 +1,4 @@
-//! How the backups stand, for operators: `kuorum backup list`, Status and the metrics.
+//! The backup status that operators see, in `kuorum backup list`, Status and the metrics, and their requests for backups.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,20 +13,20 @@ use super::name::Kind;
 
 /// Requests that may wait for the backup thread.
 const REQUESTS_MAX: usize = 8;
-/// The longest time of a step of the backup thread before operators are told. A store of 8 GiB takes less.
+/// A step of the backup thread that takes longer than this is reported. A store of 8 GiB takes less.
 const STEP_MS_MAX: u64 = 7_200_000;
 
-/// A step of the backup thread that has taken so long is not waited for.
+/// A request for a listing does not wait for a step that has run this long.
 const BUSY_MS: u64 = 1_000;
 
-/// A function to call once the backups were listed anew.
+/// Called once the listing is refreshed.
 pub type Listed = Box<dyn FnOnce() + Send>;
 
 /// An operator's request for a backup.
 pub struct Request {
     /// True for a full backup, even where an increment would do.
     pub is_full: bool,
-    /// True if backups that the target has lost are to be reported no more.
+    /// True to acknowledge backups that the target has lost, which stops the report.
     pub accepts_loss: bool,
     /// Called with the outcome. An error is one sentence.
     pub done: Box<dyn FnOnce(Result<Taken, String>) + Send>,
@@ -43,32 +43,31 @@ pub struct Taken {
     pub location: String,
 }
 
-/// The way to the backup thread. Cheap to clone.
+/// The handle to the backup thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     requests: Sender<Request>,
     pub(super) to_serve: Receiver<Request>,
     lists: Sender<Listed>,
     pub(super) to_list: Receiver<Listed>,
-    // A lock, since the backup thread writes and every shard may read. It is held for a copy.
+    // A lock, since the backup thread writes and every I/O worker may read. It is held only for a copy.
     seen: Arc<Mutex<Seen>>,
     /// The start of monotonic time in this process.
     started: Instant,
 }
 
-/// The last known state.
+/// The last known status.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Seen {
-    /// The whole backups, the oldest first.
+    /// The complete backups, the oldest first.
     pub backups: Vec<Existing>,
-    /// The reason why there is no backup that should be there.
+    /// Why a due backup is missing.
     pub trouble: Option<String>,
-    /// A sentence about backups that the target has lost.
+    /// A message about backups that the target has lost.
     pub loss: Option<String>,
-    /// Bytes that the backup under way has written. `None` while there is none.
+    /// Bytes written of the backup in progress. `None` while there is none.
     pub under_way_bytes: Option<u64>,
-    /// The time at which the backup thread began its current step. It may wait for a disk that never answers, so others have to
-    /// see that.
+    /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
     step_began_ms: Option<u64>,
 }
 
@@ -78,7 +77,7 @@ impl Seen {
         if step_ms < STEP_MS_MAX {
             return self.trouble.clone();
         }
-        Some(format!("a backup, or the trial of one, has been under way for {} hours", step_ms / 3_600_000))
+        Some(format!("a backup or its verification has been running for {} hours", step_ms / 3_600_000))
     }
 }
 
@@ -89,16 +88,16 @@ impl Handle {
         Handle { requests, to_serve, lists, to_list, seen: Arc::default(), started }
     }
 
-    /// Asks for a new look at the target. Drops `listed` if the backup thread is busy.
+    /// Requests a fresh listing of the target. Drops `listed` if the backup thread is busy.
     pub fn list_anew(&self, listed: Listed) {
         let began_ms = self.seen.lock().step_began_ms;
         if began_ms.is_none_or(|began_ms| now_ms(self.started).saturating_sub(began_ms) < BUSY_MS) {
-            // Too many wait: the caller makes do with the last list.
+            // If the queue is full, the caller uses the last listing.
             self.lists.try_send(listed).ok();
         }
     }
 
-    /// Asks for a backup. Gives the request back if too many wait.
+    /// Requests a backup. Returns the request if the queue is full.
     pub fn request(&self, request: Request) -> Result<(), Request> {
         self.requests.try_send(request).map_err(|refused| match refused {
             TrySendError::Full(request) | TrySendError::Disconnected(request) => request,
@@ -110,12 +109,12 @@ impl Handle {
         Seen { trouble: seen.trouble(now_ms(self.started)), ..seen.clone() }
     }
 
-    /// The reason why there is no backup that should be there.
+    /// Why a due backup is missing.
     pub fn trouble(&self) -> Option<String> {
         self.seen.lock().trouble(now_ms(self.started))
     }
 
-    /// To be called at the beginning of each step of the backup thread, and with `false` at its end.
+    /// The backup thread calls this with `true` before each step, and with `false` after it.
     pub(super) fn set_at_work(&self, is_at_work: bool) {
         self.seen.lock().step_began_ms = is_at_work.then(|| now_ms(self.started));
     }
@@ -156,6 +155,6 @@ mod tests {
         let trouble = |began_ms, now_ms| Seen { step_began_ms: began_ms, ..Seen::default() }.trouble(now_ms);
         assert_eq!((trouble(None, u64::MAX), trouble(Some(5), STEP_MS_MAX)), (None, None));
         let told = trouble(Some(5), STEP_MS_MAX + 5).unwrap();
-        assert!(told.ends_with("under way for 2 hours"), "{told}");
+        assert!(told.ends_with("running for 2 hours"), "{told}");
     }
 }

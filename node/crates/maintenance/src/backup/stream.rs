@@ -1,4 +1,4 @@
-//! Bytes on their way to a target and back, hashed on the way.
+//! `Write` and `Read` over a target's uploads and downloads, with buffering and SHA-256.
 
 use std::io::{self, Read, Write};
 
@@ -7,9 +7,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::target::{Download, Stored, TargetError, Upload};
 
-/// Bytes handed to a target at a time.
+/// Bytes written to a target per call.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Bytes asked of a target at a time. Each piece may cost a request, and the interface of plugins takes no more.
+/// Bytes read from a target per call. Each call may cost a request, and the plugin interface allows no more.
 const READ_BYTES: usize = 1 << 20;
 
 /// A backup that is being written to a target.
@@ -17,7 +17,7 @@ pub(super) struct Sink<'a> {
     upload: Box<dyn Upload + 'a>,
     chunk: Vec<u8>,
     hash: Sha256,
-    /// Asked before each chunk. It returns false when the backup is to end.
+    /// Called before each chunk. Returns false to cancel the backup.
     goes_on: &'a dyn Fn(u64) -> bool,
     bytes: u64,
 }
@@ -42,7 +42,7 @@ impl<'a> Sink<'a> {
         self.upload.finish(hash).map_err(io::Error::other)
     }
 
-    /// Gives the backup up.
+    /// Aborts the upload.
     pub(super) fn abort(self) {
         self.upload.abort();
     }
@@ -64,7 +64,7 @@ impl Write for Sink<'_> {
             return Ok(());
         }
         if !(self.goes_on)(self.bytes) {
-            return Err(io::Error::other("the member stops"));
+            return Err(io::Error::other("the member is stopping"));
         }
         self.upload.write(&self.chunk).map_err(io::Error::other)?;
         self.bytes += self.chunk.len() as u64;
@@ -109,7 +109,7 @@ impl Read for Source<'_> {
     }
 }
 
-/// Takes the error of a target out of one of a stream.
+/// Unwraps the target's error from an I/O error.
 pub(super) fn target_error(error: io::Error) -> TargetError {
     let transient = |error: io::Error| TargetError::Transient { text: error.to_string(), retry_ms: 0 };
     error.downcast::<TargetError>().unwrap_or_else(transient)

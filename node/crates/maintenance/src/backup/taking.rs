@@ -17,7 +17,7 @@ use crate::snapshot::{self, Outgoing};
 
 /// The beginning of `meta.format` for a full backup.
 const SNAPSHOT_FORMAT: &str = "etcd-snapshot";
-/// The size of the hash behind a snapshot.
+/// The size of the SHA-256 that ends a snapshot.
 const HASH_BYTES: u64 = 32;
 
 /// The reason why a backup was not taken. A later attempt may succeed.
@@ -26,9 +26,9 @@ pub(super) struct Failure {
     text: String,
     /// The earliest time for the next attempt, from now. 0 leaves it to the caller.
     pub(super) retry_ms: u32,
-    /// Whether the changes since the last backup can't be read here.
+    /// Whether reading the spool failed.
     pub(super) is_of_spool: bool,
-    /// Whether the target says that it has no good backup, and not only that it does not know.
+    /// Whether the target definitely has no valid backup, as opposed to an unknown outcome.
     pub(super) is_final: bool,
 }
 
@@ -71,15 +71,15 @@ impl From<StorageError> for Failure {
     }
 }
 
-/// A place to write to.
+/// Writes one backup to a target, and records what happened.
 pub(super) struct Writing<'a> {
     pub(super) target: &'a mut dyn Target,
     pub(super) cluster: u64,
-    /// The public keys that backups are encrypted for.
+    /// The age recipients that backups are encrypted to.
     pub(super) recipients: &'a [Recipient],
-    /// Whether the target has begun a backup, which may be there in part.
+    /// Whether the upload has begun, so that the target may have a partial backup.
     pub(super) is_begun: bool,
-    /// The key of the backup that was encrypted.
+    /// The file key of the backup, if it was encrypted.
     pub(super) key: Option<FileKey>,
     /// The backup that was written, as the target would list it.
     pub(super) written: Option<Object>,
@@ -131,7 +131,7 @@ impl Writing<'_> {
         })
     }
 
-    /// Writes a few bytes beside a backup.
+    /// Writes a small unencrypted marker next to a backup.
     pub(super) fn note(&mut self, id: String, about: &str, revision: i64, text: &str) -> Result<Stored, Failure> {
         let meta = Meta {
             id,

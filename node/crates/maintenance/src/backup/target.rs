@@ -1,20 +1,20 @@
-//! The seam to a place where backups are kept. It mirrors the interface `backup-target` of plugins.
+//! The interface to backup storage. It mirrors the plugin interface `backup-target`.
 //!
-//! A target keeps bytes under an id. It does not know their meaning. Nothing that it says is believed without a look at
-//! the backup itself, because a target may be any program.
+//! A target stores opaque bytes under an id. It may be any plugin, so its claims are trusted only after the backup itself is
+//! checked.
 
 use std::fmt;
 
 /// The longest id, in bytes.
 pub(crate) const ID_BYTES_MAX: usize = 128;
 
-/// The length of a list. Where there is more, the newest count, and older ones get their turn once some of these are deleted. So no
-/// base is ever taken for one that nothing needs. An entry takes about 300 bytes.
+/// The longest listing. Beyond it only the newest backups are listed, and older ones appear as those are deleted. So a base is
+/// never listed without its increments, and mistaken for unused. An entry takes about 300 bytes.
 pub(super) const LISTED_MAX: usize = 250_000;
 
-/// A place for backups.
+/// Storage for backups.
 pub trait Target: Send {
-    /// Begins a backup. It counts as whole only after [`Upload::finish`].
+    /// Begins a backup. It counts as complete only after [`Upload::finish`].
     fn begin(&mut self, meta: &Meta) -> Result<Box<dyn Upload + '_>, TargetError>;
 
     /// Lists the backups, also those that were never finished. See [`LISTED_MAX`].
@@ -26,32 +26,32 @@ pub trait Target: Send {
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
 }
 
-/// A backup on its way to the target.
+/// A backup that is being written to the target.
 pub trait Upload {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError>;
 
-    /// Makes the backup whole. It is durable when this returns. `sha256` is the hash of all that was written.
+    /// Completes the backup. It is durable when this returns. `sha256` is the hash of all that was written.
     fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<Stored, TargetError>;
 
     /// Removes the part that was written, as far as that is possible.
     fn abort(self: Box<Self>);
 }
 
-/// A backup on its way back.
+/// A backup that is being read from the target.
 pub trait Download {
     /// Returns the next bytes, `max` at most. Empty at the end.
     fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError>;
 }
 
-/// The facts that a target keeps beside a backup.
+/// The metadata that a target stores with a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Meta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
     pub id: String,
-    /// The backup that this one goes on from. `None` for a full one.
+    /// The backup that this one builds on. `None` for a full one.
     pub base: Option<String>,
     pub revision: i64,
-    /// The last log entry in it.
+    /// The last Raft index in the backup.
     pub raft_index: u64,
     pub cluster: u64,
     /// The expected size. The true one may differ a little.
@@ -59,10 +59,10 @@ pub struct Meta {
     pub format: String,
 }
 
-/// A backup in a target's list.
+/// An entry in a target's listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Object {
-    /// Only the id is sure for a backup that was never finished.
+    /// Only the id is reliable for an unfinished backup.
     pub meta: Meta,
     pub bytes: u64,
     pub(crate) is_complete: bool,
@@ -103,7 +103,7 @@ impl fmt::Display for TargetError {
 
 impl std::error::Error for TargetError {}
 
-/// Checks an id. No id that passes can name a place outside of its target.
+/// Checks an id. A valid id can't name a path outside its target.
 pub(crate) fn check_id(id: &str) -> Result<(), TargetError> {
     let is_fit = |letter: u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_' | b'.');
     if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with('.') || !id.bytes().all(is_fit) {

@@ -1,7 +1,7 @@
-//! Which member takes the next backup.
+//! Decides which member takes the next backup.
 //!
-//! The members do not talk about it. Each sees in the target what is there, and when the next backup is due. Then each
-//! waits for its turn, and looks again before it begins:
+//! The members exchange no messages for this. Each lists the target to see when the next backup is due. Then each waits for its
+//! turn, and lists the target again before it begins:
 //!
 //! ```text
 //!   at once       the member that took the newest backup
@@ -12,11 +12,11 @@
 //!
 //! Each turn is longer by the time that the backup takes.
 //!
-//! So the next member takes over where one is down. It goes on from the other's last backup, because all collect the entries.
+//! So the next member takes over when one is down. It builds on the other's last backup, because all members spool the entries.
 
 use kuorum_state::cluster::MemberId;
 
-/// The time that a member gets before the next one takes over, beside that which the backup takes.
+/// The time that a member gets before the next one takes over, in addition to the backup's duration.
 const TURN_MS: u64 = 30_000;
 
 /// Returns how long this member waits. `None` if it is no voter. `taking_ms` is how long a backup may take.

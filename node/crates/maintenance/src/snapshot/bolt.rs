@@ -1,32 +1,32 @@
-//! Files of bbolt, the database under etcd. An etcd snapshot is such a file with its SHA-256 behind it.
+//! The file format of bbolt, etcd's storage engine. An etcd snapshot is such a file followed by its SHA-256.
 //!
 //! A [`Writer`] makes a file from front to back, so the first bytes can go out before the last ones are made. A
 //! [`Reader`] reads files made by etcd 3.4 and newer, both snapshots and databases. This module does not know the
-//! meaning of the rows.
+//! meaning of the records.
 //!
 //! ```text
-//! page 0, 1     headers: page size, page of the list of buckets, number of pages, transaction, checksum.
-//!               bbolt writes them in turn and the newer valid one counts.
-//! page 2 ...    the buckets, one after the other. Each is a B+ tree: leaves hold rows, branches hold the first key
-//!               and the page of each child. A branch stands behind its children, the root last.
-//! free pages    zeros, where the buckets took less room than planned
-//! last page     the list of buckets, itself a leaf: name -> root page
-//! 32 bytes      SHA-256 of all before (snapshots only)
+//! page 0, 1     headers (bbolt's meta pages): page size, root page, number of pages, transaction id, checksum.
+//!               bbolt writes them alternately, and the newer valid one counts.
+//! page 2 ...    the buckets, one after the other. Each is a B+ tree: leaves hold records, branches hold the first key
+//!               and the page of each child. A branch follows its children, and the root comes last.
+//! free pages    zeros, where the buckets took less space than planned
+//! last page     the root bucket, a leaf that lists the buckets: name -> root page
+//! 32 bytes      SHA-256 of all preceding bytes (snapshots only)
 //!
-//! a page        id u64 | kind u16 | entries u16 | further pages u32 | table of entries | keys and values | zeros
+//! a page        id u64 | kind u16 | entries u16 | overflow pages u32 | table of entries | keys and values | zeros
 //! leaf entry    1 if it is a bucket u32 | where its key begins, from here u32 | key length u32 | value length u32
 //! branch entry  where its key begins, from here u32 | key length u32 | page u64
 //! ```
 //!
 //! The drawing shows the writer's order. In etcd's own files pages lie anywhere. All numbers are little-endian. If a
-//! page is too small for its rows, it continues in the pages behind it.
+//! page is too small for its records, it continues in overflow pages.
 //!
 //! The headers name the last page, so the writer must know the layout before the first byte leaves. It gets the
-//! layout from a [`Plan`], which needs the size of every row beforehand. A size may be guessed too high. That costs
+//! layout from a [`Plan`], which needs the size of every record beforehand. A size may be overestimated. That costs
 //! free pages, but it saves reading all values twice.
 //!
-//! The reader trusts nothing. It checks each number of a page before use. Keys must rise from page to page, so no
-//! file makes a read endless.
+//! The reader trusts nothing. It checks each field of a page before use. Keys must ascend from page to page, so no
+//! file causes an endless read.
 
 mod draft;
 mod error;

@@ -1,4 +1,4 @@
-//! The facts that `snapshot status` prints about a file.
+//! The figures that `snapshot status` prints about a file.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -21,7 +21,7 @@ pub struct Contents {
     pub revision: Revision,
     /// The number of live keys.
     pub keys: usize,
-    /// The size of the database, without the hash behind it.
+    /// The size of the database, without the trailing hash.
     pub file_bytes: u64,
     /// The storage version. Empty before etcd 3.6.
     pub version: String,

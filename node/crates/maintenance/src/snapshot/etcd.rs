@@ -1,4 +1,4 @@
-//! The rows of etcd's ten buckets. Only this module encodes and decodes them.
+//! The records of etcd's ten buckets. Only this module encodes and decodes them.
 //!
 //! ```text
 //! key                   revision                              -> KeyValue; of a deletion the key alone
@@ -38,7 +38,7 @@ pub(super) const CONF_STATE: &[u8] = b"confState";
 pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
 /// The last compaction that a client asked for.
 pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
-/// The last compaction that was carried out.
+/// The last compaction that was completed.
 pub(super) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 pub(super) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub(super) const DOWNGRADE: &[u8] = b"downgrade";
@@ -46,7 +46,7 @@ pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
 pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
 pub(super) const REMOVED: &[u8] = b"removed";
 
-/// The newest storage version that this release knows. etcd raises it whenever a bucket gets a new kind of row.
+/// The newest storage version that this release knows. etcd raises it whenever a bucket gets a new kind of record.
 pub(super) const VERSION_MAX: (u32, u32) = (3, 7);
 
 /// The size of a change's key, in bytes.
@@ -84,7 +84,7 @@ pub(super) fn parse_change_key(key: &[u8]) -> Option<(ChangeId, bool)> {
     (main.0 >= 0).then_some((ChangeId { main, sub: sub.try_into().ok()? }, is_deletion))
 }
 
-/// A `KeyValue` in two parts, the bytes before the user's value and the bytes behind it.
+/// An encoded `KeyValue` in two parts: the bytes before the user's value, and the bytes after it.
 #[derive(Default)]
 pub(super) struct KeyValue {
     pub(super) head: Vec<u8>,
@@ -169,7 +169,7 @@ pub(super) fn parse_member_key(key: &[u8]) -> Option<MemberId> {
     u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok().map(MemberId)
 }
 
-/// Decodes a row of the bucket `cluster`. The inner `None` stands for a row without a meaning here.
+/// Decodes a record of the bucket `cluster`. The inner `None` stands for a record that Kuorum ignores.
 pub(super) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionChange>> {
     #[derive(Deserialize)]
     struct Downgrade {
@@ -189,7 +189,7 @@ pub(super) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionCh
     Some(Some(VersionChange::Downgrade(if enabled { Some(parse(&target)?) } else { None })))
 }
 
-/// Who votes and who learns by the row `confState`.
+/// The voters and learners in the record `confState`.
 #[derive(Deserialize, PartialEq, Eq, Debug)]
 pub(super) struct InForce {
     #[serde(default)]
@@ -202,7 +202,7 @@ pub(super) fn parse_conf_state(row: &[u8]) -> Option<InForce> {
     serde_json::from_slice(row).ok()
 }
 
-/// Encodes the row `confState`, which has the voters and learners.
+/// Encodes the record `confState`, which has the voters and learners.
 pub(super) fn conf_state(mark: &SnapshotMark) -> Vec<u8> {
     #[derive(Serialize)]
     struct ConfState<'a> {
@@ -215,7 +215,7 @@ pub(super) fn conf_state(mark: &SnapshotMark) -> Vec<u8> {
 }
 
 fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("numbers and texts are always JSON")
+    serde_json::to_vec(value).expect("numbers and strings always serialize")
 }
 
 #[cfg(test)]

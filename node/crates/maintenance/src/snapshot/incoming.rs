@@ -1,8 +1,7 @@
-//! A snapshot that a store is made of.
+//! Restores a store from a snapshot.
 //!
-//! The file is read and never changed. Its history is brought into the order of keys, and the changes back into that of
-//! revisions once it is known what each of them replaced. When the store is there, all of its history is compared with
-//! the file's.
+//! The file is only read. Its MVCC history is sorted by key, which shows what each change replaced. The changes are then sorted
+//! back by revision. Finally the new store's whole history is compared with the file's.
 
 use std::io;
 use std::path::Path;
@@ -36,50 +35,50 @@ use super::replay::Replay;
 use super::stopped::Stopped;
 use super::unfit::Unfit;
 
-/// Where a data directory of etcd has its database and its log.
+/// Where an etcd data directory has its database and its WAL.
 const SNAP_DIR: &str = "member/snap";
 const LOG_DIR: &str = "member/wal";
-/// How much of a history is read or written between two lines of the log that say how far it is.
+/// Bytes of history read or written between two progress lines in the log.
 const PROGRESS_BYTES: u64 = 512 << 20;
-/// The size of each cache of the new store. It is closed once it is made, and hardly anything is read twice until then.
+/// The size of each cache of the new store. Hardly anything is read twice before the restore closes the store.
 const CACHE_BYTES: u64 = 4 << 20;
 
-/// An open snapshot, or the store of an etcd that has stopped.
+/// The source of a restore: an open snapshot, or the database of a stopped etcd.
 pub struct Incoming {
     reader: Reader,
     later: Option<Later>,
 }
 
-/// Carries out the entries that lead on from a snapshot.
+/// Replays the Raft entries that follow a snapshot.
 pub type Later = Box<dyn FnOnce(&mut Replay) -> Result<(), Unfit>>;
 
-/// Whose store is made.
+/// The member that the store is restored for.
 pub struct Owner<'a> {
     pub identity: Identity,
-    /// Whether the cluster is a new one. Its id then tells the snapshot.
+    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot.
     pub is_new_cluster: bool,
     pub members: &'a Members,
-    /// The entry that the store stands for.
+    /// The applied index and term of the new store.
     pub applied: AppliedMark,
-    /// The least TTL of a lease in its cluster.
+    /// The minimum lease TTL in the member's cluster.
     pub ttl_seconds_min: i64,
 }
 
-/// The store that a snapshot became.
+/// A summary of the restored store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Restored {
     pub revision: Revision,
     /// -1 where nothing was compacted.
     pub compacted: Revision,
     pub keys: u64,
-    /// The answer of HashKV at the newest revision.
+    /// HashKV at the newest revision.
     pub hash: u32,
     pub cluster_id: ClusterId,
-    /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
+    /// The newest revision at which the store's hash matched its source's. 0 for none.
     pub proven: Revision,
     /// The revision before a bump.
     pub(crate) source_revision: Revision,
-    /// The time of that state. Only backups say it.
+    /// The Unix time of the restored state. Only backups record it.
     pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened between that revision and the next.
     pub is_partial: bool,
@@ -87,7 +86,7 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Sentences for the operator: the moment, whether the store is open to everybody, and what it lacks.
+    /// Lines for the operator: the restore point, whether authentication is on, and what was not restored.
     pub fn report(&self) -> Vec<String> {
         let revision = self.source_revision;
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
@@ -95,7 +94,7 @@ impl Restored {
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
         if self.is_partial {
             lines.push(format!(
-                "The backups that follow revision {revision} are missing or damaged. Later changes of users, leases and alarms \
+                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases and alarms \
                  at this revision may be missing."
             ));
         }
@@ -104,9 +103,9 @@ impl Restored {
     }
 }
 
-/// The history of a file.
+/// The MVCC history of a file.
 struct History {
-    /// Rows of the space `kv`.
+    /// Records of the keyspace `kv`.
     versions: Sorted,
     newest: Revision,
     digest: RowsDigest,
@@ -119,8 +118,8 @@ struct Compactions {
 }
 
 impl Incoming {
-    /// Opens a snapshot, or a database that was copied: a hash behind it is compared, and to be without one must be allowed. Or
-    /// opens the data directory of an etcd that has stopped. `keys` are for a snapshot that is encrypted.
+    /// Opens a snapshot, a copied database, or the data directory of a stopped etcd. A file must end with a matching hash, unless
+    /// `skip_hash_check` is set. `keys` decrypt an encrypted snapshot.
     pub fn open(path: &Path, skip_hash_check: bool, keys: &Keys) -> Result<Incoming, Unfit> {
         if path.is_dir() {
             return Ok(Stopped::open(&path.join(SNAP_DIR), &path.join(LOG_DIR), 0)?.into_incoming());
@@ -135,7 +134,7 @@ impl Incoming {
         Incoming::new(reader)
     }
 
-    /// Opens the database of an etcd that has stopped, which has no hash behind it.
+    /// Opens the database of a stopped etcd, which has no trailing hash.
     pub(super) fn database(path: &Path) -> Result<Incoming, Unfit> {
         Incoming::new(Reader::open(files::named::open(path).map_err(Unfit::Open)?)?)
     }
@@ -149,17 +148,17 @@ impl Incoming {
         Ok(incoming)
     }
 
-    /// The last log entry in the snapshot. 0 if it does not say.
+    /// The last Raft index in the snapshot. 0 if it is not recorded.
     pub fn index(&self) -> Result<Index, Unfit> {
         Ok(Index::new(self.number(etcd::CONSISTENT_INDEX)?.unwrap_or(0)))
     }
 
-    /// The term of that entry. etcd notes it since 3.5.
+    /// The term of that entry. etcd records it since 3.5.
     pub(super) fn term(&self) -> Result<Option<Term>, Unfit> {
         Ok(self.number(etcd::TERM)?.map(Term::new))
     }
 
-    /// Who votes and who learns. Before 3.5 no database says it.
+    /// The voters and learners. etcd records them in the database since 3.5.
     pub(super) fn in_force(&self) -> Result<Option<InForce>, Unfit> {
         let Some(row) = self.row(etcd::META, etcd::CONF_STATE)? else { return Ok(None) };
         let in_force = etcd::parse_conf_state(&row);
@@ -171,13 +170,13 @@ impl Incoming {
         Ok(row.as_deref().and_then(|row| row.try_into().ok()).map(u64::from_be_bytes))
     }
 
-    /// Has these entries carried out once the store is made.
+    /// Sets the entries to replay once the store is built.
     pub(crate) fn followed_by(self, later: Later) -> Incoming {
         Incoming { later: Some(later), ..self }
     }
 
-    /// Makes a store in an empty directory of its own. What needs a file beside it is sorted in `dir`. With a bump the
-    /// revision is so much higher, and all before it counts as compacted. Durable when this returns.
+    /// Builds a store in the empty `store_dir`, with temporary sort files in `dir`. A bump raises the revision by that amount and
+    /// marks all earlier revisions as compacted. The store is durable when this returns.
     pub fn restore(
         self,
         owner: &Owner<'_>,
@@ -191,7 +190,7 @@ impl Incoming {
         if last > Revision::RESTORED_MAX {
             return Err(Unfit::UsedUp { revision: last });
         }
-        // Entries that follow the snapshot are carried out at their own revisions.
+        // Entries that follow the snapshot are replayed at their own revisions, so the bump comes after them.
         let revision = if self.later.is_some() { last } else { bumped(last, bump)? };
         let compacted = if revision > last { revision } else { asked.max(carried_out) };
         let (changes, written_bytes) = changes(&history.versions, dir)?;
@@ -204,7 +203,7 @@ impl Incoming {
             others: others.into_iter(),
             progress: Progress::new("writing the store", written_bytes),
         };
-        // Other values alone make no other cluster. That members hold the same is checked while they serve.
+        // Values do not affect the cluster id. The corruption check compares them once the members serve.
         let figures = [revision.0.unsigned_abs(), history.digest.rows, written_bytes];
         let mut cluster_id = match owner.is_new_cluster {
             true => owner.identity.cluster_id.restored(figures),
@@ -223,7 +222,7 @@ impl Incoming {
             (proven, source_revision) = (replay.proven, replay.revision());
             (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
             if owner.is_new_cluster {
-                // Members that were restored to different moments differ, though they began with the same file.
+                // Members restored to different points must get different cluster ids, though they began with the same file.
                 let hash = replay.hash().map_err(unhashed)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
                 // The hash covers keys alone.
@@ -257,7 +256,7 @@ impl Incoming {
         self.bucket(bucket)?.map_or(Ok(None), |bucket| bucket.get(key))
     }
 
-    /// Refuses what a later etcd wrote. Before 3.6 no file says its version.
+    /// Refuses a file of a newer etcd. Files before 3.6 do not record their version.
     fn check_version(&self) -> Result<(), Unfit> {
         let Some(version) = self.row(etcd::META, etcd::STORAGE_VERSION)? else { return Ok(()) };
         let version = String::from_utf8_lossy(&version).trim_end_matches('\0').to_owned();
@@ -280,7 +279,7 @@ impl Incoming {
             let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
             newest = newest.max(id.main);
             if found.value.is_empty() {
-                // A restore raised the revision to this one and wrote nothing.
+                // A restore bumped the revision to this one without writing a key.
                 continue;
             }
             let kv = KeyValue::decode(found.value.clone()).map_err(|_| unreadable())?;
@@ -317,7 +316,7 @@ impl Incoming {
         Ok(Compactions { asked, carried_out: revision(etcd::FINISHED_COMPACTION)? })
     }
 
-    /// The rows of the space `sys`, in their order.
+    /// The records of the keyspace `sys`, sorted.
     fn others(&self, owner: &Owner<'_>, state: InitialState) -> Result<Vec<Row>, Unfit> {
         let mut rows: Vec<Row> = Vec::new();
         rows.extend(state.to_rows().into_iter().map(|(name, row)| (Bytes::from_static(name), row.into())));
@@ -327,7 +326,7 @@ impl Incoming {
         }
         let alarms = Alarms::default();
         for alarm in self.messages::<AlarmMember>(etcd::ALARM, |key, _| key)? {
-            // What a quota plugin decided is left out, like the plugins. Nobody would lift it.
+            // An alarm raised by a quota plugin is dropped: plugins are not restored, so nothing would disarm it.
             if (alarm.member_id, alarm.alarm()) != (alarm::NOBODY, AlarmType::Nospace) {
                 alarms.activate(alarm.member_id, alarm.alarm);
             }
@@ -336,7 +335,7 @@ impl Incoming {
         for Lease { id, ttl, remaining_ttl } in self.messages(etcd::LEASE, |_, value| value)? {
             let granted = Granted { id: LeaseId(id), ttl_seconds: ttl, remaining_ttl_seconds: remaining_ttl };
             let row = granted.to_row();
-            rows.push((row.name.into(), row.value.expect("a lease that was granted has a row").into()));
+            rows.push((row.name.into(), row.value.expect("a lease that was granted has a record").into()));
         }
         let users = self.users()?.to_rows();
         rows.extend(users.into_iter().map(|(name, row)| (name.into(), row.into())));
@@ -358,13 +357,13 @@ impl Incoming {
         auth::State::from_etcd((is_enabled, revision), users, roles).ok_or(Unfit::Users)
     }
 
-    /// All rows of a bucket. Only for one that has few.
+    /// All records of a bucket. Use it only for small buckets.
     pub(super) fn rows(&self, name: &str) -> Result<Vec<(Bytes, Bytes)>, Unfit> {
         let Some(bucket) = self.bucket(name)? else { return Ok(Vec::new()) };
         bucket.rows().map(|row| row.map(|row| (row.key, row.value)).map_err(Unfit::from)).collect()
     }
 
-    /// The messages in a bucket, of which `part` says whether they are its keys or its values.
+    /// Decodes the protobuf messages in a bucket. `part` picks the key or the value of each record.
     fn messages<M: Message + Default>(
         &self,
         name: &'static str,
@@ -380,22 +379,23 @@ impl Incoming {
     }
 }
 
-/// The revision that is so much higher.
+/// Adds a bump to a revision.
 fn bumped(revision: Revision, bump: u64) -> Result<Revision, Unfit> {
     let higher = i64::try_from(bump).ok().and_then(|bump| revision.0.checked_add(bump)).map(Revision);
     higher.filter(|higher| *higher <= Revision::RESTORED_MAX).ok_or(Unfit::BumpTooLarge)
 }
 
-/// The rows of the space `rev`, and the bytes of all versions.
+/// The records of the keyspace `rev`, and the total bytes of all versions.
 fn changes(versions: &Sorted, dir: &Path) -> Result<(Sorted, u64), Unfit> {
     let mut changes = Sorter::new(dir);
     let mut written_bytes = 0;
     let mut rows = versions.rows()?;
-    // The version before, which is the next newer one if it has the same key. What it replaced is not known yet.
+    // The previous record, which is the next newer version if it has the same key. What it replaced is not known yet.
     let mut newer: Option<(ChangeId, Vec<u8>, RevRow)> = None;
     while let Some((row_key, value)) = rows.next()? {
         let (prefix, id) = row::split_kv_key(row_key).expect("the key was made here");
-        let row_bytes = u32::try_from(row_key.len() + value.len()).map_err(|_| io::Error::other("a row of 4 GiB"))?;
+        let row_bytes =
+            u32::try_from(row_key.len() + value.len()).map_err(|_| io::Error::other("a record of 4 GiB"))?;
         written_bytes += u64::from(row_bytes);
         let tombstone = row::is_tombstone(value);
         let is_replaced = newer.as_ref().is_some_and(|(_, key, _)| key == prefix) && !tombstone;
@@ -412,9 +412,9 @@ fn push(changes: &mut Sorter, change: Option<(ChangeId, Vec<u8>, RevRow)>, super
     changes.push(&row::rev_key(id), &[&RevRow { superseded_bytes, ..change }.encode()])
 }
 
-/// The rows of a store, space by space.
+/// The records of a store, keyspace by keyspace.
 struct StoreRows<'a> {
-    /// Where rows are sorted, for errors.
+    /// The directory of the sort files, for error messages.
     dir: &'a Path,
     versions: Rows<'a>,
     changes: Rows<'a>,
@@ -435,7 +435,7 @@ impl StoreRows<'_> {
     }
 }
 
-/// Says in the log how far a long step has come, and lets others go first.
+/// Logs the progress of a long step, and throttles it.
 struct Progress {
     step: &'static str,
     all_bytes: u64,
@@ -453,7 +453,7 @@ impl Progress {
         self.done_bytes += bytes as u64;
         if self.done_bytes / PROGRESS_BYTES > before {
             info!(
-                "a snapshot becomes a store",
+                "restoring a snapshot",
                 step = self.step,
                 "done-bytes" = self.done_bytes,
                 "bytes-at-most" = self.all_bytes.max(self.done_bytes)
@@ -479,7 +479,7 @@ fn unhashed(error: mvcc::ReadError) -> Unfit {
     }
 }
 
-/// The digest of all versions of a store, as etcd would have them.
+/// The digest of all versions in a store, in etcd's encoding.
 fn digest_of(store: &Store) -> Result<RowsDigest, Unfit> {
     let (mut digest, mut encoded) = (RowsDigest::default(), etcd::KeyValue::default());
     let mut progress = Progress::new("comparing both", store.in_use_bytes());
@@ -493,7 +493,7 @@ fn digest_of(store: &Store) -> Result<RowsDigest, Unfit> {
     Ok(digest)
 }
 
-/// Tells sets of rows apart, whatever their order: the sum of a half of each row's SHA-256.
+/// An order-independent digest of records: the sum of the first half of each record's SHA-256.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct RowsDigest {
     rows: u64,

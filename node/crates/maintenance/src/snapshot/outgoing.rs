@@ -24,18 +24,18 @@ use prost::Message as _;
 use super::bolt::{Plan, Room, WriteError, Writer};
 use super::etcd::{self, KeyValue};
 
-/// How many versions are read between two checks whether anybody still wants the snapshot.
+/// How many versions are read between two checks for cancellation.
 const VERSIONS_PER_LOOK: u64 = 1_024;
-/// How much larger the copy is than the history, as one part in so many. Each row has a head there.
+/// The sort file is larger than the history by one part in this many, for its record headers.
 const COPY_MORE_DIVISOR: u64 = 8;
 
 /// A snapshot that is ready to be written.
 pub struct Outgoing {
     /// The store's revision in this snapshot.
     pub revision: Revision,
-    /// The last log entry in this snapshot.
+    /// The last Raft entry in this snapshot.
     pub applied: AppliedMark,
-    /// The rows of the bucket `key`.
+    /// The records of the bucket `key`.
     history: Sorted,
     /// All other buckets.
     buckets: Vec<Bucket>,
@@ -44,22 +44,22 @@ pub struct Outgoing {
 
 struct Bucket {
     name: &'static str,
-    /// Rows in the order of their keys.
+    /// Records in key order.
     rows: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The reason why there is no snapshot.
+/// The reason why a snapshot failed.
 #[derive(Debug)]
 pub enum Failure {
     Storage(StorageError),
-    /// The disk refused while the history was sorted.
+    /// An I/O error while sorting the history.
     Sorting(io::Error),
     Writing(WriteError),
     NoRoom {
         needed_bytes: u64,
         free_bytes: u64,
     },
-    /// Nobody wants the snapshot any more.
+    /// The caller cancelled the snapshot.
     Unwanted,
 }
 
@@ -89,11 +89,11 @@ impl fmt::Display for Failure {
             Failure::Writing(error) => error.fmt(f),
             Failure::NoRoom { needed_bytes, free_bytes } => write!(
                 f,
-                "a snapshot needs {} MiB of free disk on this member, which has {}; make room, or ask another member",
+                "a snapshot needs {} MiB of free disk on this member, which has {}; free some space, or use another member",
                 needed_bytes >> 20,
                 free_bytes >> 20
             ),
-            Failure::Unwanted => write!(f, "nobody wants the snapshot any more"),
+            Failure::Unwanted => write!(f, "the snapshot was cancelled"),
         }
     }
 }
@@ -104,7 +104,7 @@ impl Outgoing {
     /// The largest store that is sorted in memory alone, in bytes.
     const MEMORY_BYTES: u64 = RUN_BYTES_MAX as u64;
 
-    /// Checks that a copy of the history fits into `dir` and leaves what writes need.
+    /// Checks that a copy of the history fits into `dir` and leaves enough free space for writes.
     pub fn check_room(store: &Store, dir: &Path) -> Result<(), Failure> {
         let stored_bytes = store.in_use_bytes();
         let needed_bytes = stored_bytes + stored_bytes / COPY_MORE_DIVISOR;
@@ -135,12 +135,12 @@ impl Outgoing {
         Ok(Outgoing { revision, applied, history, buckets, plan })
     }
 
-    /// The size of the file, without the hash behind it.
+    /// The size of the file, without the trailing hash.
     pub fn file_bytes(&self) -> u64 {
         self.plan.file_bytes()
     }
 
-    /// Writes the file. The SHA-256 of its bytes belongs behind it.
+    /// Writes the file. The caller appends the SHA-256.
     pub fn write<W: Write>(self, out: W) -> Result<W, Failure> {
         let mut writer = Writer::new(self.plan, out)?;
         writer.bucket(etcd::KEY)?;
@@ -158,7 +158,7 @@ impl Outgoing {
     }
 }
 
-/// Makes the rows of the bucket `key`, which are the history in the order of revisions.
+/// Makes the records of the bucket `key`: the MVCC history in revision order.
 fn history(export: Export, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Sorted, Failure> {
     let mut sorter = Sorter::new(dir);
     let (mut encoded, mut count, mut newest) = (KeyValue::default(), 0_u64, Revision(0));
@@ -175,7 +175,7 @@ fn history(export: Export, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<S
         Ok(())
     })?;
     if newest < revision && revision > Revision::INITIAL {
-        // A restore raised the revision above the last change. etcd then writes a row without a value, which tells
+        // A restore bumped the revision above the last change. etcd then writes a record without a value, which tells
         // its tools the revision.
         sorter.push(&etcd::change_key(ChangeId { main: revision, sub: 0 }, false), &[])?;
     }
@@ -190,10 +190,10 @@ fn buckets(export: &Export) -> Result<Vec<Bucket>, StorageError> {
     let members = Members::from_rows(&row, removed.as_deref()).map_err(|_| damaged("the list of members"))?;
     let alarms = Alarms::default();
     if !alarms.recover(&export.sys_get(alarm::ROW)?.unwrap_or_default()) {
-        return Err(damaged("the alarms' row"));
+        return Err(damaged("the alarms' record"));
     }
     let lease = |(name, value): &(bytes::Bytes, bytes::Bytes)| {
-        let granted = Granted::from_row(name, value).ok_or_else(|| damaged("a lease's row"))?;
+        let granted = Granted::from_row(name, value).ok_or_else(|| damaged("a lease's record"))?;
         let Granted { id, ttl_seconds, remaining_ttl_seconds } = granted;
         let lease = Lease { id: id.0, ttl: ttl_seconds, remaining_ttl: remaining_ttl_seconds };
         Ok((id.0.to_be_bytes().to_vec(), lease.encode_to_vec()))
@@ -201,10 +201,10 @@ fn buckets(export: &Export) -> Result<Vec<Bucket>, StorageError> {
     let leases: Result<_, StorageError> = export.sys_scan(Leases::row_prefix())?.iter().map(lease).collect();
     let alarm = |alarm: AlarmMember| (alarm.encode_to_vec(), Vec::new());
     let versions = export.sys_get(cluster::VERSIONS_ROW)?;
-    members.recover_versions(versions.as_deref()).map_err(|_| damaged("the versions' row"))?;
+    members.recover_versions(versions.as_deref()).map_err(|_| damaged("the versions' record"))?;
     let version = members.versions().cluster.to_string();
     let users =
-        auth::State::from_rows(export.sys_scan(auth::ROWS)?).ok_or_else(|| damaged("a row of a user or a role"))?;
+        auth::State::from_rows(export.sys_scan(auth::ROWS)?).ok_or_else(|| damaged("a record of a user or a role"))?;
     let switch = vec![
         row_of(etcd::AUTH_ENABLED, &[u8::from(users.is_enabled())]),
         row_of(etcd::AUTH_REVISION, &users.revision().to_be_bytes()),

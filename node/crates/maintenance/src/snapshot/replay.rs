@@ -1,7 +1,7 @@
-//! Entries of a log that are carried out again, on a store that was made of a snapshot.
+//! Replays Raft entries on a store that was restored from a snapshot.
 //!
-//! Nothing happens here but what the entries say. No lease runs out by itself, since no time passes: the entry that
-//! revoked it there does so here.
+//! Only the entries change the store. No lease expires by itself, since no time passes: the entry that revoked it in the source
+//! cluster revokes it here too.
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -23,11 +23,11 @@ pub struct Replay {
     store: Store,
     applier: Applier,
     epoch: Epoch,
-    /// The entry of its own log that the store stands for.
+    /// The applied index and term of the new store, in its own Raft log.
     applied: AppliedMark,
-    /// The newest revision at which the store was found equal to the one it comes from. 0 for none.
+    /// The newest revision at which the store's hash matched its source's. 0 for none.
     pub proven: Revision,
-    /// The time of the state that was reached, where backups say it.
+    /// The Unix time of the state reached, if backups record it.
     pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened at the revision that was asked for.
     pub is_partial: bool,
@@ -36,7 +36,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `ttl_seconds_min` is the least TTL of the new cluster.
+    /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
     pub(super) fn new(
         store: &Store,
         writer: Writer,
@@ -75,7 +75,7 @@ impl Replay {
         decoded.map_or(Ok(false), |(_, command)| self.applier.would_write(&command))
     }
 
-    /// Carries out an entry. Returns false if it is refused.
+    /// Applies an entry. Returns false if it is refused.
     pub fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
             // Snapshots leave out plugins, and the quota that is set or decided. The members of a new cluster do not follow
@@ -83,7 +83,7 @@ impl Replay {
             if matches!(command, Command::Plugin(_) | Command::Quota(_) | Command::MemberAttributes(_)) {
                 return Ok(true);
             }
-            // The policies of that time have judged the entry.
+            // The entry passed admission under the policies of its time.
             self.epoch.set(header.policy_epoch);
             let is_unrevised = match &command {
                 Command::Auth(change) => !matches!(**change, Change::Authenticate(_)),
@@ -98,24 +98,24 @@ impl Replay {
         self.unrevised.take_if(|_| self.applier.revision() > revision);
         if self.applier.is_batch_full() {
             self.applier.commit(self.applied)?;
-            // A member's clock does that.
+            // In a running member, a background job does this.
             self.store.free_memtables();
         }
         Ok(answer.is_ok())
     }
 
-    /// The answer to HashKV as of the last entry.
+    /// HashKV as of the last entry.
     pub fn hash(&mut self) -> Result<KvHash, ReadError> {
         self.applier.commit(self.applied)?;
         self.store.hash(0)
     }
 
-    /// Puts this member's own row in the place of the one that was there.
+    /// Replaces the identity record with this member's.
     pub(super) fn identify(&mut self, row: Vec<u8>) {
         self.applier.sys_put(cluster::IDENTITY_ROW, row);
     }
 
-    /// Goes on from a higher revision, with all before it compacted.
+    /// Bumps the revision, and marks all earlier revisions as compacted.
     pub(super) fn raise(&mut self, to: Revision) {
         self.applier.raise(to);
     }

@@ -1,10 +1,10 @@
-//! The data directory of an etcd that has stopped. It is only read.
+//! Reads the data directory of a stopped etcd, without changing it.
 //!
 //! ```text
-//! db        the store as of some entry of the log. etcd writes it ten times a second.
-//! wal       the entries since etcd's last snapshot. An entry is there before its write is confirmed.
+//! db        the store as of some Raft entry. etcd commits it ten times a second.
+//! wal       the entries since etcd's last snapshot. An entry is there before its write is acknowledged.
 //! T-N.snap  the v2 store as of entry N, which has the members up to etcd 3.5 (see `v2`)
-//! N.snap.db another member's store as of entry N, which etcd was to take in the place of `db` when it was killed
+//! N.snap.db a Raft snapshot as of entry N, which etcd had received but not yet renamed to `db` when it was killed
 //! ```
 
 use std::path::Path;
@@ -24,10 +24,10 @@ use super::v2::{self, History};
 /// The name of the database in `member/snap`.
 pub const DATABASE: &str = "db";
 
-/// Since when the database says who votes.
+/// The first etcd version whose database records the voters.
 const IN_FORCE_SINCE: Version = Version::new(3, 5);
 
-/// The database that counts, and the log that leads on from it.
+/// The current database, and the WAL that continues from it.
 pub struct Stopped {
     pub database: Incoming,
     /// The last entry in the database.
@@ -36,7 +36,7 @@ pub struct Stopped {
     pub(super) v2: v2::Store,
 }
 
-/// The rows about the cluster. After a restore by etcd 3.4 they also name the members of the old one.
+/// The membership records. After a restore by etcd 3.4 they also name the members of the old cluster.
 struct MemberRows {
     members: Vec<Member>,
     removed: Vec<MemberId>,
@@ -50,7 +50,7 @@ impl MemberRows {
 }
 
 impl Stopped {
-    /// Opens both. Of the entries that are in the database already, memory holds as many as fit into `bytes_max`.
+    /// Opens the database and the WAL. Keeps at most `bytes_max` of the entries that the database has already applied.
     pub fn open(snap_dir: &Path, wal_dir: &Path, bytes_max: u64) -> Result<Stopped, Unfit> {
         let mut database = Incoming::database(&snap_dir.join(DATABASE))?;
         let mut index = database.index()?;
@@ -90,8 +90,8 @@ impl Stopped {
         Stopped { database, index, log, v2 }.without_unlike()
     }
 
-    /// Leaves out the entries up to the last one that is carried out otherwise here. The database has it, and other members get the
-    /// store in place of these entries.
+    /// Drops the entries up to the last one that Kuorum would apply differently. The database has applied it, and other members
+    /// get a Raft snapshot instead of these entries.
     fn without_unlike(mut self) -> Result<Stopped, Unfit> {
         let log = &mut self.log;
         if let Some(last) = log.entries.iter().rposition(is_unlike) {
@@ -105,13 +105,13 @@ impl Stopped {
         Ok(self)
     }
 
-    /// The last entry that a store made of the database stands for, and the members as of that entry.
+    /// The applied index for a store restored from the database, and the members as of that index.
     pub fn applied_and_members(&self) -> Result<(AppliedMark, Members), Unfit> {
         let (mut applied, rows) = (self.applied()?, self.member_rows()?);
         let reaches = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index) >= self.index;
         let members = if reaches && self.v2.is_whole() && !self.has_storage_version()? {
-            // etcd 3.4 notes the index only with a write, so its database also stands for the committed entries behind it that
-            // would not change it.
+            // etcd 3.4 saves the index only with a write. So its database also covers the later committed entries that would not
+            // change it.
             let later = self.log.entries.iter().skip_while(|entry| entry.index <= self.index);
             let idle = later.take_while(|entry| entry.index <= self.log.hard_state.commit && v2::is_not_for_v3(entry));
             applied = idle.last().map_or(applied, |last| AppliedMark { index: last.index, term: last.term });
@@ -123,24 +123,25 @@ impl Stopped {
         Ok((applied, members))
     }
 
-    /// Whether etcd 3.6 or a later one wrote the database. Those have the members there.
+    /// Whether etcd 3.6 or later wrote the database. Those versions keep the membership there.
     fn has_storage_version(&self) -> Result<bool, Unfit> {
         Ok(self.database.rows(etcd::META)?.iter().any(|(key, _)| key == etcd::STORAGE_VERSION))
     }
 
-    /// The entry that the database stands for.
+    /// The database's applied index and term.
     fn applied(&self) -> Result<AppliedMark, Unfit> {
         let (index, first) = (self.index, &self.log.snapshot);
         let logged = match index == first.index {
             true => Some(first.term),
             false => self.log.entries.iter().find(|entry| entry.index == index).map(|entry| entry.term),
         };
-        // An etcd that was killed may have a write in its database that its log lacks.
+        // A killed etcd may have a write in its database that its WAL lacks.
         let term = match logged {
             Some(term) => term,
-            None => self.database.term()?.ok_or_else(|| {
-                Unfit::Log(format!("the database ends with entry {index}, of which the log knows nothing"))
-            })?,
+            None => self
+                .database
+                .term()?
+                .ok_or_else(|| Unfit::Log(format!("the database ends with entry {index}, which is not in the WAL")))?,
         };
         Ok(AppliedMark { index, term })
     }
@@ -169,7 +170,7 @@ impl Stopped {
         mut removed: Vec<MemberId>,
         versions: &[VersionChange],
     ) -> Result<Members, Unfit> {
-        // An earlier etcd leaves the row as a later one had it.
+        // An older etcd does not update a `confState` that a newer one wrote.
         let is_earlier =
             |change: &VersionChange| matches!(change, VersionChange::Cluster(version) if *version < IN_FORCE_SINCE);
         let in_force = match self.in_force_by_log() {
@@ -181,7 +182,7 @@ impl Stopped {
             None => self.database.in_force()?,
             by_log => by_log,
         };
-        // After a restore the row is the old cluster's.
+        // After a restore, `confState` is the old cluster's.
         let own_id = self.log.metadata.node_id;
         if let Some(in_force) =
             in_force.filter(|found| [&found.voters, &found.learners].iter().any(|ids| ids.contains(&own_id)))
@@ -191,7 +192,7 @@ impl Stopped {
         Ok(Members::with_removed(members, removed))
     }
 
-    /// Who votes and who learns by the log, as of the database. `None` where that can't be told.
+    /// The voters and learners as of the database, according to the WAL. `None` if the WAL does not tell.
     fn in_force_by_log(&self) -> Option<InForce> {
         let (mut mark, entries) = (self.log.snapshot.clone(), &self.log.entries);
         entries.iter().take_while(|entry| entry.index <= self.index).for_each(|entry| mark.follow(entry));
@@ -200,8 +201,8 @@ impl Stopped {
         (reaches && !voters.is_empty()).then_some(InForce { voters, learners })
     }
 
-    /// A store for a new cluster, with all that the log holds. All entries count as committed, as with --force-new-cluster. Some of
-    /// them may be, and nobody asks the other members of the old cluster.
+    /// The source for a new cluster, with all entries of the WAL. All count as committed, as with `--force-new-cluster`: some of
+    /// them may be, and the other members of the old cluster are not asked.
     pub(super) fn into_incoming(self) -> Incoming {
         let mut entries = self.log.entries;
         // The members of the new cluster do not follow from the old cluster's changes.
@@ -213,7 +214,7 @@ impl Stopped {
     }
 }
 
-/// Corrects rows of members that etcd 3.5 wrote once and never again. A learner that was promoted is still one there, and some
+/// Corrects member records that etcd 3.5 never updates. A promoted learner is still a learner there, and some
 /// members that were removed are still members.
 pub(super) fn correct(members: &mut Vec<Member>, removed: &mut Vec<MemberId>, in_force: &InForce) {
     for member in members.iter_mut() {
@@ -225,7 +226,7 @@ pub(super) fn correct(members: &mut Vec<Member>, removed: &mut Vec<MemberId>, in
     removed.extend(members.extract_if(.., is_gone).map(|member| member.id));
 }
 
-/// Whether an entry is a transaction that etcd carries out and this release refuses.
+/// Whether an entry is a transaction that etcd applies and this release refuses.
 fn is_unlike(entry: &LogEntry) -> bool {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return false;
@@ -234,7 +235,7 @@ fn is_unlike(entry: &LogEntry) -> bool {
     matches!(decoded, Ok((_, Command::Txn(txn))) if shape::check_txn(&txn, usize::MAX).is_err())
 }
 
-/// Carries out the entries. The old etcd refused the same ones.
+/// Applies the entries. Refusals are ignored, since the old etcd refused the same entries.
 fn carry_out(entries: Vec<LogEntry>, replay: &mut Replay) -> Result<(), Unfit> {
     for entry in entries {
         replay.apply(entry.index, entry.data)?;
@@ -253,7 +254,7 @@ mod tests {
     #[test]
     fn members_are_those_in_force_and_not_those_that_were_once_written() {
         let member = |(id, is_learner)| Member::unstarted(MemberId(id), Vec::new(), is_learner);
-        // 2 was promoted, 3 still learns, and 4 was removed.
+        // 2 was promoted, 3 is still a learner, and 4 was removed.
         let mut members: Vec<Member> = [(1, false), (2, true), (3, true), (4, false)].map(member).into();
         let mut removed = vec![MemberId(9)];
         let in_force = InForce { voters: vec![1, 2], learners: vec![3] };

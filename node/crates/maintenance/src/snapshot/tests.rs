@@ -59,7 +59,7 @@ fn filled(dir: &Path) -> Store {
     }
     for number in 0..150_u8 {
         let mut txn = writer.txn();
-        // The keys hold zeros, which rows escape.
+        // The keys hold zero bytes, which the record encoding escapes.
         let key = [b'k', 0, number % 20].to_vec();
         match number % 7 {
             3 => drop(txn.delete_range(&key, b"")),
@@ -135,7 +135,7 @@ fn a_store_comes_back_from_its_snapshot() {
     apply::auth::recover(&copy, &auth).unwrap();
     assert_eq!(*auth.see(), users());
     assert!(copy.sys_get(cluster::IDENTITY_ROW).unwrap().is_some());
-    // The copy and the original must go on alike.
+    // The copy and the original must behave alike afterwards.
     for (store, mut writer) in [(copy, writer), opened_again(store, from.path())] {
         writer.compact(Revision(100)).unwrap();
         writer.commit(APPLIED).unwrap();

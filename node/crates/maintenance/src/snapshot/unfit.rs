@@ -1,4 +1,4 @@
-//! The reasons why a file can't become a store, in words that help an operator. The caller adds the path of the file.
+//! The errors of a restore, worded for operators. The caller adds the file's path.
 
 use std::fmt;
 use std::io;
@@ -18,35 +18,35 @@ const KEY_BYTES_SHOWN: usize = 100;
 pub enum Unfit {
     Open(io::Error),
     File(ReadError),
-    /// The log beside a database is unusable.
+    /// The WAL next to a database is unusable.
     Log(String),
-    /// The log beside a database is somewhere else, or this process may not read it.
+    /// The WAL of a database is somewhere else, or this process may not read it.
     NoLog(String),
     /// An entry that the database lacks is a transaction that this release refuses.
     Unlike {
         index: Index,
     },
-    /// The backups in a directory do not lead to the moment that was asked for.
+    /// The backups in a directory do not reach the restore point.
     Backups(String),
-    /// An increment of a backup is unusable.
+    /// An incremental backup is unusable.
     Increment {
         id: String,
         wrong: String,
     },
     NoHash,
-    /// The file is a database of bbolt, but not etcd's.
+    /// The file is a bbolt database, but not etcd's.
     Foreign,
     Newer {
         version: String,
     },
     /// A user or a role has no name, or one that is too long.
     Users,
-    /// A row does not have the content that its place demands.
+    /// A record is not valid for its bucket.
     Row {
         bucket: &'static str,
         key: Bytes,
     },
-    /// etcd takes longer keys.
+    /// A key exceeds Kuorum's limit. etcd accepts longer keys.
     LongKey {
         key: Bytes,
     },
@@ -57,13 +57,13 @@ pub enum Unfit {
     },
     /// The new store and the file have different content.
     Differs,
-    /// The disk of the new store refused an operation.
+    /// An I/O error on the new store's disk.
     Disk(io::Error),
     Storage(StorageError),
 }
 
 impl Unfit {
-    /// Whether the source is not what was written there. Everything else may be mended by trying again.
+    /// Whether the source is corrupt. With any other error, another attempt may succeed.
     pub fn is_damage(&self) -> bool {
         match self {
             Unfit::File(error) => matches!(error, ReadError::File { .. } | ReadError::Page { .. }),
@@ -108,11 +108,11 @@ impl fmt::Display for Unfit {
         match self {
             Unfit::Open(error) => write!(f, "can't be opened ({error})"),
             Unfit::File(error) => error.fmt(f),
-            Unfit::Log(wrong) => write!(f, "the log beside the database does not lead on from it: {wrong}"),
-            Unfit::NoLog(wrong) => write!(f, "the log beside the database is missing: {wrong}"),
+            Unfit::Log(wrong) => write!(f, "the WAL does not continue from the database: {wrong}"),
+            Unfit::NoLog(wrong) => write!(f, "the database's WAL is missing: {wrong}"),
             Unfit::Unlike { index } => write!(
                 f,
-                "entry {index} of the log is a transaction that deletes a key and writes it, which Kuorum can't carry out: start \
+                "entry {index} of the WAL is a transaction that deletes a key and writes it, which Kuorum can't apply: start \
                  etcd once more and stop it, so that the database has the entry"
             ),
             Unfit::Backups(wrong) => f.write_str(wrong),
@@ -133,7 +133,7 @@ impl fmt::Display for Unfit {
             ),
             Unfit::Row { bucket, key } => {
                 let key = &key[..key.len().min(KEY_BYTES_SHOWN)];
-                write!(f, "row {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
+                write!(f, "record {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
             }
             Unfit::LongKey { key } => write!(
                 f,
@@ -150,10 +150,10 @@ impl fmt::Display for Unfit {
                 "its revision is {revision}, which leaves too few for writes; an earlier --bump-revision was too large: take \
                  a snapshot from before that, or copy the keys into a new cluster with `etcdctl make-mirror`"
             ),
-            Unfit::Differs => write!(f, "the store made of it does not hold the same; look at the disk, and try again"),
-            Unfit::Disk(error) => write!(f, "the disk does not take the store made of it ({error})"),
+            Unfit::Differs => write!(f, "the restored store differs from it; check the disk, and try again"),
+            Unfit::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
             Unfit::Storage(error) => {
-                write!(f, "no store can be made of it: {error}; look at the disk for the new store")
+                write!(f, "no store can be made of it: {error}; check the new store's disk")
             }
         }
     }

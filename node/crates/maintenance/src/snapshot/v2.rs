@@ -1,4 +1,4 @@
-//! etcd's v2 store. Up to etcd 3.5 it says who the members are, and it has the keys of the v2 API.
+//! etcd's v2 store. Up to etcd 3.5 it holds the membership, and it has the keys of the v2 API.
 //!
 //! ```text
 //! /0/members/ID/raftAttributes   peer URLs, as JSON
@@ -7,8 +7,8 @@
 //! /1/...                         the keys of clients
 //! ```
 //!
-//! The store is in no database. It follows from the newest intact `.snap` file, which has it as JSON, and the WAL's entries behind
-//! that. Without such a file it follows from a WAL that begins with the first entry.
+//! The store is not in the database. It is rebuilt from the newest intact `.snap` file, which has it as JSON, and the later WAL
+//! entries. Without such a file it is rebuilt from a WAL that begins with the first entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -86,7 +86,7 @@ impl History {
             Passed::Mark(mark) => {
                 let at = (mark.index, mark.term);
                 if mark.index >= self.last.0 && at != self.last {
-                    // The leader has sent a snapshot in the place of entries.
+                    // The leader sent a Raft snapshot instead of entries.
                     *self = History { start: mark.index, last: at, ..History::default() };
                 }
                 if mark.index >= self.start {
@@ -96,7 +96,7 @@ impl History {
         }
     }
 
-    /// Finds the newest state up to entry `applied` from which the WAL leads on.
+    /// Finds the newest saved state up to entry `applied` from which the WAL continues.
     pub(super) fn into_store(mut self, snap_dir: &Path, applied: Index) -> Store {
         let mut marks = self.marks.iter().rev().filter(|(index, _)| *index <= applied);
         let found = marks.find_map(|&(index, term)| Some((index, Saved::read(snap_dir, index, term)?)));
@@ -113,7 +113,7 @@ impl Store {
         self.saved.is_some()
     }
 
-    /// The members as of an entry. `written` are the ids of which etcd has written rows in its database.
+    /// The members as of an entry. `written` are the ids that have records in etcd's database.
     pub(super) fn members(&self, applied: Index, written: &[MemberId]) -> Members {
         let saved = self.saved.as_ref().expect("only a whole store is asked");
         let members = Members::with_removed(saved.members.clone(), saved.removed.clone());
@@ -230,7 +230,7 @@ impl Event {
             return Some(Event::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
         }
         let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
-        // Such a request makes no key. Whether it deletes one is not worked out, and the key is then named once too often.
+        // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be reported.
         let has_condition = request.must_exist || request.previous_index > 0 || !request.previous_value.is_empty();
         match &*request.method {
             "PUT" | "POST" if !has_condition => Some(Event::Set(key)),
@@ -291,7 +291,7 @@ impl Node {
 }
 
 impl Saved {
-    /// Reads the file of an entry. Passes over one that is missing or damaged, as etcd does.
+    /// Reads the `.snap` file of an entry. Skips one that is missing or corrupt, as etcd does.
     fn read(snap_dir: &Path, index: Index, term: Term) -> Option<Saved> {
         let path = snap_dir.join(format!("{:016x}-{:016x}.snap", term.get(), index.get()));
         if !path.is_file() {
@@ -299,7 +299,7 @@ impl Saved {
         }
         let saved = fs::read(&path).ok().and_then(|file| Saved::decode(file.into()));
         if saved.is_none() {
-            warn!("a snapshot file of etcd can't be read; it is passed over", path = path.display().to_string());
+            warn!("a snapshot file of etcd can't be read; it is skipped", path = path.display().to_string());
         }
         saved
     }

@@ -1,4 +1,4 @@
-//! Old backups go.
+//! Retention: deletes old backups.
 
 use std::collections::BTreeSet;
 
@@ -10,9 +10,9 @@ use crate::backup::history;
 use crate::backup::name::Name;
 use crate::backup::target::{Object, Target, TargetError};
 
-/// The pause after a place refused to delete an old backup.
+/// The backoff after a target refused to delete an old backup.
 const DELETE_RETRY_MS: u64 = 3_600_000;
-/// The least age at which a backup that is not whole is removed, whoever began it.
+/// The minimum age at which an incomplete backup is removed, whichever member began it.
 const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
 impl Host {
@@ -35,21 +35,21 @@ impl Host {
             info!("deleted old backups", count = count - self.backups.len());
         }
         if let Some(refusal) = refusal {
-            warn!("old backups stay", reason = refusal.to_string());
+            warn!("old backups can't be deleted", reason = refusal.to_string());
             let may_pass = matches!(refusal, TargetError::Transient { .. });
             self.delete_at_ms = self.now_ms() + if may_pass { RETRY_MS_MAX } else { DELETE_RETRY_MS };
         }
     }
 
-    /// Removes backups and notes, each after those that go on from it. Returns the first refusal. Some places keep a backup for a
-    /// time that they were told. Then all that it goes on from stays, too.
+    /// Removes backups and markers in the given order, dependents first. Returns the first refusal. A target may enforce a
+    /// retention period for a backup. Then all bases of that backup stay too.
     pub(super) fn remove(&mut self, target: &mut dyn Target, ids: &[String]) -> Option<TargetError> {
         let (mut removed, mut stays) = (BTreeSet::new(), BTreeSet::new());
         let mut refusal = None;
         let policies = self.parts.registry.epoch().get();
         for id in ids {
             if self.parts.registry.epoch().get() != policies {
-                // The plugin that wants them gone may be off by now.
+                // The plugin that planned the deletion may have been disabled.
                 break;
             }
             let outcome = if stays.contains(id) { Ok(false) } else { target.remove(id).map(|()| true) };
@@ -59,7 +59,7 @@ impl Host {
             }
             stays.extend(self.object(id).and_then(|object| object.meta.base.clone()));
             if let Err(error) = outcome {
-                // Whatever hinders this one hinders the others as well.
+                // A transient error would hit the remaining backups too.
                 let is_over = matches!(error, TargetError::Transient { .. });
                 refusal.get_or_insert(error);
                 if is_over {

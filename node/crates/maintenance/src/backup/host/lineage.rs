@@ -1,8 +1,8 @@
-//! Which backups in the target are of this member's history.
+//! Decides which backups in the target belong to this member's history.
 //!
-//! A member compares the newest backup of each history with its own log. It leaves a history whose newest backup has
-//! other entries, and begins one of its own. It joins a history whose newest backup has the same entries. So the members of
-//! a cluster agree without a word, and no chain has entries of two histories.
+//! A member compares the newest backup of each history with its own Raft log. If the entries differ, it leaves that history and
+//! starts a new one. If they match, it joins that history. So the members of a cluster agree without exchanging messages, and no
+//! chain mixes two histories.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use super::{CONFIRMED_WITHIN, Host};
 use crate::backup::origin::Origin;
 use crate::backup::taking::Failure;
 
-/// The relation of a backup to this member's log.
+/// The relation of a backup to this member's Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kinship {
     Own,
     Foreign,
-    /// The spool does not have its last entry.
+    /// The spool does not have the backup's last entry.
     Unknown,
 }
 
@@ -33,22 +33,23 @@ impl Host {
             let backups: Vec<Existing> = all.iter().filter(|backup| backup.history == history).cloned().collect();
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
             let is_noted = noted == Some(history);
-            // Others need no word of the leader: they count only if the spool has their last entry.
+            // Other histories need no read index: they count only if the spool has their last entry.
             let is_candidate = is_noted || (noted.is_none() && self.seems_own(full, newest));
             let kinship = self.kinship(newest, is_candidate);
             if kinship == Kinship::Own || (kinship == Kinship::Unknown && is_candidate) {
                 best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
             } else if is_noted {
-                let words = "the newest backup is of another cluster with the same id; backups go on as a new history";
+                let words =
+                    "the newest backup is of another cluster with the same id; backups continue as a new history";
                 warn!(words, id = newest.id.as_str());
                 is_left = true;
             }
         }
         let (history, is_settled) = match (&best, noted) {
-            // The number of a history that no backup names is made up, and may change.
+            // A history that no backup names has a derived id, which may change.
             (Some(best), _) => (best.history, self.origin_of(&best.id).is_some()),
             (None, Some(noted)) if !is_left => (noted, true),
-            // Members that take their first backups at once choose alike.
+            // Members that take their first backups at the same time choose the same id.
             (None, _) => {
                 let first = self.data_dirs().into_iter().next().filter(|first| !is_left && !histories.contains(first));
                 (first.unwrap_or_else(rand::random), is_left)
@@ -69,7 +70,7 @@ impl Host {
         Origin::of(&self.object(id)?.meta)
     }
 
-    /// The random numbers of the members' data directories, in the order of the members' ids.
+    /// The random ids of the members' data directories, ordered by member id.
     fn data_dirs(&self) -> Vec<u64> {
         let mut members = self.parts.members.list();
         members.sort_by_key(|member| member.id);
@@ -81,7 +82,7 @@ impl Host {
         self.data_dirs().into_iter().map(|number| number as u32).collect()
     }
 
-    /// Whether a member without a history may take this one for its own.
+    /// Whether a member that has no history yet may adopt this one.
     fn seems_own(&self, full: &Existing, newest: &Existing) -> bool {
         match self.origin_of(&newest.id) {
             Some(origin) => self.members().iter().any(|member| origin.members.contains(member)),
@@ -96,7 +97,7 @@ impl Host {
         }
         let (index, consensus) = (Index::new(backup.index), &self.parts.consensus);
         let is_ahead = || index > consensus.status().applied;
-        // A backup has committed entries alone, and this member has all of those after the leader's word.
+        // A backup holds only committed entries, and this member has applied all of those after a read index.
         if asks_leader && is_ahead() && consensus.confirm_and_wait(CONFIRMED_WITHIN).is_ok() && is_ahead() {
             return Kinship::Foreign;
         }
@@ -108,7 +109,7 @@ impl Host {
             Some(false) => return Kinship::Foreign,
             None => {}
         }
-        // Nobody but a copy of a lone member can have taken it.
+        // Only a copy of this single member's data directory can have taken the backup.
         let is_alone = self.parts.members.list().len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.members());
         let is_later = own.is_none_or(|own| backup.index > own.raft_index);

@@ -1,4 +1,4 @@
-//! Restore points that are lost: gaps between backups, and backups that the target has no more.
+//! Lost restore points: gaps between backups, and backups that have vanished from the target.
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{error, info, metrics};
@@ -15,11 +15,11 @@ use crate::backup::target::Target;
 use crate::backup::{Name, history};
 
 impl Host {
-    /// Looks for gaps before full backups that are new to this member. Fills those that it has the entries of, and reports
-    /// the others, each once.
+    /// Checks for gaps before full backups that are new to this member. Fills those whose entries are in the spool, and reports
+    /// each other gap once.
     pub(super) fn notice_gaps(&mut self, target: &mut dyn Target) -> Result<(), Failure> {
         let Some(newest) = newest_full(&self.backups).map(|full| full.revision) else { return Ok(()) };
-        // Gaps from before this member's first look are no news.
+        // Gaps older than this member's first listing are not reported.
         let noticed = self.notes.gaps_noticed().unwrap_or(newest);
         let new: Vec<Gap> = match newest > noticed {
             true => gaps(&self.backups).into_iter().filter(|gap| gap.after.revision > noticed).collect(),
@@ -54,8 +54,8 @@ impl Host {
         self.write_increment(target, (&base, &backup), &run, None).map(drop)
     }
 
-    /// Checks that the target still has the newest backup that this member knew of, with all that it goes on from. `all` has the
-    /// backups of every history.
+    /// Checks that the target still has the newest backup that this member knew of, and all its bases. `all` covers every
+    /// history.
     pub(super) fn notice_loss(&mut self, place: &Place, all: &[Existing]) -> Result<(), Failure> {
         self.notes.set_place(&place.name)?;
         let is_there = |id: &str| chain(all, id).is_some();
@@ -64,7 +64,7 @@ impl Host {
                 info!("the lost backups are back", id = loss.id.as_str());
                 self.notes.set_loss(None)?;
             }
-            // They would have been deleted by now.
+            // The lost backups would have expired by now.
             (Some(loss), _) if self.ageing.time_ms > loss.until_ms => self.notes.set_loss(None)?,
             (None, Some(id)) if !is_there(&id) && !self.may_be_deleted(&id) => {
                 let loss = Loss { id, until_ms: unix_ms().saturating_add(self.parts.schedule.keep_ms) };
@@ -81,7 +81,7 @@ impl Host {
         Ok(self.notes.set_newest(self.newest.as_ref().map(|newest| newest.id.as_str()))?)
     }
 
-    /// Whether another member may have deleted a backup since the last look.
+    /// Whether another member may have deleted a backup since the last listing.
     fn may_be_deleted(&self, id: &str) -> bool {
         let Some(name) = Name::parse(id) else { return true };
         // Members may differ a little in their clocks and flags.
@@ -95,7 +95,7 @@ impl Host {
         self.parts.handle.set_loss(self.notes.loss().map(Loss::to_string));
     }
 
-    /// Reports a directory that is gone with the backups in it. Nothing is noted, since the next list tells more.
+    /// Reports a backup directory that has vanished. Nothing is persisted, since the next listing tells more.
     pub(super) fn notice_missing_dir(&self, place: &Place) {
         let is_known = self.notes.newest().is_some();
         if let Some(dir) = place.dir.as_ref().filter(|dir| is_known && matches!(dir.try_exists(), Ok(false))) {
@@ -103,7 +103,7 @@ impl Host {
         }
     }
 
-    /// The whole backups with this cluster's id, of every history.
+    /// The complete backups with this cluster's id, of every history.
     pub(super) fn of_all_histories(&self) -> Vec<Existing> {
         history::existing(&self.objects, Some(self.parts.facts.cluster_id.0))
     }

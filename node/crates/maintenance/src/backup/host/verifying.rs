@@ -1,4 +1,4 @@
-//! Verification: the newest backup is restored, and compared with this member.
+//! Decides when to verify the newest backup, compares the restored store with this member's, and records the result.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::backup::taking::Failure;
 use crate::backup::target::{Object, Target};
 use crate::backup::{history, sealed};
 
-/// To prove a backup, the member restores it. That takes at most one part in so many of the time.
+/// Verification restores a backup. It takes at most one part in this many of the time.
 const PROOF_SHARE: u64 = 10;
 /// How often a chain that hardly grows is downloaded again in the interval between two full backups.
 const DOWNLOADS_MAX: u64 = 4;
@@ -38,7 +38,8 @@ impl Download {
         Download { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
     }
 
-    /// A new chain is downloaded at once. The same one again when it has doubled, or after a part of the interval.
+    /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
+    /// interval.
     fn may_follow(&self, last: &Download, full_interval_ms: u64) -> bool {
         self.full != last.full
             || self.bytes <= SMALL_BYTES_MAX
@@ -48,24 +49,24 @@ impl Download {
 }
 
 impl Host {
-    /// The current answer to HashKV, if there is time for a proof.
+    /// The current HashKV, if a verification is due.
     pub(super) fn hash_if_due(&self) -> Option<Witness> {
         if self.now_ms() >= self.prove_at_ms { self.hash(0) } else { None }
     }
 
-    /// This member's answer to HashKV. `None` if a compaction made that impossible.
+    /// This member's HashKV at a revision. `None` if a compaction prevents it.
     pub(super) fn hash(&self, revision: i64) -> Option<Witness> {
         let store: Store = self.parts.store.get();
         let hash = store.hash_once(revision).ok()??;
         if hash.compact_revision != store.compacted().0 {
-            // That of an earlier compaction. A restored store has none.
+            // The hash is from before the last compaction, so a restored store could not reproduce it.
             return None;
         }
         let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
         Some(Witness { revision, compacted, hash: hash.hash })
     }
 
-    /// Restores the newest backup, if that was not done yet, and compares it with this member.
+    /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
     pub(super) fn prove(&mut self, place: &mut Place) -> Result<(), Failure> {
         if self.now_ms() < self.prove_at_ms {
             return Ok(());
@@ -82,7 +83,7 @@ impl Host {
         }
         self.witness = None;
         if !proving::has_room(route.iter().map(|backup| backup.bytes), self.collector.gate.disk_free_bytes()) {
-            warn!("a backup is not verified: that needs more room on the disk", id = id.as_str());
+            warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
             return Ok(());
         }
         if !self.has_keys_of(&route) {
@@ -108,9 +109,9 @@ impl Host {
                 Ok(())
             }
             Err(failure) => {
-                // A place that is away says nothing about the backups in it.
+                // An unreachable target says nothing about the backups in it.
                 self.list(place)?;
-                // Nothing may go on from it, so the next backup is a full one.
+                // Nothing may build on this backup, so the next one is a full one.
                 self.notes.require_full()?;
                 let proofs = self.distrusted.as_ref().map_or(0, |(_, proofs)| *proofs) + 1;
                 self.distrusted = Some((failure.to_string(), proofs));
@@ -119,7 +120,7 @@ impl Host {
         }
     }
 
-    /// Whether this process can read these backups.
+    /// Whether this process has the file keys of all encrypted backups in a chain.
     fn has_keys_of(&self, route: &[Existing]) -> bool {
         let is_sealed = |object: &&Object| object.meta.format.ends_with(sealed::SUFFIX);
         let sealed: BTreeSet<&str> =
@@ -151,7 +152,7 @@ impl Host {
         }
     }
 
-    /// Writes beside a backup that it was verified. An earlier note in the same chain says no more than the new one.
+    /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are removed.
     fn note_proof(&mut self, target: &mut dyn Target, restored: &Restored) -> Result<(), Failure> {
         let id = Name { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: Kind::Proof }.to_string();
         let Restored { revision, compacted, hash, .. } = restored;
@@ -162,7 +163,7 @@ impl Host {
         let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
         let older = history::proofs(&self.objects).filter(|(_, base)| is_older(base));
         let older: Vec<String> = older.map(|(proof, _)| proof.to_owned()).collect();
-        // One that stays does no harm.
+        // A leftover marker is harmless.
         self.remove(target, &older);
         Ok(())
     }

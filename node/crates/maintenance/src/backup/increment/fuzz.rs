@@ -9,7 +9,7 @@ use super::super::block::{self, Block, FRAME_BYTES};
 use super::super::target::{Download, Stored, TargetError, Upload};
 use super::*;
 
-/// A block has so many bytes before its entries.
+/// The size of a block before its entries.
 const BLOCK_HEAD_BYTES: usize = 32;
 
 struct Memory<'a>(&'a mut Vec<u8>);
@@ -39,8 +39,8 @@ pub(super) fn written(head: Head, blocks: &[Block]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut out = Sink::new(Box::new(Memory(&mut bytes)), &|_| true);
     let all = begin(&mut out, head).and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
-    all.and_then(|()| end(&mut out)).expect("memory takes a file");
-    out.finish().expect("memory takes a file");
+    all.and_then(|()| end(&mut out)).expect("writing to memory can't fail");
+    out.finish().expect("writing to memory can't fail");
     bytes
 }
 
@@ -62,7 +62,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     vec![written(Head { cluster: 7, witness }, &[block(4), block(7)]), written(Head { cluster: 7, witness: None }, &[])]
 }
 
-/// An accepted file comes back from what was read of it.
+/// An accepted file must survive a round trip.
 pub fn check(input: &[u8]) -> bool {
     let check_file = |file: &[u8]| {
         read(file).map(|(head, blocks)| assert_eq!(read(&written(head, &blocks)).ok(), Some((head, blocks)))).is_ok()
@@ -73,7 +73,7 @@ pub fn check(input: &[u8]) -> bool {
     check_file(input)
 }
 
-/// Writes the whole frames at the front anew, and the entries in them if they are blocks.
+/// Recomputes the checksums of the leading complete frames, and of their entries if they are blocks.
 fn with_checksums(mut bytes: &[u8], are_blocks: bool) -> Vec<u8> {
     let mut out = Vec::new();
     while let Some(length) =

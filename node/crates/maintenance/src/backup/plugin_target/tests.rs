@@ -1,4 +1,4 @@
-//! Plugins that keep backups, and some that only say so.
+//! Tests target plugins, including ones that misreport what they store.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ impl TestHost {
     }
 }
 
-/// A plugin whose list has one backup, "b1" of three bytes. It answers "abc" to every read, and takes whatever it is handed.
-/// The bodies replace what it does then.
+/// A plugin that lists one backup, "b1" of three bytes. It answers "abc" to every read, and accepts every write.
+/// The fields hold WAT code to run in those calls.
 #[derive(Default)]
 struct Keeper {
     write: &'static str,

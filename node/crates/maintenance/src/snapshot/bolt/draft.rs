@@ -51,13 +51,13 @@ impl Draft {
     /// draft.
     pub(super) fn take(&mut self, kind: Kind, id: u64, out: &mut Vec<u8>) {
         let count = u16::try_from(self.entries.len()).expect("a plan ends pages long before they have 65,536 entries");
-        let further = u32::try_from(self.pages() - 1).expect("a row is shorter than 4 GiB");
+        let further = u32::try_from(self.pages() - 1).expect("a record is shorter than 4 GiB");
         out.clear();
         out.extend_from_slice(&id.to_le_bytes());
         out.extend_from_slice(&(kind as u16).to_le_bytes());
         out.extend_from_slice(&count.to_le_bytes());
         out.extend_from_slice(&further.to_le_bytes());
-        // An entry holds the distance from itself to its key. Between them lie the rest of the table and the data of
+        // An entry holds the offset from itself to its key. Between them lie the rest of the table and the data of
         // earlier entries.
         let mut distance = short(self.entries.len() * ENTRY_BYTES);
         for Entry { key_bytes, value_bytes, content } in self.entries.drain(..) {

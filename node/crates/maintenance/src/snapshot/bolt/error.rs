@@ -1,4 +1,4 @@
-//! Errors of bbolt files, in words that help an operator. The code that opened the file adds its path.
+//! Errors of bbolt files, worded for operators. The caller adds the file's path.
 
 use std::fmt;
 use std::io;
@@ -6,13 +6,13 @@ use std::io;
 /// The reason why a file can't be read.
 #[derive(Debug)]
 pub enum ReadError {
-    /// The disk refused the read.
+    /// The read failed.
     Io { offset: u64, source: io::Error },
     /// A running etcd holds the file.
     InUse,
-    /// The file is no database of this kind, or it is cut short.
+    /// The file is not a bbolt database, or it is truncated.
     File { wrong: String },
-    /// A page contradicts itself or another one.
+    /// A page is inconsistent with itself or with another page.
     Page { page: u64, wrong: String },
 }
 
@@ -49,9 +49,9 @@ impl std::error::Error for ReadError {
 /// The reason why writing a file stopped.
 #[derive(Debug)]
 pub enum WriteError {
-    /// The receiver of the bytes refused them.
+    /// Writing to the output failed.
     Io(io::Error),
-    /// The format does not allow a row or bucket, or it differs from the plan.
+    /// The format does not allow a record or bucket, or it differs from the plan.
     Content(String),
 }
 

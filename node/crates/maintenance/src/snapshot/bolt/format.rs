@@ -1,6 +1,6 @@
-//! The numbers of bbolt's format, version 2, and the header of a file.
+//! The constants of bbolt's format, version 2, and the file header (bbolt's meta page).
 
-/// The size of a page's head. It has the id, the kind, the number of entries and the number of further pages.
+/// The size of a page header: the id, the kind, the number of entries and the number of overflow pages.
 pub(super) const PAGE_HEAD_BYTES: usize = 16;
 /// The size of an entry in the table of a page. The same for leaf and branch.
 pub(super) const ENTRY_BYTES: usize = 16;
@@ -15,8 +15,7 @@ pub(super) const HEADER_KIND: u16 = 4;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// The value in a header that names no list of free pages. bbolt then finds the free pages itself. etcd writes this
-/// value too.
+/// The header value for "no freelist". bbolt then finds the free pages by a scan. etcd writes this value too.
 const NO_FREE_LIST: u64 = u64::MAX;
 
 /// The smallest page size that bbolt writes. It uses the page size of the machine, which is 4 to 64 KiB on Linux.
@@ -75,7 +74,7 @@ impl Header {
         out
     }
 
-    /// Returns a description of the fault, to be put behind "the file" or "page 0".
+    /// The error describes the fault, worded to follow "the file" or "page 0".
     pub(super) fn decode(bytes: &[u8; Header::BYTES]) -> Result<Header, String> {
         if u32_at(bytes, 0) != MAGIC {
             return Err("is no bbolt database".to_owned());
@@ -84,7 +83,7 @@ impl Header {
             return Err(format!("has version {} of bbolt's format, and only {VERSION} is known", u32_at(bytes, 4)));
         }
         if u64_at(bytes, Header::CHECKED_BYTES) != fnv64a(&bytes[..Header::CHECKED_BYTES]) {
-            return Err("has a damaged header: its checksum is wrong".to_owned());
+            return Err("has a corrupt header: its checksum is wrong".to_owned());
         }
         let page_bytes = u32_at(bytes, 8);
         if !page_bytes.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes) {
@@ -105,7 +104,7 @@ fn fnv64a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Reads a number. The caller must know that the place is inside.
+/// Reads a little-endian number. Panics if the offset is out of bounds.
 pub(super) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }

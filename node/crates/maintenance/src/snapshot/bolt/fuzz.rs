@@ -9,7 +9,7 @@ use super::format::{Header, PAGE_HEAD_BYTES, u32_at, u64_at};
 use super::*;
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    // One leaf; leaves below a branch; a row that is longer than a page.
+    // One leaf; leaves below a branch; a record that is longer than a page.
     [(3, 10), (12, 500), (1, 5_000)].into_iter().map(|(rows, value_bytes)| written(rows, value_bytes)).collect()
 }
 
@@ -19,7 +19,7 @@ fn written(rows: u8, value_bytes: usize) -> Vec<u8> {
     let mut plan = Plan::default();
     plan.bucket("key");
     (0..rows).for_each(|_| plan.row(room));
-    let mut writer = Writer::new(plan, Vec::new()).expect("memory takes a file");
+    let mut writer = Writer::new(plan, Vec::new()).expect("writing to memory can't fail");
     writer.bucket("key").expect("the plan has it");
     (0..rows).for_each(|number| writer.row(room, &[number; 4], &value).expect("the plan has it"));
     writer.finish().expect("the plan is fulfilled")
@@ -37,7 +37,7 @@ pub fn check(input: &[u8]) -> bool {
 
 fn read(bytes: &[u8]) -> Result<(), ReadError> {
     let mut file = File::from(memfd_create("bbolt", MemfdFlags::CLOEXEC).expect("Linux has files in memory"));
-    file.write_all(bytes).expect("memory takes a file");
+    file.write_all(bytes).expect("writing to memory can't fail");
     let reader = Reader::open(file)?;
     let root = reader.root()?;
     for name in root.buckets() {
@@ -50,7 +50,7 @@ fn read(bytes: &[u8]) -> Result<(), ReadError> {
     Ok(())
 }
 
-/// Keys rise, and rows take no more bytes than the file has.
+/// Keys must ascend, and the records must take no more bytes than the file has.
 fn read_bucket(bucket: &Bucket<'_>, file_bytes: usize) -> Result<(), ReadError> {
     let (mut bytes, mut last) = (0, None);
     for row in bucket.rows() {

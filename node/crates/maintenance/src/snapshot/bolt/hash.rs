@@ -1,11 +1,11 @@
-//! The SHA-256 behind a snapshot.
+//! The SHA-256 at the end of a snapshot.
 
 use std::io::{self, Write};
 
 use sha2::{Digest as _, Sha256};
 
 pub(super) const HASH_BYTES: usize = 32;
-/// The size of a sector. Pages are whole sectors, so a file has a hash behind it if 32 bytes remain after its last
+/// The size of a sector. Pages are whole sectors, so a file ends with a hash if 32 bytes remain after its last
 /// sector (etcd's rule).
 pub(super) const SECTOR_BYTES: u64 = 512;
 
@@ -20,7 +20,7 @@ impl<W: Write> Hashed<W> {
         Hashed { out, hash: Sha256::new() }
     }
 
-    /// Returns the receiver of the bytes, and the hash to be sent behind them.
+    /// Returns the inner writer, and the hash to append.
     pub fn finish(self) -> (W, [u8; HASH_BYTES]) {
         (self.out, self.hash.finalize().into())
     }

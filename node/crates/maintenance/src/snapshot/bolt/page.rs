@@ -1,4 +1,4 @@
-//! A page that was read. All its numbers are checked once, here, so code with a [`Page`] can use it without care.
+//! A parsed page. All its fields are validated once, here, so users of a [`Page`] need no checks.
 
 use std::ops::Range;
 
@@ -7,27 +7,27 @@ use bytes::Bytes;
 use super::error::ReadError;
 use super::format::{ENTRY_BYTES, IS_BUCKET, Kind, PAGE_HEAD_BYTES, u16_at, u32_at, u64_at};
 
-/// A leaf or a branch. Its keys rise. Its entries lie inside the page and do not overlap.
+/// A leaf or a branch. Its keys ascend. Its entries lie inside the page and do not overlap.
 #[derive(Clone, Debug)]
 pub(super) struct Page {
-    /// The page's number. A bucket inside a row has the number of that row's page.
+    /// The page's id. An inline bucket has the id of the page that contains it.
     pub(super) id: u64,
     pub(super) kind: Kind,
     count: usize,
     bytes: Bytes,
 }
 
-/// The head of a page.
+/// The header of a page.
 pub(super) struct Head {
     pub(super) id: u64,
     kind: u16,
     count: u16,
-    /// How many pages behind this one belong to it.
+    /// The number of overflow pages.
     pub(super) further: u32,
 }
 
 impl Head {
-    /// Reads the head from the first bytes of a page. There must be at least [`PAGE_HEAD_BYTES`].
+    /// Reads the header from the first bytes of a page. There must be at least [`PAGE_HEAD_BYTES`].
     pub(super) fn decode(bytes: &[u8]) -> Head {
         Head { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), further: u32_at(bytes, 12) }
     }
@@ -43,11 +43,11 @@ impl Head {
 }
 
 impl Page {
-    /// Checks the bytes of a page and of the pages that belong to it.
+    /// Validates the bytes of a page and its overflow pages.
     pub(super) fn new(id: u64, bytes: Bytes) -> Result<Page, ReadError> {
         let wrong = |wrong: String| Err(ReadError::page(id, wrong));
         if bytes.len() < PAGE_HEAD_BYTES {
-            return wrong(format!("has {} bytes, fewer than its head", bytes.len()));
+            return wrong(format!("has {} bytes, fewer than its header", bytes.len()));
         }
         let head = Head::decode(&bytes);
         let Some(kind) = Kind::from_number(head.kind) else {
@@ -78,7 +78,7 @@ impl Page {
         Ok(page)
     }
 
-    /// The numbers of this page and of those that belong to it. A bucket inside a row has no page of its own.
+    /// The ids of this page and its overflow pages. An inline bucket has no page of its own.
     pub(super) fn pages(&self) -> Range<u64> {
         self.id..self.id + Head::decode(&self.bytes).pages()
     }
@@ -87,11 +87,11 @@ impl Page {
         self.count
     }
 
-    /// The places of an entry's key and value. A branch has no values.
+    /// The byte ranges of an entry's key and value. A branch has no values.
     fn ranges(&self, index: usize) -> (Range<usize>, Range<usize>) {
         let entry = PAGE_HEAD_BYTES + index * ENTRY_BYTES;
         let number = |place: usize| u32_at(&self.bytes, entry + place * 4) as usize;
-        // The sum of three 32-bit numbers and a place in a page always fits into 64 bits.
+        // The sum of three 32-bit numbers and an offset in a page always fits into 64 bits.
         let (distance, key_bytes, value_bytes) = match self.kind {
             Kind::Leaf => (number(1), number(2), number(3)),
             Kind::Branch => (number(0), number(1), 0),

@@ -1,18 +1,18 @@
-//! Plans the layout of a file from the sizes of its rows alone.
+//! Plans the layout of a file from the sizes of its records alone.
 
 use super::format::{BUCKET_BYTES, ENTRY_BYTES, HEADER_PAGES, PAGE_HEAD_BYTES};
 
 /// The page size in bytes. etcd on x86 writes this size and reads any. Its tools want whole sectors of 512 bytes.
 /// Larger pages make etcd copy more for each change.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// The part of a leaf that may stay free. If the next row does not fit, the leaf ends when its free room is at most
-/// an eighth of its content. Otherwise the leaf goes on in a further page. So at worst a ninth of the file is wasted,
-/// and a leaf has at most eight pages and one row.
+/// Bounds the unused part of a leaf. If the next record does not fit, the leaf ends when its free space is at most an eighth of
+/// its content. Otherwise the leaf continues in an overflow page. So at worst a ninth of the file is wasted, and a leaf has at
+/// most eight pages and one record.
 const FREE_PART: usize = 8;
-/// The least number of children that a branch has room for. A full branch can then leave two for the next one.
+/// The minimum capacity of a branch, in children. A full branch can then leave two for the next one.
 const CHILDREN_MIN: usize = 3;
 
-/// The room set aside for a row. The real key and value may be shorter, never longer.
+/// The bytes reserved for a record. The real key and value may be shorter, never longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Room {
     pub key: usize,
@@ -20,7 +20,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// The exact room of a row.
+    /// The exact size of a record.
     pub fn of(key: &[u8], value: &[u8]) -> Room {
         Room { key: key.len(), value: value.len() }
     }
@@ -30,13 +30,13 @@ impl Room {
     }
 }
 
-/// The sizes of all rows, in the order in which they will be written.
+/// The sizes of all records, in the order in which they will be written.
 #[derive(Default)]
 pub struct Plan {
     pub(super) buckets: Vec<PlannedBucket>,
 }
 
-/// The facts of a bucket before it is written.
+/// The planned layout of a bucket.
 pub(super) struct PlannedBucket {
     pub(super) name: String,
     key_bytes_max: usize,
@@ -60,12 +60,12 @@ impl Plan {
         self.buckets.push(PlannedBucket { name: name.to_owned(), key_bytes_max: 0, leaves: 0, leaf_pages: 0, leaf });
     }
 
-    /// Adds a row to the last bucket.
+    /// Adds a record to the last bucket.
     ///
     /// # Panics
     /// Panics before the first bucket.
     pub fn row(&mut self, room: Room) {
-        let bucket = self.buckets.last_mut().expect("a row belongs to a bucket");
+        let bucket = self.buckets.last_mut().expect("a record belongs to a bucket");
         bucket.key_bytes_max = bucket.key_bytes_max.max(room.key);
         if let Some(full) = bucket.leaf.take_in(room) {
             bucket.leaves += 1;
@@ -73,7 +73,7 @@ impl Plan {
         }
     }
 
-    /// The size of the file, without a hash behind it.
+    /// The size of the file, without the trailing hash.
     pub fn file_bytes(&self) -> u64 {
         self.pages() * PAGE_BYTES as u64
     }
@@ -107,7 +107,7 @@ impl PlannedBucket {
 }
 
 /// The number of branches over `leaves` leaves, on all levels. A full branch leaves two children for the next one,
-/// because bbolt panics when rows are deleted below a branch with a single child.
+/// because bbolt panics when records are deleted below a branch with a single child.
 fn branch_count(leaves: u64, children_max: u64) -> u64 {
     let mut count = 0;
     let mut level = leaves;
@@ -132,7 +132,7 @@ impl Default for LeafRoom {
 }
 
 impl LeafRoom {
-    /// Adds a row. If the row starts a new leaf, returns the leaf that ended before it.
+    /// Adds a record. If it starts a new leaf, returns the leaf that ended before it.
     pub(super) fn take_in(&mut self, room: Room) -> Option<LeafRoom> {
         let free = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
         let ends = room.bytes() > free && free * FREE_PART <= self.bytes;

@@ -1,4 +1,4 @@
-//! Opens a file, finds its buckets and looks up single rows.
+//! Opens a file, finds its buckets and looks up single records.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -18,7 +18,7 @@ use super::rows::{Entries, Row};
 pub(super) const LEVELS_MAX: usize = 20;
 /// How deep buckets may lie inside buckets. etcd has one level.
 const NESTING_MAX: usize = 8;
-/// The largest leaf with the pages that belong to it, in bytes. It is read at once. bbolt puts at most four entries
+/// The largest leaf with its overflow pages, in bytes. It is read at once. bbolt puts at most four entries
 /// into a page that is too small for them. So this bound allows values of 64 MiB, and etcd allows only 1.5 MiB by
 /// default.
 const LEAF_BYTES_MAX: u64 = 256 << 20;
@@ -49,7 +49,7 @@ impl Reader {
         Reader::of(Content::Plain(file))
     }
 
-    /// Reads the headers of a file that may be encrypted, and that nobody writes to.
+    /// Reads the headers of a file that may be encrypted. Takes no lock, so nobody may write to the file.
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
@@ -63,20 +63,20 @@ impl Reader {
         Ok(Reader { content, file_bytes, header })
     }
 
-    /// The size of the database, without the hash behind it.
+    /// The size of the database, without the trailing hash.
     pub(crate) fn database_bytes(&self) -> u64 {
         self.header.pages * u64::from(self.header.page_bytes)
     }
 
-    /// The number of the last transaction.
+    /// The id of the last transaction.
     pub(crate) fn transaction(&self) -> u64 {
         self.header.transaction
     }
 
-    /// Compares the file with the hash behind it. Returns false when there is no hash, as in a copied database.
+    /// Verifies the trailing hash. Returns false when there is none, as in a copied database.
     ///
     /// # Errors
-    /// Returns `File` if they differ.
+    /// Returns `File` if the hash does not match.
     pub fn check_hash(&self) -> Result<bool, ReadError> {
         if self.file_bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Ok(false);
@@ -94,7 +94,7 @@ impl Reader {
         read_at(&self.content, &mut expected, end)?;
         match hash.finalize()[..] == expected {
             true => Ok(true),
-            false => Err(ReadError::file("is damaged: it does not fit the SHA-256 at its end")),
+            false => Err(ReadError::file("is corrupt: it does not match the SHA-256 at its end")),
         }
     }
 
@@ -103,7 +103,7 @@ impl Reader {
         Ok(Bucket { reader: self, root: self.page(self.header.root, 0)?, nesting: 0 })
     }
 
-    /// Reads the page `id` and the pages that belong to it. `parent` is the page that leads there.
+    /// Reads page `id` and its overflow pages. `parent` is the page that points to it.
     pub(super) fn page(&self, id: u64, parent: u64) -> Result<Page, ReadError> {
         let pages = self.header.pages;
         if !(HEADER_PAGES..pages).contains(&id) {
@@ -122,7 +122,7 @@ impl Reader {
             if all > pages - id || all * page_bytes > bytes_max {
                 return Err(ReadError::page(
                     id,
-                    format!("says it goes on for {} pages, which is too long", head.further),
+                    format!("says it has {} overflow pages, which is too many", head.further),
                 ));
             }
             let first = bytes.len();
@@ -141,7 +141,7 @@ pub struct Bucket<'a> {
 }
 
 impl<'a> Bucket<'a> {
-    /// The rows in the order of their keys, without the buckets among them. Each row keeps its page in memory.
+    /// The records in key order, without nested buckets. Each record keeps its page in memory.
     pub fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
         Entries::of(self).filter_map(|entry| entry.map(|(row, is_bucket)| (!is_bucket).then_some(row)).transpose())
     }
@@ -157,7 +157,7 @@ impl<'a> Bucket<'a> {
         Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.row(index).1)))
     }
 
-    /// The row with the greatest key. `None` for a bucket without rows.
+    /// The record with the greatest key. `None` for an empty bucket.
     pub fn last(&self) -> Result<Option<Row>, ReadError> {
         let mut page = self.root.clone();
         for _ in 0..LEVELS_MAX {
@@ -185,7 +185,7 @@ impl<'a> Bucket<'a> {
             return Err(wrong("without a page"));
         }
         let root = match u64_at(&value, 0) {
-            // A small bucket lies inside its row, as a page with the number 0.
+            // A small bucket is stored inline in its value, as a page with id 0.
             0 => Page::new(leaf.id, value.slice(BUCKET_BYTES..))?,
             id => self.reader.page(id, leaf.id)?,
         };
@@ -214,7 +214,7 @@ pub(super) fn too_deep(page: u64) -> ReadError {
 }
 
 /// Chooses the header like bbolt, which takes the valid one of the latest transaction. The page size comes from the
-/// first header, or from the place where a second one is found.
+/// first header, or from the offset at which a second one is found.
 fn newest_header(file: &Content) -> Result<Header, ReadError> {
     match header_at(file, 0)? {
         Ok(first) => {

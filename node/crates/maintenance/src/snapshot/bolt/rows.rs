@@ -1,4 +1,4 @@
-//! Walks through a bucket in the order of its keys.
+//! Iterates over a bucket in key order.
 
 use bytes::Bytes;
 
@@ -7,7 +7,7 @@ use super::format::Kind;
 use super::page::Page;
 use super::reader::{Bucket, LEVELS_MAX, Reader, too_deep};
 
-/// A row of a bucket.
+/// A key and its value in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Row {
     pub key: Bytes,
@@ -15,7 +15,7 @@ pub struct Row {
 }
 
 /// The entries of a bucket, each with whether it is a bucket itself. The walk ends at the first error and reads no
-/// page twice. So a file made on purpose takes no longer than any other file of its size.
+/// page twice. So a crafted file takes no longer than any other file of its size.
 pub(super) struct Entries<'a> {
     reader: &'a Reader,
     /// The path down to the current leaf. Each page has the index of its next entry.
@@ -68,7 +68,7 @@ impl<'a> Entries<'a> {
             }
             let bit = 1 << (page % 64);
             if self.seen[word] & bit != 0 {
-                return Err(ReadError::page(parent, format!("leads to page {page}, which has another place already")));
+                return Err(ReadError::page(parent, format!("leads to page {page}, which is referenced twice")));
             }
             self.seen[word] |= bit;
         }

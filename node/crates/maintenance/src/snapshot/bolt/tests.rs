@@ -1,4 +1,4 @@
-//! Writes files and reads them back. `etcd` tests them with a real etcd, and `damage` tests damaged files.
+//! Writes files and reads them back. The submodules test against a real etcd, and with corrupt files.
 
 mod damage;
 mod etcd;
@@ -48,12 +48,12 @@ fn bucket<'a>(reader: &'a Reader, name: &str) -> Bucket<'a> {
     reader.root().unwrap().bucket(name.as_bytes()).unwrap().unwrap()
 }
 
-/// Checks bbolt's rules for a file (`Tx.Check`, `node.rebalance`). No page may have two places, and no branch a
+/// Checks bbolt's rules for a file (`Tx.Check`, `node.rebalance`). No page may be referenced twice, and no branch may have a
 /// single child. Returns the number of free pages.
 fn free_pages(reader: &Reader, pages: u64) -> u64 {
     fn visit(reader: &Reader, page: &Page, seen: &mut [bool]) {
         for id in page.pages() {
-            assert!(!std::mem::replace(&mut seen[usize::try_from(id).unwrap()], true), "page {id} has two places");
+            assert!(!std::mem::replace(&mut seen[usize::try_from(id).unwrap()], true), "page {id} is referenced twice");
         }
         assert!(page.kind == Kind::Leaf || page.count() > 1, "page {} has a single child", page.id);
         for index in 0..page.count() {
@@ -199,7 +199,7 @@ fn a_hash_behind_the_file_is_checked() {
     assert!(opened(&file).check_hash().unwrap());
     file[8_192] ^= 1;
     let refused = opened(&file).check_hash().unwrap_err();
-    assert_eq!(refused.to_string(), "the file is damaged: it does not fit the SHA-256 at its end");
+    assert_eq!(refused.to_string(), "the file is corrupt: it does not match the SHA-256 at its end");
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn content_that_differs_from_the_plan_is_refused() {
     writer.row(room, b"b", b"").unwrap();
     assert!(
         refusal(writer.row(room, b"b", b""))
-            .ends_with("bucket a: row b of 1 and 0 bytes does not come after the one before it")
+            .ends_with("bucket a: record b of 1 and 0 bytes does not come after the one before it")
     );
     assert!(refusal(writer.row(room, b"cc", b"")).ends_with("was planned as Room { key: 1, value: 1 }"));
     assert!(refusal(writer.row(room, b"", b"")).ends_with("is of a size that bbolt does not take"));

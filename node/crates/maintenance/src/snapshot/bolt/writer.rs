@@ -14,13 +14,13 @@ const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// How many bytes of a key an error shows.
 const KEY_BYTES_SHOWN: usize = 100;
 
-/// Writes whole pages from the rows of the plan, bucket by bucket. Holds one leaf, and the children of one branch for
-/// each level of the tree. That takes some 100 KiB and twice the largest row.
+/// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level of the
+/// tree. That takes some 100 KiB and twice the largest record.
 pub struct Writer<W> {
     plan: Plan,
     /// The root pages of the complete buckets.
     roots: Vec<u64>,
-    /// The bucket that rows go into.
+    /// The bucket that is being written.
     tree: Option<Tree>,
     pages: Pages<W>,
 }
@@ -50,19 +50,19 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Writes a row into the last bucket. `room` must be the same as in the plan.
+    /// Writes a record into the last bucket. `room` must be the same as in the plan.
     ///
     /// # Errors
-    /// Returns `Content` if the row needs more room, is out of order, or has a size that bbolt refuses.
+    /// Returns `Content` if the record is larger than planned, is out of order, or has a size that bbolt refuses.
     ///
     /// # Panics
     /// Panics before the first bucket.
     pub fn row(&mut self, room: Room, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
         self.skip(room)?;
-        let tree = self.tree.as_mut().expect("a row belongs to a bucket");
+        let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if let Some(wrong) = tree.objection(room, key, value) {
             let (bucket, start) = (&self.plan.buckets[self.roots.len()].name, &key[..key.len().min(KEY_BYTES_SHOWN)]);
-            let row = format!("row {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
+            let row = format!("record {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
             return Err(WriteError::Content(format!("bucket {bucket}: {row} {wrong}")));
         }
         tree.last_key.clear();
@@ -71,19 +71,19 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Skips a row that is in the plan but no longer in the store.
+    /// Skips a record that is in the plan but no longer in the store.
     ///
     /// # Panics
     /// Panics before the first bucket.
     pub fn skip(&mut self, room: Room) -> Result<(), WriteError> {
-        let tree = self.tree.as_mut().expect("a row belongs to a bucket");
+        let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if tree.room.take_in(room).is_some() {
             tree.write_leaf(&mut self.pages)?;
         }
         Ok(())
     }
 
-    /// Writes the rest of the file, with the list of buckets last. Returns the receiver of the bytes.
+    /// Writes the rest of the file, with the list of buckets last. Returns the inner writer.
     pub fn finish(mut self) -> Result<W, WriteError> {
         self.close_bucket()?;
         let (written, planned) = (self.roots.len(), self.plan.buckets.len());
@@ -138,7 +138,7 @@ impl Tree {
         Tree { children_max, room, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
     }
 
-    /// The reason why a row can't be the next one, if there is one.
+    /// The reason why a record can't be written next, if any.
     fn objection(&self, room: Room, key: &[u8], value: &[u8]) -> Option<String> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
             return Some("is of a size that bbolt does not take".to_owned());
@@ -150,7 +150,7 @@ impl Tree {
     }
 
     fn write_leaf(&mut self, pages: &mut Pages<impl Write>) -> io::Result<()> {
-        // The leaf is empty if all its rows were skipped. bbolt has no use for an empty leaf.
+        // The leaf is empty if all its records were skipped. bbolt has no use for an empty leaf.
         if self.leaf.is_empty() {
             return Ok(());
         }

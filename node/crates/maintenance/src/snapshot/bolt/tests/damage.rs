@@ -1,4 +1,4 @@
-//! Files that are cut, foreign, damaged or made on purpose. Each gives one error, in bounded time and memory.
+//! Truncated, foreign, corrupt and crafted files. Each gives one error, in bounded time and memory.
 
 use std::fs::File;
 
@@ -42,7 +42,7 @@ fn assembled(page_bytes: u32, pages: &[(Kind, Vec<Entry<'_>>)]) -> Vec<u8> {
     file
 }
 
-/// Reads everything, with the buckets inside buckets. Returns the number of rows.
+/// Reads everything, including nested buckets. Returns the number of records.
 fn read_all(file: File) -> Result<u64, ReadError> {
     fn read(bucket: &Bucket<'_>) -> Result<u64, ReadError> {
         let mut count = 0;
@@ -61,7 +61,7 @@ fn read_all(file: File) -> Result<u64, ReadError> {
 fn refusal(bytes: &[u8]) -> String {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
-    read_all(file).expect_err("the file is damaged").to_string()
+    read_all(file).expect_err("the file is corrupt").to_string()
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn files_that_are_no_database_of_this_kind_are_refused() {
         refusal(&file)
     };
     assert_eq!(with(4, 3), "the file has version 3 of bbolt's format, and only 2 is known");
-    assert_eq!(with(40, 3), "the file has a damaged header: its checksum is wrong");
+    assert_eq!(with(40, 3), "the file has a corrupt header: its checksum is wrong");
 }
 
 #[test]
@@ -136,8 +136,8 @@ fn pages_that_contradict_themselves_are_refused() {
     assert_eq!(with(0, &[9]), "page 2 says it is page 9");
     assert_eq!(with(8, &[4]), "page 2 is of kind 4, where a leaf or branch must be");
     assert_eq!(with(10, &900_u16.to_le_bytes()), "page 2 says it has 900 entries, which do not fit");
-    assert_eq!(with(12, &[9]), "page 2 says it goes on for 9 pages, which is too long");
-    assert_eq!(with(12, &[255; 4]), "page 2 says it goes on for 4294967295 pages, which is too long");
+    assert_eq!(with(12, &[9]), "page 2 says it has 9 overflow pages, which is too many");
+    assert_eq!(with(12, &[255; 4]), "page 2 says it has 4294967295 overflow pages, which is too many");
     assert_eq!(with(20, &[0; 4]), "page 2 says its entry 0 takes bytes 16 to 126");
     assert_eq!(with(28, &[255; 4]), "page 2 says its entry 0 takes bytes 528 to 4294967833");
     assert_eq!(with(24, &[0]), "page 2 has no key in entry 0");
@@ -149,13 +149,10 @@ fn pages_that_lead_in_circles_are_refused() {
     let list = || (Kind::Leaf, vec![bucket_at("a", 3)]);
     let file = |pages: Vec<(Kind, Vec<Entry<'_>>)>| refusal(&assembled(4_096, &[vec![list()], pages].concat()));
     assert_eq!(file(vec![]), "page 2 leads to page 3, and the file has 3");
-    assert_eq!(
-        file(vec![(Kind::Branch, vec![child("a", 3)])]),
-        "page 3 leads to page 3, which has another place already"
-    );
+    assert_eq!(file(vec![(Kind::Branch, vec![child("a", 3)])]), "page 3 leads to page 3, which is referenced twice");
     assert_eq!(
         file(vec![(Kind::Branch, vec![child("a", 4), child("b", 4)]), (Kind::Leaf, vec![])]),
-        "page 3 leads to page 4, which has another place already"
+        "page 3 leads to page 4, which is referenced twice"
     );
     assert_eq!(
         file(vec![(Kind::Branch, vec![child("b", 4)]), (Kind::Leaf, vec![value("a")])]),

@@ -44,7 +44,7 @@ fn revision(main: u64, sub: u64) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
 }
 
-/// The row of a put. It has the revision, the key, the value and the facts of the key.
+/// The record of a put: the revision, and the encoded `KeyValue`.
 fn put(at: (u64, u64), key: &str, value: &[u8], created: u64, version: u64, lease: u64) -> (Vec<u8>, Vec<u8>) {
     let message = Message::default().bytes(1, key.as_bytes()).number(2, created).number(3, at.0).number(4, version);
     (revision(at.0, at.1), message.bytes(5, value).number(6, lease).0)
@@ -65,7 +65,7 @@ fn keys() -> Rows {
         put((7, 0), "large", &[b'x'; 20_000], 7, 1, 0),
         put((8, 0), "a", b"again", 8, 1, 0),
     ];
-    // These rows fill leaves of one page and of several pages.
+    // These records fill leaves of one page and of several pages.
     let many = (9..=LAST_REVISION).map(|at| {
         let value = vec![b'm'; usize::try_from(if at < 1_000 { 200 } else { at }).unwrap()];
         put((at, 0), &format!("many/{at}"), &value, at, 1, 0)
@@ -110,7 +110,7 @@ fn buckets() -> Vec<(&'static str, Rows)> {
     ]
 }
 
-/// The programs of a real etcd, and a directory for them to work in.
+/// The binaries of a real etcd, and their working directory.
 struct Oracle {
     programs: PathBuf,
     directory: tempfile::TempDir,
@@ -122,7 +122,7 @@ impl Oracle {
     fn find() -> Option<Oracle> {
         let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/oracle");
         let programs = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
-        // Both are held until both are known, or they could be the same.
+        // Both listeners stay open until both ports are known, or the ports could be equal.
         let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [client_url, peer_url] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
         let directory = tempfile::tempdir().unwrap();
@@ -133,7 +133,7 @@ impl Oracle {
         self.directory.path().join(name).to_str().unwrap().to_owned()
     }
 
-    /// Runs a program. Returns its output, or its error output if it failed.
+    /// Runs a binary. Returns its stdout, or its stderr if it failed.
     fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
         let mut command = Command::new(self.programs.join(program));
         command.args(args).env("ETCD_VERIFY", "all");
@@ -215,7 +215,7 @@ fn etcd_lives_on_our_file_and_we_read_its_own() {
         let mut expected: Vec<_> = buckets().iter().map(|(name, _)| name.as_bytes()).collect();
         expected.sort_unstable();
         assert_eq!(names, expected);
-        // Untouched rows are as we wrote them, and `new` is there.
+        // Untouched records are as we wrote them, and `new` is there.
         let found = rows_of(&bucket(&reader, "key"));
         assert_eq!(found[..5], [&keys()[1..4], &keys()[5..7]].concat());
         assert_eq!(found[5], put((LAST_REVISION + 1, 0), "new", b"value", LAST_REVISION + 1, 1, 0));

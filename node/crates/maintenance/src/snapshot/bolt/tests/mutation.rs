@@ -1,4 +1,4 @@
-//! Damages whole files at random. The reader must not panic, not read endlessly, and never return more than the file
+//! Corrupts valid files at random. The reader must not panic, not read endlessly, and never return more than the file
 //! has.
 //!
 //! `KUORUM_BOLT_ROUNDS=0..1000000` runs more rounds. `KUORUM_BOLT_FILES` names a directory with files of a real etcd.
@@ -45,7 +45,7 @@ impl Drop for Round {
     }
 }
 
-/// A file that is damaged and mended in each round.
+/// A file that is corrupted and repaired in each round.
 struct Subject {
     whole: Vec<u8>,
     file: File,
@@ -58,7 +58,7 @@ impl Subject {
         Subject { whole, file }
     }
 
-    /// Writes the bytes at this place, up to the end of the file.
+    /// Writes the bytes at this offset, up to the end of the file.
     fn put(&self, at: usize, bytes: &[u8]) -> Range<usize> {
         let end = self.whole.len().min(at + bytes.len());
         self.file.write_all_at(&bytes[..end - at], at as u64).unwrap();
@@ -85,7 +85,7 @@ impl Subject {
                 self.whole.len() / 2..self.whole.len()
             }
             3 => self.put(random.below(self.whole.len()), &[random.pick(&[0, 1, 0x7f, 0xff])]),
-            // Damages the head or the table of a page.
+            // Corrupts the header or the entry table of a page.
             _ => {
                 let reach = random.pick(&[16, 32, 64, 1_024]);
                 let at = page + random.below(reach);

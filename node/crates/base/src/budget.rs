@@ -1,8 +1,8 @@
-//! One budget of bytes for everything that waits for clients. That covers answers that are being read or sent, and
-//! watch events in outboxes.
+//! One memory budget for everything that is buffered for clients: responses that are being read or sent, and watch
+//! events in outboxes.
 //!
-//! All parts of the node share one [`Budget`]. The code that makes bytes for a client holds room for them until they
-//! are sent. Uses that can wait give way first, because each [`Use`] may fill the budget only up to its own mark.
+//! All parts of the node share one [`Budget`]. Code that produces bytes for a client reserves capacity for them until they
+//! are sent. Uses that can wait yield first, because each [`Use`] may fill the budget only up to its own limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -10,37 +10,36 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
 
-/// The purpose of held room. Later variants may fill the budget further.
+/// The purpose of a reservation. Later variants may fill the budget further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// Watch events. Without room a watcher falls behind and catches up from the store later.
+    /// Watch events. Without capacity a watcher falls behind and catches up from the store later.
     Events,
-    /// A large answer. It waits for room or is refused.
+    /// A large response. It waits for capacity or is refused.
     LargeAnswer,
-    /// A small answer. It finds room as long as there is any.
+    /// A small response. It may use all of the budget.
     SmallAnswer,
-    /// A page with metrics. It has some room of its own, for operators who look for the cause when all other room is
-    /// taken.
+    /// A response of the metrics endpoint. It has extra capacity, so that operators can diagnose an exhausted budget.
     Page,
 }
 
-/// The budget. Cheap to clone.
+/// A shared handle to the budget. Cheap to clone.
 #[derive(Clone)]
 pub struct Budget(Arc<State>);
 
 struct State {
     bytes_max: usize,
     held_bytes: AtomicUsize,
-    /// How many tasks wait for room now. If none does, freed room wakes nobody.
+    /// The number of tasks that wait for capacity. While it is 0, a release wakes no task.
     waiting: AtomicUsize,
-    /// Wakes tasks that wait for room for large answers. Each task wakes the next.
+    /// Wakes tasks that wait for capacity for large responses. Each task wakes the next.
     large: Notify,
-    /// Wakes tasks that wait for room for other uses. Each task wakes the next.
+    /// Wakes tasks that wait for capacity for other uses. Each task wakes the next.
     others: Notify,
-    /// Wakes the task that waits for much room at once. Only one waits here, and the others queue behind it.
+    /// Wakes the task that waits in `hold_large`. Only one task waits here; the others queue on `much_turn`.
     much: Notify,
     much_turn: Semaphore,
-    /// How often a task found no room.
+    /// How often a task found no capacity.
     shortages: AtomicUsize,
 }
 
@@ -60,7 +59,7 @@ impl Budget {
         self.0.held_bytes.load(SeqCst)
     }
 
-    /// How many bytes may be held in all before this use finds no more room.
+    /// The total of reserved bytes at which this use gets no more capacity.
     pub fn mark(&self, of: Use) -> usize {
         match of {
             Use::Events => self.0.bytes_max / 2,
@@ -70,7 +69,7 @@ impl Budget {
         }
     }
 
-    /// Holds room if there is enough.
+    /// Reserves capacity if there is enough.
     pub fn try_hold(&self, of: Use, bytes: usize) -> Option<Held> {
         let mark = self.mark(of);
         let fits = |held: usize| held.checked_add(bytes).filter(|sum| *sum <= mark);
@@ -81,13 +80,13 @@ impl Budget {
         Some(Held { budget: self.clone(), bytes })
     }
 
-    /// Holds room for bytes that exist already, even past the budget.
+    /// Reserves capacity for bytes that exist already, even beyond the budget.
     pub fn hold(&self, bytes: usize) -> Held {
         self.0.held_bytes.fetch_add(bytes, SeqCst);
         Held { budget: self.clone(), bytes }
     }
 
-    /// Makes bytes that hold their room for as long as anybody has them.
+    /// Counts these bytes against the budget until their last clone is dropped.
     pub fn count(&self, bytes: Bytes) -> Bytes {
         self.hold(bytes.len()).with(bytes)
     }
@@ -96,7 +95,7 @@ impl Budget {
         self.held_bytes() >= self.mark(of)
     }
 
-    /// Waits until there is any room for this use. Tasks are served in their order.
+    /// Waits until there is any capacity for this use. Tasks are served first in, first out.
     pub async fn wait_for_room(&self, of: Use) {
         if !self.is_full(of) {
             return;
@@ -110,8 +109,8 @@ impl Budget {
         freed.notify_one();
     }
 
-    /// Waits until there is room for a large answer of this size, and holds it. Never returns for more than
-    /// [`Use::LargeAnswer`] may fill.
+    /// Waits for capacity for a large response of this size, and reserves it. Never returns if the size exceeds the limit of
+    /// [`Use::LargeAnswer`].
     pub async fn hold_large(&self, bytes: usize) -> Held {
         if let Some(held) = self.try_hold(Use::LargeAnswer, bytes) {
             return held;
@@ -126,12 +125,12 @@ impl Budget {
         }
     }
 
-    /// How often a task found no room so far. Compare two values to learn whether room was short in between.
+    /// How often a task has found no capacity. Compare two values to learn whether the budget was exhausted in between.
     pub fn shortages(&self) -> usize {
         self.0.shortages.load(SeqCst)
     }
 
-    /// Whether somebody waits for room now.
+    /// Whether a task is waiting for capacity.
     pub fn is_waited_for(&self) -> bool {
         self.0.waiting.load(SeqCst) > 0
     }
@@ -177,7 +176,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Held room in the budget. Dropping it frees the room.
+/// Reserved capacity of the budget. Dropping it releases the capacity.
 #[must_use]
 pub struct Held {
     budget: Budget,
@@ -189,19 +188,19 @@ impl Held {
         self.bytes
     }
 
-    /// Ties the room to bytes, for as long as anybody has them.
+    /// Keeps the reservation until the last clone of these bytes is dropped.
     pub fn with(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted { bytes, _room: self })
     }
 
-    /// Splits off a part of the room, or all of it if there is less.
+    /// Splits off a part of the reservation, or all of it if it is smaller.
     pub fn split(&mut self, bytes: usize) -> Held {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Held { budget: self.budget.clone(), bytes }
     }
 
-    /// Holds this many more bytes if there is room for them.
+    /// Reserves this many more bytes if there is capacity. Returns whether it did.
     pub fn try_grow(&mut self, of: Use, bytes: usize) -> bool {
         let more = self.budget.try_hold(of, bytes);
         let grew = more.is_some();

@@ -1,6 +1,6 @@
-//! The two clocks that the node reads: monotonic time for leases and upkeep, the time of day for what people and plugins see.
+//! The two clocks that the node reads: monotonic time for leases and background jobs, wall-clock time for people and plugins.
 //!
-//! The core reads neither. Threads read the time here and hand it in as `now_ms`.
+//! The state machine reads neither. Threads read the time here and pass it in as `now_ms`.
 
 pub mod date;
 pub mod duration;
@@ -8,7 +8,7 @@ pub mod rest;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Measures how long something takes, for metrics and patience alone.
+/// Measures elapsed time, for metrics and timeouts only.
 #[derive(Clone, Copy)]
 pub struct Stopwatch(Instant);
 
@@ -30,14 +30,14 @@ impl Stopwatch {
     }
 }
 
-/// Milliseconds of monotonic time since the process started: the `now` that the core is handed.
-#[expect(clippy::disallowed_methods, reason = "the clock seam of leases and upkeep")]
+/// Milliseconds of monotonic time since the process started: the `now_ms` that the state machine is passed.
+#[expect(clippy::disallowed_methods, reason = "the clock seam of leases and background jobs")]
 pub fn now_ms(started: Instant) -> u64 {
     u64::try_from(Instant::now().duration_since(started).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Milliseconds since 1970 by the machine's clock, for plugins, the timeline that they are shown, and terms that can't be.
-#[expect(clippy::disallowed_methods, reason = "the clock seam of the time of day")]
+/// Wall-clock time in Unix milliseconds, for plugins, their revision timeline, and plausibility checks of Raft terms.
+#[expect(clippy::disallowed_methods, reason = "the clock seam of wall-clock time")]
 pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }

@@ -1,9 +1,9 @@
-//! How many files this process may open, and how they are shared out.
+//! File access, and the division of the open-file limit.
 //!
-//! Each connection is an open file. Without shares, clients with many connections could keep the store from its
-//! tables and other members from this one. [`named`] opens the files that flags name. Large files keep the disk from others
-//! less if they grow by [`unsynced`] and go by [`removal`]. What is not a write leaves [`room`] for writes. The system tells in files
-//! how much [`memory`] there is. [`text`] decodes what editors save, and [`json`] what people write.
+//! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of descriptors.
+//! [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files without stalling other
+//! disk I/O. [`room`] reserves free space for client writes. [`memory`] reads the memory limit from /proc and cgroups.
+//! [`text`] decodes text files, and [`json`] parses hand-written JSON.
 
 pub mod json;
 pub mod memory;
@@ -17,39 +17,38 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files for the log, journals, listeners, pipes to the plugin compiler, files whose room becomes free, and the connections to other
-/// members.
+/// Descriptors for the WAL, engine journals, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
+/// connections.
 const OWN_FILES: u64 = 200;
-/// Tables that the engine keeps open. It opens more for a moment when it needs them. The upper bound is the engine's
-/// default.
+/// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's default.
 const TABLE_FILES: Share = Share { part: 8, min: 50, max: 900 };
-/// Connections to the peer URL. A member has up to three, and a cluster rarely has more than seven members. The rest
-/// is for connections whose sender is not known yet.
+/// Incoming peer connections. A member opens up to three, and a cluster rarely has more than seven members. The rest
+/// is for connections that have not finished their handshake.
 const PEER_FILES: Share = Share { part: 8, min: 16, max: 64 };
-/// Clients have at least one part in so many of all files.
+/// Clients get at least the limit divided by this.
 const CLIENT_PART: u64 = 4;
 /// Connections to the metrics URL.
 const METRICS_FILES: Share = Share { part: 16, min: 8, max: 32 };
 
-/// Whether a disk, or a file system that compares checksums, can't give back what was written.
+/// Whether the error means that a disk, or a checksumming file system, cannot read back what was written.
 pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
-/// One part in `part` of all files, within bounds.
+/// The open-file limit divided by `part`, clamped to `min..=max`.
 struct Share {
     part: u64,
     min: u64,
     max: u64,
 }
 
-/// The number of files for each purpose.
+/// The number of file descriptors for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Shares {
     pub tables: usize,
     pub peers: usize,
     pub metrics: usize,
-    /// All remaining files.
+    /// All remaining descriptors.
     pub clients: usize,
 }
 
@@ -62,7 +61,7 @@ impl Shares {
         let share = |Share { part, min, max }| (files / part).clamp(min, max);
         let [tables, peers, metrics] = [TABLE_FILES, PEER_FILES, METRICS_FILES].map(share);
         let left = files.saturating_sub(OWN_FILES + tables + peers + metrics);
-        // With so few files the process takes fewer itself.
+        // Under a very low limit, clients get a part of the process's own reserve.
         let clients = left.max(files / CLIENT_PART).max(1);
         let [tables, peers, metrics, clients] =
             [tables, peers, metrics, clients].map(|files| usize::try_from(files).unwrap_or(usize::MAX));
@@ -70,16 +69,15 @@ impl Shares {
     }
 }
 
-/// The number of files that this process may open. `None` without a limit.
+/// The soft `RLIMIT_NOFILE` of this process. `None` if it is unlimited.
 pub fn limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises this process's file limit as far as the system allows. Go's runtime does the same for etcd. The usual limit
-/// of 1,024 is not meant for servers.
+/// Raises the soft open-file limit to the hard limit, as Go's runtime does for etcd. The usual 1,024 is too low for a server.
 pub fn raise_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // If the system refuses, the limit stays as it is, and the shares follow it.
+    // If the OS refuses, the shares are computed from the unchanged limit.
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();
 }
 

@@ -1,23 +1,23 @@
-//! The raft thread's inbox: a queue taken over whole, so that everything which arrived during one round is one batch.
+//! The raft thread's inbox: a queue that is drained whole, so that all events that arrived during one round form one batch.
 
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Client events that may lie in the inbox. Beyond it a request is refused as etcd refuses past its backlog; two rounds
-/// of a thousand clients fit several times over.
+/// The most client events in the inbox. Further requests are refused, as etcd refuses them beyond its backlog. Two rounds
+/// of a thousand clients fit several times.
 const CLIENT_EVENTS_MAX: usize = 16_384;
-/// Bytes of those. They lie here for long only where a lone member's disk stands still; else raft's own bound on what is
-/// not committed, half of this, is met first.
+/// The most payload bytes of client events. They accumulate only if the disk of a single-member cluster hangs. Otherwise
+/// Raft's limit on uncommitted entries, half of this, is reached first.
 const CLIENT_BYTES_MAX: usize = 128 << 20;
-/// Bytes from other members that may lie in the inbox. Beyond it their connections are read no further: several rounds of
-/// appends, each of at most a mebibyte or one entry.
+/// The most bytes from peers in the inbox. Beyond it their connections are not read. This allows several rounds of
+/// appends, each of at most 1 MiB or one entry.
 const PEER_BYTES_MAX: usize = 64 << 20;
 
-/// A many-to-one queue. Events from clients are bounded by [`CLIENT_EVENTS_MAX`] and [`CLIENT_BYTES_MAX`]; events from the
-/// log and apply threads are not counted, since each answers work that the raft thread itself gave out and bounds. What
-/// comes from other members waits at [`PEER_BYTES_MAX`].
-// A lock with a condition: std's channels can neither be drained in one step nor bound one kind of sender alone.
+/// A multi-producer, single-consumer queue. [`CLIENT_EVENTS_MAX`] and [`CLIENT_BYTES_MAX`] bound client events, and peers
+/// block at [`PEER_BYTES_MAX`]. Events from the WAL and apply threads are not counted: each completes work that the raft
+/// thread issued and bounds.
+// A mutex with condition variables: std's channels can neither be drained in one step nor bound one kind of sender.
 pub struct Inbox<E> {
     state: Mutex<State<E>>,
     arrived: Condvar,
@@ -38,7 +38,7 @@ impl<E> Inbox<E> {
         Inbox { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new() }
     }
 
-    /// Puts in a client's event with so many bytes of payload, or gives it back when a bound is reached.
+    /// Adds a client event with `bytes` of payload, or returns it if a bound is reached.
     pub fn offer(&self, event: E, bytes: usize) -> Result<(), E> {
         let mut state = self.state.lock();
         if state.clients >= CLIENT_EVENTS_MAX || state.client_bytes >= CLIENT_BYTES_MAX {
@@ -50,13 +50,13 @@ impl<E> Inbox<E> {
         Ok(())
     }
 
-    /// Puts in an event of the node's own threads.
+    /// Adds an event from one of the node's own threads.
     pub fn push(&self, event: E) {
         self.put(self.state.lock(), event);
     }
 
-    /// Puts in an event from another member, which took so many bytes on the way. Waits while too much is here already;
-    /// nothing is put in once the inbox is closed.
+    /// Adds an event from a peer, which had `bytes` on the wire. Blocks while the peers' bound is exceeded. Drops the event
+    /// once the inbox is closed.
     pub fn push_from_peer(&self, event: E, bytes: usize) {
         let mut state = self.state.lock();
         self.taken.wait_while(&mut state, |state| state.peer_bytes > PEER_BYTES_MAX && !state.closed);
@@ -66,7 +66,7 @@ impl<E> Inbox<E> {
         }
     }
 
-    /// Nobody will take what comes from other members any more.
+    /// Unblocks waiting peers and drops all their later events.
     pub fn close_to_peers(&self) {
         self.state.lock().closed = true;
         self.taken.notify_all();
@@ -81,7 +81,7 @@ impl<E> Inbox<E> {
         }
     }
 
-    /// Waits up to `wait` for the first event, and leaves it in.
+    /// Waits up to `wait` for the first event, without removing it.
     pub fn wait(&self, wait: Duration) {
         let mut state = self.state.lock();
         if state.events.is_empty() {

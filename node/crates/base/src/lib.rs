@@ -1,7 +1,11 @@
 //! The foundation that every layer uses.
 //!
-//! Owns the clocks, file access, logging, metrics, queues and memory budgets, and the few types and bounds that layers share
-//! without depending on each other.
+//! - [`clock`]: monotonic and wall-clock time, dates and durations as text, throttling of background threads
+//! - [`files`]: open-file and memory limits, the disk space reserve, large files, text decoding
+//! - [`trace`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
+//! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
+//! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
+//! - [`sabotage`]: failpoints for the simulation, absent from releases
 //!
 //! Knows nothing of keys, Raft, requests or plugins, and opens no network connection.
 

@@ -1,21 +1,20 @@
-//! The gRPC methods: their paths, and how many messages go each way. One table, in the order of etcd's services, then
-//! Kuorum's own.
+//! The table of gRPC methods, with their paths and streaming types. etcd's services come first, then Kuorum's own.
 
 use std::fmt;
 
-/// How many messages a method takes and gives.
+/// The streaming type of a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Unary,
-    /// Many requests, one answer.
+    /// A stream of requests and one response.
     ClientStream,
-    /// One request, many answers.
+    /// One request and a stream of responses.
     ServerStream,
-    /// Many of both.
+    /// Streams in both directions.
     BothStream,
 }
 
-/// A method that is served, if only to say that it is not in this release.
+/// A gRPC method that the server routes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Method {
@@ -86,18 +85,18 @@ pub enum Method {
     QuotaShow,
 }
 
-/// Who may call a method while authentication is on, as in etcd.
+/// Who may call a method while authentication is enabled, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Asker {
-    /// Everybody may call it. The keys decide, or nothing needs to be hidden.
+    /// Any caller. Key permissions decide, or the response is public.
     Anybody,
-    /// Every user with a name may call it.
+    /// Any authenticated user.
     Named,
     /// Users with the role `root`.
     Root,
 }
 
-/// One row for each method.
+/// One entry for each method, in the order of the enum.
 const TABLE: [(Method, &str, Kind); 65] = {
     use Kind::{BothStream, ClientStream, ServerStream, Unary};
     use Method::*;
@@ -182,12 +181,12 @@ impl Method {
     };
 
     /// The method with this path.
-    // A scan of the table: a comparison of lengths settles most rows, and the methods called most stand first.
+    // A linear scan is enough: most entries differ in length, and the most frequent methods come first.
     pub fn at(path: &str) -> Result<Method, NoMethod> {
         TABLE.iter().find(|row| row.1 == path).map(|row| row.0).ok_or_else(|| NoMethod::at(path))
     }
 
-    /// Its place in [`Method::ALL`].
+    /// The method's index in [`Method::ALL`].
     pub fn number(self) -> usize {
         self as usize
     }
@@ -198,7 +197,7 @@ impl Method {
 
     pub fn asker(self) -> Asker {
         match self {
-            // The keys of a request or a lease decide.
+            // The permissions on the keys of the request or the lease decide.
             Method::Range
             | Method::Put
             | Method::Txn
@@ -206,12 +205,12 @@ impl Method {
             | Method::RangeStream
             | Method::Watch
             | Method::LeaseKeepAlive
-            // The service decides: users may ask about themselves.
+            // The service decides: users may query themselves.
             | Method::AuthStatus
             | Method::Authenticate
             | Method::UserGet
             | Method::RoleGet
-            // Made of other calls, which decide.
+            // These consist of other calls, which are checked.
             | Method::Campaign
             | Method::Proclaim
             | Method::Leader
@@ -227,7 +226,7 @@ impl Method {
             | Method::LeaseTimeToLive
             | Method::LeaseLeases
             | Method::MemberList
-            // Only root may raise and clear them.
+            // The service lets only root raise and clear alarms.
             | Method::Alarm
             | Method::Status => Asker::Named,
             Method::Compact
@@ -270,13 +269,13 @@ impl Method {
         }
     }
 
-    /// Whether a learner serves it (etcd: isRPCSupportedForLearner): what a member says of itself, and reads that need no
-    /// leader, which the handler tells from others.
+    /// Whether a learner serves the method (etcd: isRPCSupportedForLearner). The handler of `Range` also checks that the read
+    /// is serializable.
     pub fn is_for_learners(self) -> bool {
         matches!(self, Method::Range | Method::Status | Method::Snapshot)
     }
 
-    /// Whether it shows what the store holds, which a member with wrong data must not.
+    /// Whether the method returns stored data, which a member with corrupt data must not serve.
     pub fn reads_keys(self) -> bool {
         matches!(self, Method::Range | Method::RangeStream | Method::Txn | Method::Watch | Method::Snapshot)
     }
@@ -291,7 +290,7 @@ impl Method {
         self.parts().1
     }
 
-    /// Whether somebody means it by this name: its own, that of its service, or its path.
+    /// Whether `name` is the method's name, its service's short name, or its path.
     pub fn is_called(self, name: &str) -> bool {
         let (service, method) = self.parts();
         let short = service.rsplit('.').next().unwrap_or_default();
@@ -307,7 +306,7 @@ fn split(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/').unwrap_or(path).rsplit_once('/')
 }
 
-/// Why a path leads nowhere, in the words of grpc-go.
+/// Why a path matches no method. The messages are grpc-go's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NoMethod {
     Malformed(String),

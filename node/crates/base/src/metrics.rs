@@ -1,11 +1,11 @@
 //! The metrics of this process. They have etcd's names, so that dashboards and alerts for etcd work unchanged.
 //!
 //! This module owns every metric's name, help text and buckets. Names and buckets are those of a running etcd 3.7.3.
-//! All metrics are registered once, before the first request, so that each shows its zero. The counting code holds a
-//! handle and pays one atomic addition. Values that another module owns (revision, sizes, leader) are not kept twice.
-//! The scrape sets them, see [`kuorum_api::http`]. A metric is listed here only if something real moves it.
+//! Metrics are registered before the first request, so that each shows its zero. The counting code holds a handle and pays
+//! one atomic addition. Values that another module owns (revision, sizes, leader) are not duplicated: the HTTP handler
+//! sets them on each scrape. No metric is a placeholder.
 //!
-//! Counters cover the whole process, which is one member. Only this module and its children name the metrics crates.
+//! Counters cover the whole process, which is one member. Only this module and its children use the metrics crates.
 
 mod backup;
 mod group;
@@ -35,7 +35,7 @@ pub use window::{SLICE, Window};
 
 use self::registrar::Registrar;
 
-/// All handles, grouped by the part of the node that moves them.
+/// All metric handles, grouped by the component that updates them.
 pub struct Metrics {
     pub server: Server,
     pub mvcc: Mvcc,
@@ -46,7 +46,7 @@ pub struct Metrics {
     pub health: Health,
     pub methods: MethodCounts,
     pub latencies: Latencies,
-    /// The alarms that a scrape has shown. A lock, since scrapes may come at the same time.
+    /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     client_buffer: OnceLock<ClientBuffer>,
     audit_lines_lost: OnceLock<Counter>,
@@ -59,9 +59,9 @@ pub struct Metrics {
     handle: PrometheusHandle,
 }
 
-const CLUSTER_VERSION_HELP: &str = "1 for the version the cluster works at, 0 for those before.";
+const CLUSTER_VERSION_HELP: &str = "1 for the current cluster version, 0 for previous ones.";
 
-/// The facts of this process. They appear as labels of a gauge that is always 1, or as a constant value.
+/// Constants of this process. Each is exported as a label of a gauge that is always 1, or as a gauge's value.
 pub struct Identity<'a> {
     /// The version that clients see.
     pub server_version: &'a str,
@@ -71,10 +71,10 @@ pub struct Identity<'a> {
     pub quota_bytes: i64,
 }
 
-/// Figures of late, which policies get.
+/// Recent load statistics, which are input for policies.
 #[derive(Default)]
 pub struct Recent {
-    /// The times of writes by this member's clients, from the proposal to the answer.
+    /// The latencies of writes by this member's clients, from the proposal to the response.
     pub writes: Window,
     pub fsyncs: Window,
     writes_per_s: AtomicU32,
@@ -88,7 +88,7 @@ impl Recent {
         self.puts.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How many there were.
+    /// The number of applied writes that needed space.
     pub fn puts(&self) -> u64 {
         self.puts.load(Ordering::Relaxed)
     }
@@ -106,7 +106,7 @@ impl Recent {
         self.growth_bytes_per_s.store(mean, Ordering::Relaxed);
     }
 
-    /// How fast the data in use grows on this member, as a mean of ten minutes.
+    /// The growth rate of this member's data in use, as a ten-minute mean.
     pub fn growth_bytes_per_s(&self) -> i64 {
         self.growth_bytes_per_s.load(Ordering::Relaxed)
     }
@@ -125,14 +125,14 @@ pub fn get() -> &'static Metrics {
     METRICS.get_or_init(|| Metrics::new(false))
 }
 
-/// Has the library of the metrics measure its clock beside other work. It does that once, and it may take 0.2 s.
+/// Calibrates the metrics library's clock in the background. That happens once, and may take 0.2 s.
 pub fn prepare() {
-    // Without a thread, `start` does it.
+    // If no thread can be spawned, `start` calibrates it.
     std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
 }
 
-/// Registers everything and sets the facts of this process. `extensive` adds a latency histogram for each method,
-/// like etcd's `--metrics=extensive`. Call it once, before anything counts.
+/// Registers the metrics and sets the constants of this process. `extensive` adds a latency histogram for each method,
+/// like etcd's `--metrics=extensive`. Call it once, before anything is counted.
 pub fn start(extensive: bool, identity: &Identity<'_>) {
     let metrics = METRICS.get_or_init(|| Metrics::new(extensive));
     metrics.registrar.fact(
@@ -182,14 +182,14 @@ impl Metrics {
         }
     }
 
-    /// The series for this kind and version of requests. Clients choose the version, so the caller must bound how
-    /// many it asks for.
+    /// The request counter for this request type and API version. Clients choose the version, so the caller must bound the
+    /// number of versions.
     pub fn client_requests(&self, kind: &'static str, version: &str) -> Counter {
         self.registrar
             .labelled_counter("etcd_server_client_requests_total", [("type", kind), ("client_api_version", version)])
     }
 
-    /// The cluster works at another version.
+    /// Records a change of the cluster version.
     pub fn cluster_version(&self, before: &str, after: &str) {
         for (version, value) in [(before, 0.0), (after, 1.0)] {
             let label = [("cluster_version", version)];
@@ -197,32 +197,32 @@ impl Metrics {
         }
     }
 
-    /// The series of another member. Both ids are in hexadecimal. Each call returns the same series.
+    /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.
     pub fn peer(&self, local: &str, remote: &str) -> Peer {
         Peer::register(&self.registrar, local, remote)
     }
 
-    /// The series of whole stores on their way to or from a member. They appear now and stay.
+    /// The series of Raft snapshot transfers to or from a peer. The first call registers them for good.
     pub fn transfers(&self, way: Way, remote: &str) -> Transfers {
         Transfers::register(&self.registrar, way, remote)
     }
 
-    /// Counts a learner that this leader did not make a voter. There are only a few reasons.
+    /// Counts a learner promotion that this leader refused. The set of reasons is small.
     pub fn count_learner_refused(&self, reason: &str) {
         let name = "etcd_server_learner_promote_failures";
-        self.registrar.describe_counter(name, "Learners that this member, which leads, did not make voters.");
+        self.registrar.describe_counter(name, "Learner promotions that this member refused as the leader.");
         self.registrar.labelled_counter(name, [("Reason", reason)]).increment(1);
     }
 
-    /// Shows whether a feature gate is on.
+    /// Exports whether a feature gate is enabled.
     pub fn show_feature(&self, name: &str, stage: &str, is_on: bool) {
-        let help = "1 if the feature gate is on, else 0.";
+        let help = "1 if the feature gate is enabled, else 0.";
         let gauge =
             self.registrar.labelled_gauge("etcd_server_feature_enabled", help, [("name", name), ("stage", stage)]);
         gauge.set(if is_on { 1.0 } else { 0.0 });
     }
 
-    /// Shows the raised alarms, each with the id of its member in hexadecimal, and 0 for those that were raised before.
+    /// Exports 1 for each raised alarm and 0 for each cleared one. Member ids are in hexadecimal.
     pub fn show_alarms(&self, raised: BTreeSet<(String, &'static str)>) {
         let mut shown = self.alarms.lock();
         let ended = shown.difference(&raised).map(|alarm| (alarm, 0.0));
@@ -234,18 +234,18 @@ impl Metrics {
         shown.extend(raised);
     }
 
-    /// Counts calls that the audit log lacks. It is there once one was lost.
+    /// The counter of calls missing from the audit log. The first loss registers it.
     pub fn audit_lines_lost(&self) -> &Counter {
-        let help = "Calls that the audit log does not have, since it could not be written in time.";
+        let help = "Calls missing from the audit log because it could not be written in time.";
         self.audit_lines_lost.get_or_init(|| self.registrar.counter("kuorum_audit_lines_lost_total", help))
     }
 
-    /// The series of the bytes that wait for clients. They have Kuorum's own names and appear with the first call.
+    /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
     pub fn client_buffer(&self) -> &ClientBuffer {
         self.client_buffer.get_or_init(|| ClientBuffer::register(&self.registrar))
     }
 
-    /// The series of all plugins together. They appear with the first call, so a cluster without plugins has none.
+    /// The series that cover all plugins. They appear with the first call, so a cluster without plugins has none.
     pub fn policies(&self) -> &Policies {
         self.policies.get_or_init(|| Policies::register(&self.registrar))
     }
@@ -255,24 +255,24 @@ impl Metrics {
         self.backups.get_or_init(|| Backups::register(&self.registrar))
     }
 
-    /// The series of one plugin. They appear now and stay. Each call returns the same series.
+    /// The series of one plugin. The first call registers them for good, and each call returns the same series.
     pub fn plugin(&self, name: &str) -> Plugin {
         Plugin::register(&self.registrar, self.plugin_names.label(name))
     }
 
-    /// The series of one plugin that plans compactions. Each call returns the same series.
+    /// The series of one compaction plugin. Each call returns the same series.
     pub fn plans(&self, plugin: &str) -> Plans {
         Plans::register(&self.registrar, self.plugin_names.label(plugin))
     }
 
-    /// Counts a decision of a plugin of quota, or that it had none.
+    /// Counts a decision of a quota plugin, or its failure to decide.
     pub fn count_quota_decision(&self, plugin: &str, mode: &'static str, outcome: &'static str) {
         let labels = [("plugin", self.plugin_names.label(plugin)), ("mode", mode), ("outcome", outcome)];
         self.registrar.labelled_counter(plugin::QUOTA_DECISIONS, labels).increment(1);
     }
 
-    /// A series that a plugin makes, shown as `plugin_user_<name>`. `None` if the plugin can't have it. The caller
-    /// must bound how many one plugin asks for.
+    /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound the
+    /// number of series per plugin.
     pub fn plugin_user(&self, kind: UserKind, name: &str, labels: Vec<(String, String)>) -> Option<UserSeries> {
         self.user_names.series(&self.registrar, kind, name, labels)
     }
@@ -287,7 +287,7 @@ impl Metrics {
         self.registrar.labelled_counter("etcd_server_healthchecks_total", labels).increment(1);
     }
 
-    /// Renders all metrics in Prometheus' text format, with the process's own figures.
+    /// Renders all metrics, including the process metrics, in Prometheus' text format.
     pub fn render(&self) -> String {
         let mut text = self.handle.render();
         self.latencies.append(&mut text);
@@ -295,7 +295,7 @@ impl Metrics {
         text
     }
 
-    /// Folds recorded histogram samples into their buckets. Samples pile up until a scrape or this call, so one shard
+    /// Folds recorded histogram samples into their buckets. Samples accumulate until a scrape or this call, so one I/O worker
     /// calls it every few seconds.
     pub fn fold_samples(&self) {
         self.handle.run_upkeep();

@@ -1,17 +1,17 @@
-//! The two numbers that say where an entry stands: its index and its term.
+//! The position of a Raft log entry: its index and its term.
 //!
-//! Both count up from 1, and 0 is the place before the first entry. They are types of their own, so that the compiler
-//! refuses one where the other belongs. Plain numbers are made of them only at the borders: in bytes, in metrics, in
-//! answers to clients and in the crate `raft`.
+//! Both count from 1, and 0 is the position before the first entry. They are newtypes, so that the compiler refuses one
+//! where the other belongs. They become plain numbers only at the boundaries: in encodings, metrics, responses to clients
+//! and the crate `raft`.
 
 use std::fmt;
 use std::ops::{Add, Sub};
 
-/// The place of an entry in the log.
+/// The index of an entry in the Raft log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Index(u64);
 
-/// The period in which one leader at most adds entries.
+/// A Raft term: a period with at most one leader.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(u64);
 
@@ -24,12 +24,12 @@ impl Index {
         self.0
     }
 
-    /// The index after this one. No log reaches the last of all, but damaged bytes may claim it.
+    /// The next index. It saturates, because corrupt data may claim `u64::MAX`.
     pub const fn next(self) -> Index {
         Index(self.0.saturating_add(1))
     }
 
-    /// How many entries lie after `earlier`, up to this one. 0 when `earlier` is the later of the two.
+    /// The number of entries after `earlier`, up to and including this one. 0 if `earlier` is the later index.
     pub const fn since(self, earlier: Index) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -43,7 +43,7 @@ impl Add<u64> for Index {
     }
 }
 
-/// Nothing stands before index 0.
+/// Saturates at index 0.
 impl Sub<u64> for Index {
     type Output = Index;
 

@@ -1,38 +1,38 @@
-//! Faults put into the node on purpose, to see that the simulation finds each of them.
+//! Failpoints: deliberate bugs that show that the simulation detects each of them.
 //!
-//! A place that can go wrong asks [`is_on`]. One fault at a time is switched on, for the thread that simulates; in a build
-//! that ships the answer is the constant `false`, and nothing of this is left.
+//! The code at a failpoint calls [`is_on`]. One failpoint at a time is enabled, for the simulation's thread only. In a release
+//! build [`is_on`] is the constant `false`, and the failpoints are compiled out.
 
-/// The parts that can be broken.
+/// The bugs that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sabotage {
-    /// A vote leaves before it is on the disk.
+    /// A vote is sent before it is fsynced.
     VoteWithoutFsync,
-    /// Rounds of reads share one context.
+    /// Read index rounds share one context.
     ReusedReadContext,
     /// The applied index is committed before the changes, in a batch of its own.
     AppliedIndexOutsideBatch,
-    /// A compaction takes a deleted key's tombstone and leaves the versions before it.
+    /// A compaction removes a deleted key's tombstone and leaves the versions before it.
     LostTombstone,
-    /// Watchers that are behind are told of progress.
+    /// Unsynced watchers get progress notifications.
     ProgressBeforeEvent,
-    /// A lease runs out after half its time.
+    /// A lease expires after half its TTL.
     EarlyLeaseExpiry,
-    /// A lease that ran out is told to be gone while its keys are still there.
+    /// An expired lease is reported as gone while its keys still exist.
     GoneBeforeItsKeys,
     /// Commands that were sent to one leader are sent to the next as well.
     DoubleApply,
-    /// Apply carries out what was judged under policies that are in force no more.
+    /// Apply accepts writes that were admitted under an older policy epoch.
     PolicyEpochUnchecked,
-    /// A member that starts forgets the limits on prefixes.
+    /// A restarted member forgets the prefix limits.
     ForgottenLimits,
-    /// Apply carries out what was judged by keys that have changed since.
+    /// Apply accepts writes whose admission check read keys that have changed since.
     ReadSetUnchecked,
-    /// The leader alone puts a change of the members in force.
+    /// Only the leader applies a configuration change.
     SplitConfChange,
-    /// A leader answers a proposal once it is in its own log.
+    /// A leader acknowledges a proposal once it is in its own log.
     AckBeforeCommit,
-    /// A member that believes the leader gone stands for election without asking the others first.
+    /// A member that has lost its leader starts an election without a pre-vote.
     LonelyElection,
 }
 
@@ -51,7 +51,7 @@ pub const fn is_on(_: Sabotage) -> bool {
     false
 }
 
-/// Breaks this thread's node, or mends it.
+/// Enables one failpoint for the calling thread, or none.
 #[cfg(any(test, feature = "testing"))]
 pub fn switch(fault: Option<Sabotage>) {
     ON.set(fault);

@@ -1,12 +1,12 @@
-//! The log: one line an event, in the form etcd's zap logger writes.
+//! Logging: one line per event, in the format of etcd's zap logger.
 //!
 //! Lines are JSON by default (`{"level":"info","ts":...,"caller":...,"msg":...,fields}`), and tab separated with
-//! `--log-format console`. The macros [`info!`](crate::info) and its kin compare the level first. So a line that is not
-//! wanted costs one relaxed load. A line that is wanted is built in one buffer and written with one `write` an output,
-//! so lines of several threads never mix.
+//! `--log-format console`. [`info!`](crate::info) and the other macros check the level first, so a disabled line costs one
+//! relaxed load. An enabled line is built in one buffer and written with one `write` per output, so lines of different
+//! threads never interleave.
 //!
-//! Crates that use the `log` facade, such as the storage engine, write to the same stream from `warn` up. A line that
-//! can't be written is dropped, since there is no better place to say so.
+//! Crates that use the `log` facade, such as the storage engine, write to the same outputs at `warn` and above. A line that
+//! can't be written is dropped, since there is nowhere to report that.
 
 mod bridge;
 mod escape;
@@ -45,7 +45,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// Reads a level as zap does. An empty text means info.
+    /// Parses a level as zap does. An empty string means info.
     pub fn parse(text: &str) -> Option<Level> {
         match text {
             "debug" | "DEBUG" => Some(Level::Debug),
@@ -84,13 +84,13 @@ pub enum LogOutput {
     Stdout,
     /// A file that lines are appended to.
     File(PathBuf),
-    /// A file that gives way to a new one when it is full.
+    /// A file that is rotated when it is full.
     Rotated(PathBuf, Rotation),
     /// The journal of systemd.
     Journal,
 }
 
-/// The settings of the log. Without outputs nothing is logged.
+/// The logging configuration. Without outputs nothing is logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogConfig {
     pub level: Level,
@@ -98,7 +98,7 @@ pub struct LogConfig {
     pub outputs: Vec<LogOutput>,
 }
 
-/// Info until [`init`] says otherwise, as in etcd.
+/// Info until [`init`] sets it, as in etcd.
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
 static LOG: OnceLock<Log> = OnceLock::new();
 
@@ -144,20 +144,20 @@ impl Sink {
     }
 }
 
-/// Opens the outputs and catches the `log` facade. Only the first call counts. Lines before it go to stderr.
+/// Opens the outputs and installs the bridge for the `log` facade. Only the first call counts. Earlier lines go to stderr.
 pub fn init(config: &LogConfig) -> anyhow::Result<()> {
     let mut sinks = config.outputs.iter().map(Sink::open).collect::<anyhow::Result<Vec<Sink>>>()?;
-    // A failed write is dropped on purpose, since the log is the place where it would be reported.
+    // A write error is ignored on purpose, since it could only be reported to these same outputs.
     let mut write = move |level, line: &[u8]| sinks.iter_mut().for_each(|sink| drop(sink.write(level, line)));
     let outlet = Outlet::start(move |dropped, level, line| {
         if dropped > 0 {
             let caller = Caller { file: file!(), line: line!() };
-            let message = "lines are missing here, because one of --log-outputs did not take them in time";
+            let message = "log lines are missing here, because one of --log-outputs was too slow";
             write(Level::Warn, &build(Level::Warn, caller, message, &[Field::new("lines", &dropped)]));
         }
         write(level, line);
     });
-    let outlet = outlet.context("the system gives no thread for the log")?;
+    let outlet = outlet.context("cannot start the logging thread")?;
     LOG.get_or_init(|| Log { format: config.format, outlet });
     set_level(config.level);
     bridge::install(config.level);
@@ -185,7 +185,7 @@ pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) 
     }
 }
 
-/// Waits for the last lines of a process that ends.
+/// Waits up to two seconds for queued lines to be written. Call it before the process exits.
 pub fn flush() {
     if let Some(log) = LOG.get() {
         log.outlet.flush();
@@ -199,20 +199,20 @@ fn build(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) -> V
     buffer
 }
 
-#[expect(clippy::disallowed_methods, reason = "the log's own clock: nothing but the text of a line depends on it")]
+#[expect(clippy::disallowed_methods, reason = "the logger's own clock: only the text of a line depends on it")]
 fn now() -> SystemTime {
     SystemTime::now()
 }
 
-/// The place in the source that logs a line: `file!()` and `line!()`.
+/// The source location of a log line: `file!()` and `line!()`.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     pub file: &'static str,
     pub line: u32,
 }
 
-/// Logs a line at a level: `log_at!(level, "message", "key" = value, name = value)`. A key may stand without quotes.
-/// Each `_` in it is written as `-`, as etcd spells its fields.
+/// Logs a line at a level: `log_at!(level, "message", "key" = value, name = value)`. The quotes of a key are optional.
+/// Each `_` in a key is written as `-`, as etcd spells its fields.
 #[macro_export]
 macro_rules! log_at {
     ($level:expr, $message:expr $(, $key:tt = $value:expr)* $(,)?) => {
@@ -247,7 +247,7 @@ macro_rules! error {
     ($($line:tt)+) => { $crate::log_at!($crate::trace::Level::Error, $($line)+) };
 }
 
-/// Says why the process cannot go on, and ends it with exit code 1 as zap's `Fatal` does.
+/// Logs why the process cannot continue, and exits with code 1 as zap's `Fatal` does.
 #[macro_export]
 macro_rules! fatal {
     ($($line:tt)+) => {{

@@ -1,4 +1,4 @@
-//! Durations as text: all that Go's `time.ParseDuration` takes, and also days, weeks, words and spaces (`1 hour 30 min`).
+//! Parses and formats durations: everything that Go's `time.ParseDuration` accepts, plus days, weeks and words (`1 hour 30 min`).
 
 const SECOND: i128 = 1_000_000_000;
 
@@ -14,7 +14,7 @@ const UNITS: [(&[&str], i128); 8] = [
     (&["w", "week", "weeks"], 604_800 * SECOND),
 ];
 
-/// Reads a duration, in nanoseconds. The error is the rest of Go's sentence after `time: `.
+/// Parses a duration into nanoseconds. The error is Go's message without its prefix `time: `.
 pub fn parse(text: &str) -> Result<i64, String> {
     let invalid = || format!("invalid duration {text:?}");
     let (sign, mut rest) = match text.trim().split_at_checked(1) {
@@ -62,7 +62,7 @@ fn leading_digits(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()))
 }
 
-/// `whole.fraction` units in nanoseconds; what is smaller than one is cut off. `None` when it does not fit.
+/// `whole.fraction` units in nanoseconds, truncated. `None` on overflow.
 fn scaled(whole: &str, fraction: &str, scale: i128) -> Option<i128> {
     let whole: i128 = if whole.is_empty() { 0 } else { whole.parse::<i64>().ok()?.into() };
     let mut nanoseconds = whole * scale;
@@ -74,7 +74,7 @@ fn scaled(whole: &str, fraction: &str, scale: i128) -> Option<i128> {
     Some(nanoseconds)
 }
 
-/// Go's `time.Duration.String` for whole seconds and below, as far as messages need it.
+/// Formats a duration like Go's `time.Duration.String`.
 pub fn text(nanoseconds: i64) -> String {
     if nanoseconds == 0 {
         return "0s".to_owned();

@@ -1,8 +1,8 @@
-//! Pauses of threads that have long work to do beside requests.
+//! Throttling of threads that do long background work in parallel with requests.
 //!
-//! A low priority alone does not help requests enough. Wherever such a thread works, those of requests wake up later, and
-//! the disk is busy with what it writes. So it works in short turns. If nobody waits for it, it rests for longer than each turn
-//! took. If somebody does, it only lets others go first.
+//! A low priority alone does not protect requests. While such a thread runs, request threads wake up later and the disk is
+//! busy with its writes. So it works in short time slices. If no caller waits for the result, the thread sleeps for longer than
+//! each slice took. Otherwise it only yields the CPU.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,55 +10,55 @@ use std::time::Duration;
 
 use super::Stopwatch;
 
-/// The nice value of threads whose work can wait for requests, also where it takes a core for seconds.
+/// The nice value of threads whose work is less urgent than requests and may occupy a core for seconds.
 pub const NICENESS: i32 = 10;
-/// The length of a turn before a rest, unless one step of the work takes longer.
+/// The length of a time slice before a sleep, unless one step of the work takes longer.
 const TURN: Duration = Duration::from_millis(1);
-/// Rests are so many times as long as the turn before.
+/// A sleep is this many times as long as the slice before it.
 const REST_PER_TURN: u32 = 4;
-/// The same after a turn in which clients wrote. Their writes all but stand still during a turn, and are to lose less than a tenth.
+/// The same factor after a slice in which clients wrote. Writes nearly stall during a slice, and must lose less than 10%.
 const REST_PER_BUSY_TURN: u32 = 14;
-/// The longest turn that is rested for. A thread that waited for something did not work all the time.
+/// The longest slice that counts toward a sleep. A thread that was blocked did not work all the time.
 const TURN_MAX: Duration = Duration::from_millis(50);
-/// The length of a turn before others go first. By itself the system lets them wait for milliseconds.
+/// The length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
 const YIELDING_TURN: Duration = Duration::from_micros(200);
 
-/// The pause that a thread makes when its turn is over.
+/// What a thread does when its time slice ends.
 #[derive(Clone, Copy)]
 enum Pause {
     Rest,
     Yield,
 }
 
-/// Whether the log was written since the last rest. A process has one thread that rests.
+/// Whether the WAL was written since the last sleep. A process has only one thread that sleeps this way.
 static IS_BUSY: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static TURN_UNDER_WAY: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
 }
 
-/// Lets the threads of requests go first. On Linux this sets the nice value of this thread alone. Without the permission all
-/// works, but requests get slower meanwhile.
+/// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only makes
+/// requests slower.
 pub fn be_nice(niceness: i32) {
     rustix::process::setpriority_process(None, niceness).ok();
 }
 
-/// Notes that the log is written, so that clients wait for the disk.
+/// Records a WAL write, which means that clients are waiting for the disk.
 pub fn note_write() {
     IS_BUSY.store(true, Ordering::Relaxed);
 }
 
-/// Makes this thread one that rests.
+/// Makes the calling thread sleep after each time slice.
 pub fn begin() {
     TURN_UNDER_WAY.set(Some((Pause::Rest, Stopwatch::start())));
 }
 
-/// Makes this thread one that lets others go first.
+/// Makes the calling thread yield after each time slice.
 pub fn begin_yielding() {
     TURN_UNDER_WAY.set(Some((Pause::Yield, Stopwatch::start())));
 }
 
-/// Pauses if this thread is one that does, and its turn is over. Long loops call this where they hold no lock.
+/// Pauses if the calling thread is throttled and its time slice has ended. Long loops call this while they hold no lock.
 pub fn if_due() {
     let Some((pause, began)) = TURN_UNDER_WAY.get() else { return };
     let turn = began.elapsed();
@@ -93,7 +93,7 @@ mod tests {
             rested.join().unwrap()
         };
         assert!(resting(Some(TURN)) >= TURN * REST_PER_TURN);
-        // The machine may be busy, but not each time.
+        // A busy machine may delay some attempts, but not all.
         assert!((0..100).any(|_| resting(None) < TURN));
     }
 }

@@ -1,11 +1,11 @@
-//! JSON that people write. An error names what they most likely did.
+//! Parses hand-written JSON. An error names the most likely mistake.
 
 use serde::de::DeserializeOwned;
 
-/// Reads JSON text.
+/// Parses JSON text.
 ///
 /// # Errors
-/// A sentence with the line and column.
+/// A message with the line and column.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| match slip(text, &error) {
         Some(slip) => format!("{slip}, at line {} column {}", error.line(), error.column()),

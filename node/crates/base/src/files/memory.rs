@@ -1,14 +1,14 @@
-//! How much memory this process may use.
+//! The memory limit of this process.
 
-/// Assumed where the system does not tell its memory.
+/// The limit that is assumed if the OS reports none.
 const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 
-/// The machine's memory, or less where a control group (a container, a systemd unit) allows less.
+/// The machine's memory, or the limit of the cgroup (a container, a systemd unit) if that is lower.
 pub fn memory_bytes() -> u64 {
     lowest_of_all(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
 }
 
-/// Makes this process the first that the system ends when memory is short. Some containers don't allow it.
+/// Makes this process the OOM killer's first choice. Some containers don't allow it.
 pub fn give_way() {
     std::fs::write("/proc/self/oom_score_adj", "1000").ok();
 }
@@ -20,7 +20,7 @@ fn lowest_of_all(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     });
     let groups = read("/proc/self/cgroup").unwrap_or_default();
     let limits = groups.lines().filter_map(|line| {
-        // number:controllers:path; version 2 names no controllers.
+        // The format is number:controllers:path. cgroup v2 names no controllers.
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?);
         match controllers {
@@ -34,8 +34,8 @@ fn lowest_of_all(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     limits.chain(machine).min()
 }
 
-/// The lowest limit on the way from a group up to the root: each holds for all groups below it. In a container the path may
-/// be the host's, and only the root is there.
+/// The lowest limit from a cgroup up to the root, since each applies to all groups below it. In a container the path may
+/// be the host's, and only the root exists.
 fn lowest_limit(read: &impl Fn(&str) -> Option<String>, root: &str, path: &str, file: &str) -> Option<u64> {
     let mut group = Some(path.trim_end_matches('/'));
     let mut lowest = None;

@@ -1,4 +1,4 @@
-//! Files that an operator names. Only regular files are opened: a pipe or a device may keep whoever reads it for ever.
+//! Opens files that an operator names. Only regular files are accepted, since a pipe or a device can block its reader forever.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -7,20 +7,20 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The largest file of keys, certificates or settings. A list of some hundred thousand revoked certificates fits.
+/// The largest file of keys, certificates or settings. A CRL with several hundred thousand entries fits.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Opens a regular file. It stays whole until it is closed, even if this program removes it meanwhile.
+/// Opens a regular file. Its contents stay readable until it is closed, even if Kuorum deletes it meanwhile.
 ///
 /// # Errors
-/// When it can't be read, or is something else.
+/// When it can't be read, or is not a regular file.
 pub fn open(path: &Path) -> io::Result<File> {
-    // To open a pipe would wait for somebody who writes.
-    let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("the system's flags are an int");
+    // A blocking open of a pipe would wait for a writer.
+    let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("open flags fit an int");
     let file = File::options().read(true).custom_flags(flags).open(path)?;
     match file.metadata()?.is_file() {
         true => {
-            // Asked for by `removal`. Not every file system has such locks.
+            // The lock keeps `removal` from truncating the file. Not every file system supports it.
             file.try_lock_shared().ok();
             Ok(file)
         }
@@ -28,10 +28,10 @@ pub fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Reads a small file whole.
+/// Reads all of a small file.
 ///
 /// # Errors
-/// When it can't be read, is no regular file, or is too large.
+/// When it can't be read, is not a regular file, or is too large.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -41,10 +41,10 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a small file of text, in any encoding that [`super::text`] knows.
+/// Reads a small text file, in any encoding that [`super::text`] supports.
 ///
 /// # Errors
-/// Those of [`read`], and when it is no text.
+/// The errors of [`read`], and invalid text.
 pub fn read_text(path: &Path) -> io::Result<String> {
     super::text::decode(&read(path)?)
 }

@@ -1,7 +1,7 @@
-//! Frees the room of large files little by little.
+//! Deletes large files by truncating them in steps.
 //!
-//! A file system frees the room of a file in one piece, and syncs of all other files wait for that. With the mount option
-//! `discard` they wait 30 ms for 64 MB (measured on ext4). A file that gets shorter step by step has them wait 5 ms at most.
+//! A file system frees a file's blocks all at once, and fsyncs of all other files wait for that. With the mount option
+//! `discard` they wait 30 ms for 64 MB (measured on ext4). Truncation in steps delays them by 5 ms at most.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,21 +16,21 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use super::room;
 use crate::clock::Stopwatch;
 
-/// Bytes that are freed at a time. The pause behind them is as long as that took, within these bounds.
+/// Bytes freed per step. The pause after a step is as long as the step took, within the next two bounds.
 const STEP_BYTES: u64 = 2 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
-/// Files that may wait. Those past that free their room at once.
+/// The most files in the queue. Further files are freed at once.
 const WAITING_MAX: usize = 32;
-/// From so many on, whoever can keep a file does so. The other places are for the log, which can't.
+/// From this queue length on, callers that can postpone a deletion do so. The other slots are for the WAL, which can't.
 const WAITING_MANY: usize = 8;
-/// With less room on its disk, a file frees its room at once.
+/// With less free space on its disk, a file is freed at once.
 const ROOM_BYTES_MIN: u64 = 1 << 30;
 
-/// The number of files that wait.
+/// The number of queued files.
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 
-/// The way to the thread that frees room. `None` if there is none; then all files free their room at once.
+/// The queue of the `removal` thread. `None` if the thread could not be started; then all files are freed at once.
 static TO_FREE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
     let (sender, files) = bounded(WAITING_MAX);
     std::thread::Builder::new().name("removal".into()).spawn(move || run(&files)).ok().map(|_| sender)
@@ -41,7 +41,7 @@ fn run(new: &Receiver<Arc<File>>) {
         let mut files = vec![first];
         while !files.is_empty() {
             files.extend(new.try_iter());
-            // The shortest goes first, since one of many gigabytes takes minutes. Somebody may still read some.
+            // The smallest file goes first, since a huge one takes minutes. Files that still have a reader are skipped.
             let unread = (0..files.len()).filter(|at| Arc::strong_count(&files[*at]) == 1);
             match unread.min_by_key(|at| nameless_bytes(&files[*at])) {
                 Some(at) if shorten(&files[at]) => continue,
@@ -56,8 +56,8 @@ fn run(new: &Receiver<Arc<File>>) {
     }
 }
 
-/// Lets go of a file whose name was removed. Its room becomes free soon, once nobody else has this `Arc`. A file that still has a
-/// name stays as it is.
+/// Queues an unlinked file. Its space is freed in the background once no other clone of the `Arc` exists. A file that still has
+/// a link is not changed.
 pub fn let_go(file: Arc<File>) {
     let Some(to_free) = TO_FREE.as_ref().filter(|_| nameless_bytes(&file) > STEP_BYTES) else { return };
     if WAITING.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX || to_free.try_send(file).is_err() {
@@ -65,21 +65,21 @@ pub fn let_go(file: Arc<File>) {
     }
 }
 
-/// Whether many files are on their way, so that one more should wait.
+/// Whether the queue is so long that further deletions should wait.
 pub fn is_busy() -> bool {
     WAITING.load(Ordering::Relaxed) >= WAITING_MANY
 }
 
-/// Waits while many files are on their way.
+/// Blocks while [`is_busy`] is true.
 pub fn wait_for_turn() {
     while is_busy() {
         std::thread::sleep(PAUSE_MAX);
     }
 }
 
-/// Removes a file. Returns when its room is free. Whoever reads it may finish, if [`named::open`](super::named::open) opened it.
+/// Deletes a file and returns when its space is free. A reader can finish if [`named::open`](super::named::open) opened it.
 pub fn remove_file(path: &Path) -> io::Result<()> {
-    // The name goes first. Should the file have another one, it belongs to somebody else too.
+    // Unlink first: a file with another hard link must not be truncated.
     let file = File::options().write(true).open(path);
     fs::remove_file(path)?;
     if let Ok(file) = file
@@ -90,7 +90,7 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory with all that is in it. Returns when the room is free.
+/// Deletes a directory recursively and returns when its space is free.
 pub fn remove_dir_all(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -104,12 +104,12 @@ pub fn remove_dir_all(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
-/// The length of a file. 0 if it has a name.
+/// The length of an unlinked file. 0 if it still has a link.
 fn nameless_bytes(file: &File) -> u64 {
     file.metadata().ok().filter(|facts| facts.nlink() == 0).map_or(0, |facts| facts.len())
 }
 
-/// Makes a file one step shorter. Returns false when the rest is to go in one piece.
+/// Truncates a file by one step. Returns false when the rest should be freed at once.
 fn shorten(file: &File) -> bool {
     let (bytes, step) = (nameless_bytes(file), Stopwatch::start());
     if bytes <= STEP_BYTES || room::left_beside(file, 0) < ROOM_BYTES_MIN || file.set_len(bytes - STEP_BYTES).is_err() {
@@ -151,7 +151,7 @@ mod tests {
         let seen = read.try_clone().unwrap();
         fs::remove_file(&path).unwrap();
         let_go(Arc::clone(&read));
-        // Others do not wait for it.
+        // A file that is being read does not delay the others.
         let other = tempfile::tempfile().unwrap();
         other.set_len(3 * STEP_BYTES).unwrap();
         let_go(Arc::new(other.try_clone().unwrap()));

@@ -1,7 +1,7 @@
-//! Room on the store's disk that writes need.
+//! Reserves free space on the store's disk for client writes.
 //!
-//! A member refuses writes when its disk is nearly full, and with half of the members that stops the whole cluster. So copies, caches and backups
-//! give up before.
+//! A member refuses writes when its disk is nearly full, and if half of the members do, the whole cluster stops. So copies,
+//! caches and backups fail before they use the reserve.
 
 use std::io;
 use std::path::Path;
@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rustix::fd::AsFd;
 use rustix::fs::{Stat, StatVfs, fstat, fstatvfs, stat, statvfs};
 
-/// The bytes to keep free, and the device where. 0 in a process that serves nobody.
+/// The bytes to keep free, and the device to keep them on. 0 in a process that is not a server.
 static KEPT_BYTES: AtomicU64 = AtomicU64::new(0);
 static DEVICE: AtomicU64 = AtomicU64::new(0);
-/// How much more is kept than writes need, as one part in so many. The disk is looked at only now and then.
+/// The reserve exceeds what writes need by one part in this many, because free space is only polled.
 const MARGIN_DIVISOR: u64 = 8;
 
-/// Notes how many bytes writes need on the disk of `dir`.
+/// Reserves this many bytes for writes on the disk of `dir`.
 pub fn keep(dir: &Path, bytes: u64) {
     if let Ok(Stat { st_dev, .. }) = stat(dir) {
         DEVICE.store(st_dev, Ordering::Relaxed);
@@ -24,22 +24,22 @@ pub fn keep(dir: &Path, bytes: u64) {
     }
 }
 
-/// The bytes that everything but writes has to leave on the store's disk.
+/// The bytes that only client writes may use on the store's disk.
 pub fn kept_bytes() -> u64 {
     KEPT_BYTES.load(Ordering::Relaxed)
 }
 
-/// The free bytes on the disk of `dir`, with those that are kept. All if the system does not say.
+/// The free bytes on the disk of `dir`, including the reserve. `u64::MAX` if the OS does not report them.
 pub fn free_bytes(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| left(&disk, None, 0))
 }
 
-/// The bytes that may be taken on the disk of `dir`. All if the system does not say.
+/// The free bytes on the disk of `dir`, excluding the reserve. `u64::MAX` if the OS does not report them.
 pub fn left_bytes(dir: &Path) -> u64 {
     statvfs(dir).map_or(u64::MAX, |disk| left(&disk, stat(dir).ok(), 0))
 }
 
-/// The same on the disk of an open file, of which at least `least_bytes` stay free.
+/// Like [`left_bytes`] for the disk of an open file, with a reserve of at least `least_bytes`.
 pub fn left_beside(file: impl AsFd, least_bytes: u64) -> u64 {
     fstatvfs(&file).map_or(u64::MAX, |disk| left(&disk, fstat(&file).ok(), least_bytes))
 }
@@ -56,12 +56,12 @@ fn left(disk: &StatVfs, file: Option<Stat>, least_bytes: u64) -> u64 {
     (disk.f_bavail * disk.f_frsize).saturating_sub(kept_bytes.max(least_bytes))
 }
 
-/// Refuses to take so many bytes if writes would lack them.
+/// Checks that this many bytes can be written without using the reserve.
 ///
 /// # Errors
 /// `StorageFull`.
 pub fn check(dir: &Path, bytes: u64) -> io::Result<()> {
-    // Elsewhere the system says itself that a disk is full.
+    // Other disks have no reserve: the OS reports when they are full.
     let file = if kept_bytes() > 0 { stat(dir).ok().filter(|file| is_stores(*file)) } else { None };
     match file.is_some() && statvfs(dir).is_ok_and(|disk| left(&disk, file, 0) < bytes) {
         true => Err(io::Error::new(io::ErrorKind::StorageFull, "the rest of the disk is kept free for writes")),

@@ -1,4 +1,4 @@
-//! Text as editors save it. Every text file that the program reads goes through here.
+//! Decodes text files as editors save them. Every text file that Kuorum reads goes through here.
 //!
 //! A byte order mark (BOM) is dropped, UTF-16 becomes UTF-8, and every line ends with LF. Line numbers stay as they were.
 
@@ -7,10 +7,10 @@ use std::path::Path;
 
 const BOM: &[u8] = b"\xef\xbb\xbf";
 
-/// Reads a text file that a command is given, which may be a pipe. A member reads its files by [`super::named`].
+/// Reads a text file, or a pipe, for a CLI command. The server reads its files through [`super::named`].
 ///
 /// # Errors
-/// When it can't be read, and those of [`decode`].
+/// When it can't be read, and the errors of [`decode`].
 pub fn read(path: &Path) -> io::Result<String> {
     decode(&std::fs::read(path)?)
 }
@@ -24,10 +24,10 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
         .map_err(|error| not_text(&error.as_bytes()[..error.utf8_error().valid_up_to()]))
 }
 
-/// Does what [`decode`] does, but keeps bytes that are not UTF-8. PEM files may have comments in any encoding.
+/// Like [`decode`], but keeps bytes that are not UTF-8. PEM files may have comments in any encoding.
 ///
 /// # Errors
-/// When the file begins as UTF-16 and does not go on so.
+/// When the file begins as UTF-16 and continues as something else.
 pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let converted;
     let mut rest = match utf16_of(bytes) {
@@ -39,7 +39,7 @@ pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     };
     let mut text = Vec::with_capacity(rest.len());
     while !rest.is_empty() {
-        // Files that were joined have a BOM at the start of a later line.
+        // Concatenated files have a BOM at the start of a later line.
         while let Some(behind) = rest.strip_prefix(BOM) {
             rest = behind;
         }
@@ -54,7 +54,7 @@ pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// How two bytes make a code unit, if the file is UTF-16. Without a BOM, it is if it begins with two ASCII characters.
+/// The code unit decoder if the file is UTF-16: it has a BOM, or begins with two ASCII characters in UTF-16.
 fn utf16_of(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match bytes {
         [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => Some(u16::from_le_bytes),
@@ -64,7 +64,7 @@ fn utf16_of(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
 }
 
 fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    // Appended PEM or DER would decode to other characters without an error. Dashes and the OID of a common name give it away.
+    // Appended PEM or DER would decode to other characters without an error. Dashes or the OID of a common name reveal it.
     if bytes.windows(5).any(|five| five == b"-----" || five == b"\x06\x03\x55\x04\x03") {
         return Err(io::Error::new(
             ErrorKind::InvalidData,

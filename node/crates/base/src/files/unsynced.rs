@@ -1,25 +1,25 @@
-//! Has the disk write a long file while it grows.
+//! Syncs a large file in small steps while it is written.
 //!
-//! The system would keep hundreds of megabytes in memory and write them at once. Syncs of all other files wait for that.
+//! Otherwise the OS caches hundreds of megabytes and writes them back at once, which stalls fsyncs of all other files.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 
-/// The disk takes a millisecond or so for so much.
+/// The most bytes between two syncs. A disk writes them in about a millisecond.
 const BYTES_MAX: usize = 256 << 10;
 
-/// The number of bytes of a file that may be in memory alone.
+/// Counts the bytes written to a file since its last sync.
 #[derive(Default)]
 pub struct Unsynced(usize);
 
 impl Unsynced {
-    /// Writes to the end of the file.
+    /// Appends to the file, and syncs it if due.
     pub fn write(&mut self, bytes: &[u8], mut file: &File) -> io::Result<()> {
         file.write_all(bytes)?;
         self.add(bytes.len(), file)
     }
 
-    /// Notes that bytes were written. Syncs the file if there are too many now.
+    /// Counts bytes that the caller has written, and syncs the file if due.
     pub fn add(&mut self, bytes: usize, file: &File) -> io::Result<()> {
         self.0 += bytes;
         if self.0 >= BYTES_MAX {

@@ -1,20 +1,20 @@
-//! Metrics of backups. They appear on members that take backups. Their names are Kuorum's own, because etcd takes none.
+//! Backup metrics. They appear on members that take backups. Their names are Kuorum's own, because etcd has no such feature.
 
 use ::metrics::{Counter, Gauge};
 
 use super::registrar::Registrar;
 
 pub struct Backups {
-    /// The newest whole backup, whoever took it.
+    /// The newest complete backup, taken by any member.
     pub last: Last,
-    /// The newest backup that was restored and compared.
+    /// The newest backup that passed verification.
     pub last_verified: Last,
     pub failures: Counter,
     pub gaps: Counter,
     pub target_lost: Gauge,
 }
 
-/// The facts of one backup.
+/// The gauges that describe one backup.
 pub struct Last {
     taken_seconds: Gauge,
     revision: Gauge,
@@ -26,21 +26,18 @@ impl Backups {
         let last = |state| {
             let gauge = |name, help| r.labelled_gauge(name, help, [("state", state)]);
             Last {
-                taken_seconds: gauge(
-                    "kuorum_backup_timestamp_seconds",
-                    "When the newest backup was taken, since 1970.",
-                ),
-                revision: gauge("kuorum_backup_revision", "The revision with which the newest backup ends."),
+                taken_seconds: gauge("kuorum_backup_timestamp_seconds", "Unix time of the newest backup, in seconds."),
+                revision: gauge("kuorum_backup_revision", "The last revision in the newest backup."),
                 bytes: gauge("kuorum_backup_bytes", "The size of the newest backup."),
             }
         };
         Backups {
             last: last("whole"),
             last_verified: last("verified"),
-            failures: r.counter("kuorum_backup_failures_total", "Attempts of this member to back up that failed."),
+            failures: r.counter("kuorum_backup_failures_total", "Failed backup attempts of this member."),
             gaps: r
                 .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
-            target_lost: r.gauge("kuorum_backup_target_lost", "1 while the target lacks backups that it should have."),
+            target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
         }
     }
 }

@@ -1,11 +1,10 @@
-//! The handles of the metrics. Each part of the node that moves some has one struct here.
+//! Metric handles, with one struct for each component that updates them.
 
 use ::metrics::{Counter, Gauge, Histogram};
 
 use super::registrar::Registrar;
 
-/// Metrics of consensus, apply and the front door. The gauges marked "set by the scrape" get their value when
-/// somebody asks.
+/// Metrics of Raft, apply and the API layer. Gauges marked "set by the scrape" are updated only when metrics are requested.
 pub struct Server {
     /// Set by the scrape.
     pub has_leader: Gauge,
@@ -26,9 +25,9 @@ pub struct Server {
     pub read_indexes_failed: Counter,
     pub learner_promotions: Counter,
     pub quota_backend_bytes: Gauge,
-    /// Heartbeats of this leader that left late.
+    /// Heartbeats that this leader sent late.
     pub late_heartbeats: Counter,
-    /// 1 while the store is replaced by another member's, else 0.
+    /// 1 while a Raft snapshot is being applied, else 0.
     pub snapshot_applies: Gauge,
 }
 
@@ -36,32 +35,32 @@ impl Server {
     pub(super) fn register(r: &Registrar) -> Server {
         Server {
             has_leader: r.gauge("etcd_server_has_leader", "1 if this member knows a leader, else 0."),
-            is_leader: r.gauge("etcd_server_is_leader", "1 if this member leads, else 0."),
+            is_leader: r.gauge("etcd_server_is_leader", "1 if this member is the leader, else 0."),
             is_learner: r.gauge("etcd_server_is_learner", "1 if this member is a learner, else 0."),
-            auth_revision: r.gauge("etcd_debugging_auth_revision", "Counts the changes of users and roles."),
+            auth_revision: r.gauge("etcd_debugging_auth_revision", "The revision of the users and roles."),
             leader_changes_seen: r
                 .counter("etcd_server_leader_changes_seen_total", "How often this member saw the leader change."),
             proposals_committed: r
                 .gauge("etcd_server_proposals_committed_total", "The index of the last entry known to be committed."),
             proposals_applied: r.gauge("etcd_server_proposals_applied_total", "The index of the last entry applied."),
-            proposals_pending: r.gauge("etcd_server_proposals_pending", "Proposals waiting for their answer."),
+            proposals_pending: r.gauge("etcd_server_proposals_pending", "Proposals that wait for their result."),
             proposals_failed: r.counter("etcd_server_proposals_failed_total", "Proposals that were refused or lost."),
-            slow_applies: r.counter("etcd_server_slow_apply_total", "Applies that took longer than the warning limit."),
+            slow_applies: r.counter("etcd_server_slow_apply_total", "Applies slower than --warning-apply-duration."),
             slow_read_indexes: r.counter(
                 "etcd_server_slow_read_indexes_total",
-                "Read barriers that took longer than the request timeout.",
+                "Read index requests that took longer than the request timeout.",
             ),
-            read_indexes_failed: r.counter("etcd_server_read_indexes_failed_total", "Read barriers that failed."),
+            read_indexes_failed: r.counter("etcd_server_read_indexes_failed_total", "Failed read index requests."),
             learner_promotions: r
-                .counter("etcd_server_learner_promote_successes", "Learners that this member made voters."),
+                .counter("etcd_server_learner_promote_successes", "Learners that this member promoted to voters."),
             quota_backend_bytes: r.gauge("etcd_server_quota_backend_bytes", "The space quota in bytes."),
             late_heartbeats: r.counter(
                 "etcd_server_heartbeat_send_failures_total",
-                "Heartbeats that this leader sent late, since it or its machine was busy.",
+                "Heartbeats that this leader sent late because it or its machine was busy.",
             ),
             snapshot_applies: r.gauge(
                 "etcd_server_snapshot_apply_in_progress_total",
-                "1 while another member's store takes the place of this one's, else 0.",
+                "1 while this member applies a Raft snapshot, else 0.",
             ),
         }
     }
@@ -97,7 +96,7 @@ pub struct Mvcc {
 impl Mvcc {
     pub(super) fn register(r: &Registrar) -> Mvcc {
         Mvcc {
-            ranges: r.counter("etcd_mvcc_range_total", "Range reads done by this member."),
+            ranges: r.counter("etcd_mvcc_range_total", "Range reads served by this member."),
             puts: r.counter("etcd_mvcc_put_total", "Puts applied by this member."),
             deletes: r.counter("etcd_mvcc_delete_total", "Keys deleted by requests that this member applied."),
             txns: r.counter("etcd_mvcc_txn_total", "Txns applied by this member."),
@@ -110,17 +109,17 @@ impl Mvcc {
             compact_revision: r.gauge("etcd_debugging_mvcc_compact_revision", "The compacted revision, -1 if none."),
             db_bytes: r.gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes that the database occupies on disk."),
             db_in_use_bytes: r
-                .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database that hold live rows."),
-            compacted_keys: r.counter("etcd_debugging_mvcc_db_compaction_keys_total", "Rows removed by compactions."),
+                .gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database that hold live records."),
+            compacted_keys: r.counter("etcd_debugging_mvcc_db_compaction_keys_total", "Records removed by compaction."),
             compaction_last_seconds: r
                 .gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction in seconds."),
             compaction_pause_ms: r.histogram(
                 "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-                "Time of one batch of a compaction.",
+                "Duration of one batch of a compaction.",
             ),
             compaction_total_ms: r.histogram(
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                "Time of a whole compaction.",
+                "Duration of a whole compaction.",
             ),
             hash_seconds: r.histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the whole store."),
             hash_revision_seconds: r
@@ -143,8 +142,8 @@ impl Lease {
         Lease {
             granted: r.counter("etcd_debugging_lease_granted_total", "Leases granted."),
             revoked: r.counter("etcd_debugging_lease_revoked_total", "Leases revoked, by request or by expiry."),
-            renewed: r.counter("etcd_debugging_lease_renewed_total", "Keep-alives that renewed a lease here."),
-            expired: r.counter("etcd_debugging_server_lease_expired_total", "Leases that this member let expire."),
+            renewed: r.counter("etcd_debugging_lease_renewed_total", "Lease renewals on this member."),
+            expired: r.counter("etcd_debugging_server_lease_expired_total", "Leases that this member expired."),
             ttl_seconds: r.histogram("etcd_debugging_lease_ttl_total", "TTL of the leases granted, in seconds."),
         }
     }
@@ -154,7 +153,7 @@ impl Lease {
 pub struct Watch {
     pub streams: Gauge,
     pub watchers: Gauge,
-    /// Watchers that are catching up.
+    /// Unsynced watchers, which are catching up from the store.
     pub slow_watchers: Gauge,
     /// Events sent to watchers.
     pub events: Counter,
@@ -164,14 +163,14 @@ impl Watch {
     pub(super) fn register(r: &Registrar) -> Watch {
         Watch {
             streams: r.gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
-            watchers: r.gauge("etcd_debugging_mvcc_watcher_total", "Watchers."),
+            watchers: r.gauge("etcd_debugging_mvcc_watcher_total", "Open watchers."),
             slow_watchers: r.gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that are catching up."),
             events: r.counter("etcd_debugging_mvcc_events_total", "Events sent to watchers."),
         }
     }
 }
 
-/// Metrics of the log, the store and maintenance.
+/// Metrics of the WAL, the store and maintenance.
 pub struct Disk {
     pub wal_fsync_seconds: Histogram,
     pub wal_write_seconds: Histogram,
@@ -185,12 +184,10 @@ pub struct Disk {
 impl Disk {
     pub(super) fn register(r: &Registrar) -> Disk {
         Disk {
-            wal_fsync_seconds: r.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to make the log durable."),
-            wal_write_seconds: r.histogram(
-                "etcd_disk_wal_write_duration_seconds",
-                "Time to write to the log, without making it durable.",
-            ),
-            wal_written_bytes: r.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log."),
+            wal_fsync_seconds: r.histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsyncs."),
+            wal_write_seconds: r
+                .histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, without the fsync."),
+            wal_written_bytes: r.gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the WAL."),
             backend_commit_seconds: r
                 .histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the store."),
             defrag_seconds: r.histogram("etcd_disk_backend_defrag_duration_seconds", "Time of a defragmentation."),
@@ -201,7 +198,7 @@ impl Disk {
     }
 }
 
-/// Metrics of the front door.
+/// Metrics of the API layer.
 pub struct Client {
     pub received_bytes: Counter,
     pub sent_bytes: Counter,
@@ -221,7 +218,7 @@ impl Client {
     }
 }
 
-/// Answers and events that wait for clients to read them. Set by the scrape.
+/// Responses and watch events that are buffered until clients read them. Set by the scrape.
 pub struct ClientBuffer {
     pub bytes: Gauge,
     pub bytes_max: Gauge,
@@ -232,17 +229,17 @@ impl ClientBuffer {
         ClientBuffer {
             bytes: r.gauge(
                 "kuorum_client_buffer_bytes",
-                "Bytes of large answers and of watch events that wait for clients to read them.",
+                "Bytes of large responses and watch events that are buffered for clients.",
             ),
             bytes_max: r.gauge(
                 "kuorum_client_buffer_limit_bytes",
-                "The most that may wait for clients, see --max-client-buffer-bytes.",
+                "The limit of the bytes buffered for clients; see --max-client-buffer-bytes.",
             ),
         }
     }
 }
 
-/// Metrics of the health pages. The series of each check are in [`super::Metrics::count_check`].
+/// Metrics of the health endpoints. The series of each check are in [`super::Metrics::count_check`].
 pub struct Health {
     pub successes: Counter,
     pub failures: Counter,
@@ -250,10 +247,10 @@ pub struct Health {
 
 impl Health {
     pub(super) fn register(r: &Registrar) -> Health {
-        r.describe_counter("etcd_server_healthchecks_total", "Health checks by page, check and outcome.");
+        r.describe_counter("etcd_server_healthchecks_total", "Health checks by endpoint, check and outcome.");
         Health {
-            successes: r.counter("etcd_server_health_success", "Answers of /health that said healthy."),
-            failures: r.counter("etcd_server_health_failures", "Answers of /health that said unhealthy."),
+            successes: r.counter("etcd_server_health_success", "Healthy responses of /health."),
+            failures: r.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
         }
     }
 }

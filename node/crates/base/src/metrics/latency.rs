@@ -1,7 +1,7 @@
-//! Histograms of times on the way of every request.
+//! Latency histograms for the hot path of every request.
 //!
-//! The recorder's histograms keep each sample until somebody folds them, which costs memory and another look at the
-//! clock. Here a sample is two atomic additions. A series appears with its first sample, as in etcd.
+//! The recorder's histograms keep each sample until it is folded, which costs memory and another clock read. Here a sample
+//! is two atomic additions. A series appears with its first sample, as in etcd.
 
 use std::fmt::Write as _;
 use std::sync::OnceLock;
@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use super::registrar::doubled;
 
-/// The most buckets of a histogram, without the one for longer times.
+/// The most buckets of a histogram, not counting `+Inf`.
 const BUCKETS_MAX: usize = 20;
 /// The most series of a histogram. There are some 30 operations, and each succeeds or fails.
 const SERIES_MAX: usize = 64;
 
-/// The times that requests take in this member.
+/// The request latencies of this member.
 pub struct Latencies {
     /// Ranges that are read from the store.
     pub ranges: Histogram,
-    /// Requests of clients, with their wait for other members.
+    /// Client requests, including the wait for other members.
     pub requests: Histogram,
-    /// Committed requests that this member carries out.
+    /// The apply of committed requests.
     pub applies: Histogram,
 }
 
-/// The times of operations. The first bucket's bound is `first_us`, and each next one doubles it.
+/// A latency histogram by operation and outcome. The first bucket's bound is `first_us`, and each next bound is doubled.
 pub struct Histogram {
     name: &'static str,
     help: &'static str,
@@ -33,7 +33,7 @@ pub struct Histogram {
     labels: fn(&str, bool) -> String,
     first_us: u32,
     buckets: usize,
-    /// Each place belongs to the first operation and outcome that came to it.
+    /// Each slot is claimed by the first pair of operation and outcome that reaches it.
     series: [OnceLock<Series>; SERIES_MAX],
 }
 
@@ -60,14 +60,14 @@ impl Default for Latencies {
             ),
             requests: histogram(
                 "etcd_server_request_duration_seconds",
-                "Time from a request to its answer.",
+                "Time from a request to its response.",
                 |kind, success| format!("success=\"{success}\",type=\"{kind}\""),
                 1_000,
                 14,
             ),
             applies: histogram(
                 "etcd_server_apply_duration_seconds",
-                "Time to carry out a committed request.",
+                "Time to apply a committed request.",
                 |op, success| format!("op=\"{op}\",success=\"{success}\",version=\"v3\""),
                 100,
                 20,
@@ -84,7 +84,7 @@ impl Latencies {
 }
 
 impl Histogram {
-    /// Counts one operation. Its name is the one that etcd's metrics have for it.
+    /// Records one operation. `operation` is its name in etcd's metrics.
     pub fn record(&self, operation: &'static str, succeeded: bool, took: Duration) {
         let new = || Series {
             operation,
@@ -100,7 +100,7 @@ impl Histogram {
         series.sum_ns.fetch_add(took_ns, Ordering::Relaxed);
     }
 
-    /// The first bucket whose bound is not below the time.
+    /// The first bucket whose bound is not below the latency.
     fn bucket(&self, took_ns: u64) -> usize {
         let firsts = took_ns.saturating_sub(1) / (u64::from(self.first_us) * 1_000);
         let doublings = u64::BITS - firsts.leading_zeros();

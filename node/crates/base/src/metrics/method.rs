@@ -40,10 +40,10 @@ struct Counts {
 
 impl MethodCounts {
     pub(super) fn register(r: &Registrar, extensive: bool) -> MethodCounts {
-        r.describe_counter("grpc_server_started_total", "Calls started.");
+        r.describe_counter("grpc_server_started_total", "RPCs started.");
         r.describe_counter("grpc_server_msg_received_total", "Messages received from clients.");
         r.describe_counter("grpc_server_msg_sent_total", "Messages sent to clients.");
-        r.describe_counter("grpc_server_handled_total", "Calls ended, by code.");
+        r.describe_counter("grpc_server_handled_total", "RPCs completed, by status code.");
         MethodCounts(Method::ALL.iter().map(|method| Counts::register(r, *method, extensive)).collect())
     }
 
@@ -64,7 +64,7 @@ impl MethodCounts {
         self.0[0].seconds.is_some()
     }
 
-    /// Counts an ended call. `code` is the number of its gRPC code.
+    /// Counts a completed call. `code` is the number of its gRPC status code.
     pub fn count_handled(&self, method: Method, code: usize, seconds: Option<f64>) {
         let counts = &self.0[method.number()];
         counts.handled[code].increment(1);
@@ -92,7 +92,7 @@ impl Counts {
                 r.labelled_counter("grpc_server_handled_total", [kind, service, name, ("grpc_code", code)])
             }),
             seconds: extensive.then(|| {
-                r.labelled_histogram("grpc_server_handling_seconds", "Time from a call's start to its end.", labels)
+                r.labelled_histogram("grpc_server_handling_seconds", "RPC latency, with --metrics=extensive.", labels)
             }),
         }
     }

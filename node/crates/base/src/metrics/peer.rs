@@ -1,4 +1,4 @@
-//! Metrics of each other member. The series appear with the member, as in etcd.
+//! Metrics of each peer. The series appear when the peer does, as in etcd.
 
 use ::metrics::{Counter, Gauge, Histogram};
 
@@ -9,17 +9,17 @@ const SENT: &str = "etcd_network_peer_sent_bytes_total";
 const SENT_FAILURES: &str = "etcd_network_peer_sent_failures_total";
 const RECEIVED: &str = "etcd_network_peer_received_bytes_total";
 const RECEIVED_FAILURES: &str = "etcd_network_peer_received_failures_total";
-pub(super) const KNOWN: (&str, &str) = ("etcd_network_known_peers", "1 for each member, also this one.");
+pub(super) const KNOWN: (&str, &str) = ("etcd_network_known_peers", "1 for each member, including this one.");
 const DISCONNECTED: &str = "etcd_network_disconnected_peers_total";
 
-/// Metrics of the connections to one member.
+/// Metrics of the connections to one peer.
 #[derive(Clone)]
 pub struct Peer {
     pub sent_bytes: Counter,
     pub sent_failures: Counter,
     pub received_bytes: Counter,
     pub received_failures: Counter,
-    /// The time from a heartbeat to its answer.
+    /// The time from a heartbeat to its response.
     pub round_trip_seconds: Histogram,
     pub active: Gauge,
     pub disconnected: Counter,
@@ -28,14 +28,14 @@ pub struct Peer {
 
 impl Peer {
     pub(super) fn describe(r: &Registrar) {
-        r.describe_counter(SENT, "Bytes sent to the member.");
-        r.describe_counter(SENT_FAILURES, "Messages to the member that were lost before they were sent.");
-        r.describe_counter(RECEIVED, "Bytes received from the member.");
-        r.describe_counter(RECEIVED_FAILURES, "Connections from the member that broke off.");
-        r.describe_counter(DISCONNECTED, "How often the connection to the member was lost.");
+        r.describe_counter(SENT, "Bytes sent to the peer.");
+        r.describe_counter(SENT_FAILURES, "Messages to the peer that were dropped before they were sent.");
+        r.describe_counter(RECEIVED, "Bytes received from the peer.");
+        r.describe_counter(RECEIVED_FAILURES, "Connections from the peer that ended with an error.");
+        r.describe_counter(DISCONNECTED, "How often the connection to the peer was lost.");
     }
 
-    /// Registers the series of one member. `local` and `remote` are ids in hexadecimal.
+    /// Registers the series of one peer. `local` and `remote` are member ids in hexadecimal.
     pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> Peer {
         let (to, both) = ([("To", remote)], [("Local", local), ("Remote", remote)]);
         Peer {
@@ -45,24 +45,24 @@ impl Peer {
             received_failures: r.labelled_counter(RECEIVED_FAILURES, [("From", remote)]),
             round_trip_seconds: r.labelled_histogram(
                 "etcd_network_peer_round_trip_time_seconds",
-                "Time from a heartbeat to the member's answer.",
+                "Time from a heartbeat to the peer's response.",
                 to,
             ),
-            active: r.labelled_gauge("etcd_network_active_peers", "1 while there is a connection, else 0.", both),
+            active: r.labelled_gauge("etcd_network_active_peers", "1 while the peer is connected, else 0.", both),
             disconnected: r.labelled_counter(DISCONNECTED, both),
             known: r.labelled_gauge(KNOWN.0, KNOWN.1, both),
         }
     }
 }
 
-/// The way that a whole store takes.
+/// The direction of a Raft snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Way {
     ToMember,
     FromMember,
 }
 
-/// Metrics of whole stores on their way to a member, or from one. The series appear with the first of them.
+/// Metrics of Raft snapshot transfers to or from one peer. The series appear with the first transfer.
 pub struct Transfers {
     successes: Counter,
     failures: Counter,
@@ -71,7 +71,7 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// Registers the series of one member, named by its id in hexadecimal.
+    /// Registers the series of one peer. `remote` is its id in hexadecimal.
     pub(super) fn register(r: &Registrar, way: Way, remote: &str) -> Transfers {
         let [successes, failures, under_way, seconds] = match way {
             Way::ToMember => [
@@ -88,17 +88,17 @@ impl Transfers {
             ],
         };
         let member = [(if way == Way::ToMember { "To" } else { "From" }, remote)];
-        r.describe_counter(successes, "Stores that arrived whole.");
-        r.describe_counter(failures, "Stores that did not arrive.");
+        r.describe_counter(successes, "Raft snapshot transfers that completed.");
+        r.describe_counter(failures, "Raft snapshot transfers that failed.");
         Transfers {
             successes: r.labelled_counter(successes, member),
             failures: r.labelled_counter(failures, member),
-            under_way: r.labelled_gauge(under_way, "Stores that are on their way.", member),
-            seconds: r.labelled_histogram(seconds, "Time that a store took until it was whole there.", member),
+            under_way: r.labelled_gauge(under_way, "Raft snapshot transfers in progress.", member),
+            seconds: r.labelled_histogram(seconds, "Duration of completed Raft snapshot transfers.", member),
         }
     }
 
-    /// Carries out a transfer and counts it.
+    /// Runs a transfer and records its outcome and duration.
     pub fn count<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         let begun = Stopwatch::start();
         self.under_way.increment(1.0);

@@ -1,4 +1,4 @@
-//! Metrics of each plugin, and the series that plugins make themselves. They appear with the plugin. Their names are
+//! Metrics of each plugin, and the custom series that plugins define. They appear with the plugin. Their names are
 //! Kuorum's own, because etcd has no plugins.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,17 +21,17 @@ const DEFRAGMENTS: &str = "plugin_defragments_total";
 pub(super) const QUOTA_DECISIONS: &str = "plugin_quota_decisions_total";
 const SERIES_REFUSED: &str = "plugin_user_series_refused_total";
 
-/// How many plugin names get series of their own. The bound holds while the process runs, because a series can't be
+/// The most plugin names that get their own series. The bound covers the life of the process, because a series can't be
 /// removed.
 const NAMES_MAX: usize = 256;
-/// The name that all other plugins share. No plugin can have it.
+/// The label that all further plugins share. It is not a valid plugin name.
 const OTHERS: &str = "(others)";
-/// How many metric names plugins may make, over all plugins and while the process runs.
+/// The most custom metric names, over all plugins and the life of the process.
 const USER_NAMES_MAX: usize = 1024;
-/// How many series plugins may make under these names.
+/// The most custom series under these names.
 const USER_SERIES_MAX: usize = 8192;
 
-/// Metrics of all plugins together.
+/// Metrics that cover all plugins.
 pub struct Policies {
     /// The policy epoch of this member. Set by the scrape.
     pub epoch: Gauge,
@@ -39,7 +39,7 @@ pub struct Policies {
     pub stale_reads: Counter,
     pub judged_in_vain: Counter,
     pub over_limits: Counter,
-    /// The alarm of the plugin of quota: 0 for none, 1 for a warning, 2 for NOSPACE. Set by the scrape.
+    /// The alarm of the quota plugin: 0 for none, 1 for a warning, 2 for NOSPACE. Set by the scrape.
     pub quota_alarm: Gauge,
 }
 
@@ -48,32 +48,32 @@ impl Policies {
         const JUDGED_AGAIN: &str = "plugin_judged_again_total";
         r.describe_counter(
             JUDGED_AGAIN,
-            "Writes judged again, since what they were judged by had changed when applied.",
+            "Admission checks repeated because the policy epoch or the read set changed before apply.",
         );
         let judged_again = |cause| r.labelled_counter(JUDGED_AGAIN, [("cause", cause)]);
         Policies {
-            epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is in force on this member."),
+            epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is active on this member."),
             stale_epochs: judged_again("policy-epoch"),
             stale_reads: judged_again("read-set"),
             judged_in_vain: r.counter(
                 "plugin_judged_in_vain_total",
-                "Writes refused, since what they were judged by had changed each time when applied.",
+                "Writes refused because every admission check was stale by the time of apply.",
             ),
             over_limits: r.counter(
                 "plugin_over_limit_total",
-                "Writes of this member's clients refused, since they would go beyond a limit on a prefix.",
+                "Writes of this member's clients that were refused for exceeding a prefix limit.",
             ),
             quota_alarm: r.gauge(
                 "plugin_quota_alarm",
-                "The alarm of the plugin of quota: 0 for none, 1 for a warning, 2 for NOSPACE.",
+                "The alarm of the quota plugin: 0 for none, 1 for a warning, 2 for NOSPACE.",
             ),
         }
     }
 }
 
-/// Metrics of compaction planning. All plugins of one name share the series.
+/// Metrics of compaction planning. All revisions of a plugin share the series.
 pub struct Plans {
-    /// Results of plans that were followed.
+    /// Results of plans in enforce mode.
     pub enforced: Outcomes,
     /// Results of plans in shadow mode.
     pub shadow: Outcomes,
@@ -81,13 +81,13 @@ pub struct Plans {
     pub not_defragmented: Counter,
 }
 
-/// Plans by their result.
+/// Counts of compaction plans by their result.
 pub struct Outcomes {
     pub compacted: Counter,
-    /// A guard rail cut the plan short or stopped it.
+    /// A safety limit shortened or stopped the plan.
     pub clamped: Counter,
     pub nothing: Counter,
-    /// The plugin gave no plan, so the native schedule applied.
+    /// The plugin returned no plan, so the native schedule applied.
     pub failed: Counter,
 }
 
@@ -112,7 +112,7 @@ impl Plans {
     }
 }
 
-/// Metrics of the plugin host.
+/// Metrics of the calls to one plugin.
 #[derive(Clone)]
 pub struct Plugin {
     pub admissions: Counter,
@@ -126,9 +126,9 @@ pub struct Plugin {
     pub shadow: Verdicts,
     /// Verdicts in shadow mode that differ from the real result of the request.
     pub shadow_differs: Counter,
-    /// Requests that the plugin should have judged but could not. They passed.
+    /// Requests that the plugin failed to check and that were admitted.
     pub passed_unjudged: Counter,
-    /// Requests that the plugin should have judged but could not. They were refused.
+    /// Requests that the plugin failed to check and that were refused.
     pub refused_unjudged: Counter,
     /// Requests that skipped the plugin in shadow mode, because the member was busy.
     pub shadow_spared: Counter,
@@ -136,20 +136,20 @@ pub struct Plugin {
     pub out_of_fuel: Counter,
     pub out_of_time: Counter,
     pub failures: Counter,
-    /// Set when somebody reads it, because several revisions of the plugin share it.
+    /// Set when the status is read, because several revisions of the plugin share it.
     pub quarantined: Gauge,
     pub lines_dropped: Counter,
     pub series_refused: Counter,
 }
 
-/// Questions of one kind, and the time that the answers took.
+/// The number and the latency of one kind of plugin call.
 #[derive(Clone)]
 pub struct Calls {
     pub count: Counter,
     pub seconds: Histogram,
 }
 
-/// Verdicts by their kind.
+/// Counts of verdicts by their kind.
 #[derive(Clone)]
 pub struct Verdicts {
     pub allow: Counter,
@@ -159,24 +159,24 @@ pub struct Verdicts {
 
 impl Plugin {
     pub(super) fn describe(r: &Registrar) {
-        r.describe_counter(CALLS, "How often the plugin was asked.");
-        r.describe_counter(VERDICTS, "What the plugin said of requests.");
-        r.describe_counter(SHADOW_DIFFERS, "Verdicts in shadow unlike what became of the request.");
-        r.describe_counter(UNJUDGED, "Requests that the plugin was to be asked about and did not judge.");
-        r.describe_counter(TRAPS, "Calls that the plugin did not survive, those that ran out of a budget among them.");
-        r.describe_counter(TIMEOUTS, "Calls that ran out of fuel or of time.");
-        r.describe_counter(FAILURES, "Calls that the plugin answered with a failure.");
-        r.describe_counter(PLANS, "What the plugin planned to compact, by what became of it.");
-        r.describe_counter(DEFRAGMENTS, "Members that the plugin had defragmented.");
-        r.describe_counter(QUOTA_DECISIONS, "What the plugin decided about the quota, by its alarm.");
-        r.describe_counter(LINES_DROPPED, "Log lines of the plugin beyond what it may write in a second.");
-        r.describe_counter(SERIES_REFUSED, "Calls for a metric that the plugin may not have.");
+        r.describe_counter(CALLS, "Calls to the plugin.");
+        r.describe_counter(VERDICTS, "The plugin's verdicts on requests.");
+        r.describe_counter(SHADOW_DIFFERS, "Verdicts in shadow mode that differ from the request's real outcome.");
+        r.describe_counter(UNJUDGED, "Requests that the plugin should have checked but did not.");
+        r.describe_counter(TRAPS, "Calls that trapped, including those that ran out of fuel or time.");
+        r.describe_counter(TIMEOUTS, "Calls that ran out of fuel or time.");
+        r.describe_counter(FAILURES, "Calls in which the plugin returned an error.");
+        r.describe_counter(PLANS, "The plugin's compaction plans, by outcome.");
+        r.describe_counter(DEFRAGMENTS, "Defragmentations of members that the plugin requested.");
+        r.describe_counter(QUOTA_DECISIONS, "The plugin's quota decisions, by the alarm that it chose.");
+        r.describe_counter(LINES_DROPPED, "Log lines of the plugin that the rate limit dropped.");
+        r.describe_counter(SERIES_REFUSED, "Refused updates of the plugin's custom metrics.");
     }
 
     pub(super) fn register(r: &Registrar, plugin: &str) -> Plugin {
         let with = |name, label, value| r.labelled_counter(name, [("plugin", plugin), (label, value)]);
         let seconds = |kind| {
-            let help = "Time that the plugin took to answer.";
+            let help = "Latency of calls to the plugin.";
             r.labelled_histogram("plugin_call_duration_seconds", help, [("plugin", plugin), ("kind", kind)])
         };
         let calls = |kind| Calls { count: with(CALLS, "kind", kind), seconds: seconds(kind) };
@@ -186,7 +186,7 @@ impl Plugin {
         };
         let of = [("plugin", plugin)];
         let quarantined =
-            r.labelled_gauge("plugin_quarantined", "1 while the plugin is not asked for its failures.", of);
+            r.labelled_gauge("plugin_quarantined", "1 while the plugin is quarantined for its failures, else 0.", of);
         Plugin {
             admissions: with(CALLS, "kind", "admission"),
             admission_seconds: seconds("admission"),
@@ -219,7 +219,7 @@ pub enum UserKind {
     Histogram,
 }
 
-/// A series that a plugin makes itself.
+/// A custom series that a plugin defines.
 pub enum UserSeries {
     Counter(Counter),
     Gauge(Gauge),
@@ -236,8 +236,8 @@ impl UserSeries {
     }
 }
 
-/// The names of plugins that have series of their own.
-// A lock, because several threads prepare plugins. It is held only for a look at the table.
+/// The names of the plugins that have their own series.
+// A lock, because several threads prepare plugins. It is held only for a lookup.
 #[derive(Default)]
 pub(super) struct Names(Mutex<BTreeSet<String>>);
 
@@ -256,8 +256,8 @@ impl Names {
     }
 }
 
-/// The metric names that plugins have made. One name can have only one kind.
-// A lock, because any thread may call a plugin that makes a new series. It is held only for a look at the table.
+/// The custom metric names that plugins have defined. One name can have only one type.
+// A lock, because any thread may call a plugin that defines a new series. It is held only for a lookup.
 #[derive(Default)]
 pub(super) struct UserNames(Mutex<User>);
 
@@ -269,7 +269,7 @@ struct User {
 }
 
 impl UserNames {
-    /// Makes a series. `None` if the name has another kind already, or if there are too many names or series.
+    /// Registers a series. `None` if the name has another type already, or if there are too many names or series.
     pub(super) fn series(
         &self,
         r: &Registrar,

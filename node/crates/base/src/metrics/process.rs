@@ -1,7 +1,7 @@
-//! The figures that Prometheus' Go client shows for every process. A scrape reads them from /proc.
+//! The process metrics that Prometheus' Go client exports. Each scrape reads them from /proc.
 //!
-//! They are written as text beside the recorder's output. CPU seconds are a counter with fractions, and the recorder
-//! has none. Values that the system does not offer are left out, never shown as zero.
+//! They are appended as text to the recorder's output, because CPU seconds are a fractional counter, which the recorder
+//! lacks. Values that the OS does not report are omitted, never exported as zero.
 
 pub(super) mod threads;
 
@@ -23,8 +23,7 @@ pub(super) fn append(text: &mut String) {
 }
 
 fn append_stat(text: &mut String, stat: &str) {
-    // The second field is the program's name in brackets, which may hold anything. Blanks split the rest, and it
-    // starts with field 3.
+    // Field 2 is the command name in parentheses, which may contain anything. The rest starts with field 3.
     let Some((_, rest)) = stat.rsplit_once(')') else { return };
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
     let field = |number: usize| fields.get(number - 3).and_then(|field| field.parse::<f64>().ok());
@@ -35,7 +34,7 @@ fn append_stat(text: &mut String, stat: &str) {
     if let Some(bytes) = field(23) {
         line(text, "process_virtual_memory_bytes", "gauge", "Virtual memory in bytes.", bytes);
     }
-    // In KiB, where the field above has pages of whatever size.
+    // The status file reports KiB, whereas the stat file counts pages of unknown size.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let resident = resident.and_then(|text| text.trim_end_matches("kB").trim().parse::<f64>().ok());
@@ -59,15 +58,15 @@ fn append_descriptors(text: &mut String) {
         line(text, "os_fd_used", "gauge", "Open file descriptors.", open);
     }
     if let Some(limit) = limit("Max address space") {
-        #[expect(clippy::cast_precision_loss, reason = "a float is what the page shows; no limit is 2^64 there")]
+        #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; unlimited is exported as 2^64")]
         let limit = limit as f64;
-        line(text, "process_virtual_memory_max_bytes", "gauge", "Most virtual memory the process may have.", limit);
+        line(text, "process_virtual_memory_max_bytes", "gauge", "The limit of virtual memory in bytes.", limit);
     }
     if let Some(limit) = limit("Max open files") {
         #[expect(clippy::cast_precision_loss, reason = "a limit of open files is far below 2^53")]
         let limit = limit as f64;
-        line(text, "process_max_fds", "gauge", "Most file descriptors the process may open.", limit);
-        line(text, "os_fd_limit", "gauge", "Most file descriptors the process may open.", limit);
+        line(text, "process_max_fds", "gauge", "The limit of open file descriptors.", limit);
+        line(text, "os_fd_limit", "gauge", "The limit of open file descriptors.", limit);
     }
 }
 
@@ -82,7 +81,7 @@ fn append_network(text: &mut String, devices: &str) {
     line(text, "process_network_transmit_bytes_total", "counter", "Bytes the host's interfaces sent.", sent);
 }
 
-/// A limit of the process by the name that the system has for it. `None` if the system does not say.
+/// A resource limit by its name in /proc/self/limits. `None` if it is not listed.
 fn limit(name: &str) -> Option<u64> {
     let limits = fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix(name))?;

@@ -1,4 +1,4 @@
-//! Registers metrics with the recorder, with name, help and buckets. Only this file knows the exporter.
+//! Registers metrics with the recorder, with name, help and buckets. Only this file configures the exporter.
 
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
@@ -48,12 +48,12 @@ const DOUBLING: &[Buckets] = &[
 const HANDLING_SECONDS: (&str, [f64; 11]) =
     ("grpc_server_handling_seconds", [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]);
 
-/// The buckets for calls of plugins. They go from one microsecond, which a warm plugin takes, to half a second.
+/// The buckets for plugin calls. They range from one microsecond, the order of a warm call, to half a second.
 const PLUGIN_SECONDS: Buckets = Buckets { first: 0.000_001, count: 20, names: &["plugin_call_duration_seconds"] };
-/// The buckets for histograms that plugins make, in microseconds.
+/// The buckets for custom histograms of plugins, in microseconds.
 const PLUGIN_USER: (&str, f64, i32) = ("plugin_user_", 1.0, 24);
 
-/// Makes the recorder with the buckets of every histogram.
+/// Builds the recorder with the buckets of every histogram.
 pub(super) fn recorder() -> PrometheusRecorder {
     let set = |builder: PrometheusBuilder, name: &str, bounds: &[f64]| {
         builder.set_buckets_for_metric(Matcher::Full(name.to_owned()), bounds).expect("the bounds are not empty")
@@ -148,7 +148,7 @@ impl Registrar {
         self.recorder.register_histogram(&user_key(name, labels), &METADATA)
     }
 
-    /// Registers a gauge that is always 1 and says something by its label.
+    /// Registers an info gauge: its value is always 1, and its label carries the information.
     pub(super) fn fact(&self, name: &'static str, help: &'static str, [label, value]: [&str; 2]) {
         self.labelled_gauge(name, help, [(label, value)]).set(1.0);
     }

@@ -1,4 +1,4 @@
-//! Percentiles of the last minute. Policies get them, and no metric shows them.
+//! Latency percentiles over the last minute. They are input for policies, and are not exported.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,7 +13,7 @@ const STEPS_LOG2: u32 = STEPS.ilog2();
 /// The number of buckets for all 32-bit numbers.
 const BUCKETS: usize = ((32 - STEPS_LOG2 + 1) * STEPS) as usize;
 
-/// Times in microseconds over the last minute. Recording one is a single atomic addition.
+/// A sliding window of latencies in microseconds. Recording one is a single atomic addition.
 pub struct Window {
     /// A ring of slices. The index of the current one is `filled` modulo the length.
     slices: [[AtomicU32; BUCKETS]; SLICES + 1],
@@ -43,7 +43,7 @@ impl Window {
         self.filled.store(next, Ordering::Relaxed);
     }
 
-    /// The 99th percentile in microseconds. 0 when no time was recorded.
+    /// The 99th percentile in microseconds. 0 when nothing was recorded.
     pub fn p99_us(&self) -> u32 {
         let count = |bucket: usize| {
             self.slices.iter().map(|slice| u64::from(slice[bucket].load(Ordering::Relaxed))).sum::<u64>()
@@ -61,7 +61,7 @@ impl Window {
     }
 }
 
-/// The index of the bucket for a time. The first buckets hold one number each, and then there are [`STEPS`] buckets
+/// The index of the bucket for a latency. The first buckets hold one number each, and then there are [`STEPS`] buckets
 /// for each power of two.
 fn bucket(micros: u32) -> usize {
     let place = match micros.checked_ilog2() {

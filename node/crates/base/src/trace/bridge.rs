@@ -1,7 +1,7 @@
-//! Lines of crates that speak the `log` facade, from `warn` up.
+//! Forwards lines of crates that use the `log` facade, at `warn` and above.
 //!
-//! Below `warn` they describe their own insides, which no reader of etcd's log looks for. rustls warns of what strangers do in
-//! handshakes. That is left out, since the listeners say it in their own words and within bounds.
+//! Lower levels describe those crates' internals, which operators don't need. rustls warns of every bad handshake of a remote
+//! host. Its lines are dropped, since the listeners log such failures themselves, with a rate limit.
 
 use log::{LevelFilter, Log, Metadata, Record};
 
@@ -9,7 +9,7 @@ use super::{Caller, Field, Level};
 
 struct Bridge;
 
-/// Installs the bridge. A logger that was there first stays, since tests may install their own.
+/// Installs the bridge. A logger that is already installed stays, since tests may install their own.
 pub(super) fn install(level: Level) {
     let filter = match level {
         Level::Debug | Level::Info | Level::Warn => LevelFilter::Warn,

@@ -1,4 +1,4 @@
-//! Makes foreign text safe for terminals. Logs, the audit log, labels of metrics and the output of commands all go through here.
+//! Makes untrusted text safe for terminals. Log lines, the audit log, metric labels and CLI output all go through here.
 //!
 //! Control characters can start escape sequences, bidi controls reorder a line, and invisible characters make two names look
 //! alike. Each becomes `\uXXXX`. That is JSON's own escape, so a line of JSON keeps its meaning.
@@ -6,12 +6,12 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Escapes every character that a terminal would act on or hide, line ends and tabs too.
+/// Escapes every character that a terminal would interpret or hide, including newlines and tabs.
 pub fn escaped(text: &str) -> Cow<'_, str> {
     escaped_but(text, &[])
 }
 
-/// Does the same as [`escaped`], for text whose line ends and tabs are its layout.
+/// Like [`escaped`], but keeps newlines and tabs.
 pub fn escaped_lines(text: &str) -> Cow<'_, str> {
     escaped_but(text, &['\n', '\t'])
 }
@@ -34,7 +34,7 @@ fn escaped_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
     Cow::Owned(safe)
 }
 
-/// C0, DEL and C1; the separators of lines and paragraphs; and Unicode's format characters that have no glyph.
+/// C0, DEL and C1; the line and paragraph separators; and Unicode's format characters that have no glyph.
 fn is_unprintable(letter: char) -> bool {
     letter.is_control()
         || matches!(

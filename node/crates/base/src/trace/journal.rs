@@ -1,4 +1,4 @@
-//! Lines for the journal of systemd. Each is one datagram of named fields.
+//! Output to systemd's journal. Each log line is one datagram of named fields.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -8,10 +8,10 @@ use super::Level;
 /// The socket at which the journal listens.
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
 
-/// Makes a socket for lines. Fails where there is no journal.
+/// Opens a socket for log lines. Fails if journald is not listening.
 pub(super) fn open() -> io::Result<UnixDatagram> {
     UnixDatagram::unbound()?.connect(SOCKET)?;
-    // This one is not connected, so that it also reaches a journal that was started again.
+    // This socket is not connected, so that it also reaches a restarted journald.
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     Ok(socket)
@@ -30,7 +30,7 @@ fn entry(level: Level, line: &[u8]) -> Vec<u8> {
         Level::Panic | Level::Fatal => 2,
     };
     let message = line.trim_ascii_end();
-    // A field with a length before it may hold any bytes. So no message can add fields.
+    // A length-prefixed field may hold any bytes, so a message cannot inject fields.
     let head = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=kuorum\nMESSAGE\n");
     [head.as_bytes(), &(message.len() as u64).to_le_bytes(), message, b"\n"].concat()
 }

@@ -1,4 +1,4 @@
-//! The text of a log line, as zap's encoders with etcd's settings write it. More characters are escaped here.
+//! Formats a log line as zap's encoders do with etcd's settings, except that more characters are escaped.
 //!
 //! The module is pure. Time and caller are arguments.
 
@@ -21,7 +21,7 @@ impl<'a> Field<'a> {
     }
 }
 
-/// A value that can stand in a field.
+/// The value of a log field.
 pub trait FieldValue {
     /// Appends the value as JSON.
     fn write_json(&self, out: &mut Vec<u8>);
@@ -106,7 +106,7 @@ impl FieldValue for Duration {
     }
 }
 
-/// Anything that can be printed, as a string: `error = Shown(&error)`.
+/// Logs any `Display` value as a string: `error = Shown(&error)`.
 pub struct Shown<T>(pub T);
 
 impl<T: fmt::Display> FieldValue for Shown<T> {
@@ -124,7 +124,7 @@ pub(super) struct Event<'a> {
     pub(super) fields: &'a [Field<'a>],
 }
 
-/// Appends the line and its end.
+/// Appends the line and a newline.
 pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &Event<'_>) {
     match format {
         LogFormat::Json => build_json(out, event),
@@ -189,8 +189,8 @@ fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
     out[start..].iter_mut().filter(|byte| **byte == b'_').for_each(|byte| *byte = b'-');
 }
 
-/// The last two segments of a path, as in zap's short caller. A deeper file of ours begins with its top module, so that
-/// `backup/` finds all lines about backups.
+/// The last two segments of a path, as in zap's short caller. A deeper file of Kuorum begins with its top module, so that
+/// a search for `backup/` finds all lines about backups.
 fn short_path(path: &str) -> &str {
     if let Some(ours) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) {
         return ours.split_once("src/").map(|(_, below)| below).filter(|below| below.contains('/')).unwrap_or(ours);

@@ -1,7 +1,7 @@
-//! The thread that writes the log, so that an output that hangs holds up nobody else.
+//! The thread that writes log lines, so that a hanging output blocks no other thread.
 //!
-//! Whoever logs waits until the line is written, so that it is there even if the process is killed next. If that takes long, the
-//! outputs count as hanging, and nobody waits any more until all lines are out.
+//! A thread that logs waits until its line is written, so that the line survives a kill right after. If that wait times out,
+//! the outputs count as hanging, and no thread waits again until the queue is empty.
 
 use std::collections::VecDeque;
 use std::io;
@@ -12,11 +12,11 @@ use parking_lot::{Condvar, Mutex};
 
 use super::Level;
 
-/// How long a thread waits for its line. Well below a heartbeat.
+/// How long a thread waits for its line to be written. Well below a heartbeat interval.
 const WAIT_MAX: Duration = Duration::from_millis(20);
-/// How long a process that ends waits for its last lines.
+/// How long an exiting process waits for its last lines.
 const LAST_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Bytes of lines that may wait. Past that the oldest are dropped.
+/// The most bytes in the queue. Beyond that the oldest lines are dropped.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
@@ -31,16 +31,16 @@ pub(super) struct Outlet {
 struct Queue {
     lines: VecDeque<(Level, Vec<u8>)>,
     bytes: usize,
-    /// Lines that were added so far, and those of them that were written or dropped.
+    /// The number of lines added so far, and of those that were written or dropped.
     added: u64,
     done: u64,
-    /// Lines that were dropped before the first one that waits.
+    /// The number of lines dropped just before the first queued one.
     dropped: u64,
     hangs: bool,
 }
 
 impl Outlet {
-    /// Starts the thread. `write` gets each line, behind the number of those that were dropped before it.
+    /// Starts the thread. `write` gets the number of lines dropped before each line, its level and its text.
     pub(super) fn start(mut write: impl FnMut(u64, Level, &[u8]) + Send + 'static) -> io::Result<Arc<Outlet>> {
         let outlet = Arc::new(Outlet::default());
         let own = Arc::clone(&outlet);
@@ -83,7 +83,7 @@ impl Outlet {
         queue.hangs |= queue.done < number;
     }
 
-    /// Waits for a while until the lines so far are written.
+    /// Waits until the queued lines are written, for `LAST_WAIT_MAX` at most.
     pub(super) fn flush(&self) {
         let mut queue = self.queue.lock();
         let number = queue.added;

@@ -1,7 +1,7 @@
-//! A log file that gives way to a new one when it is full.
+//! Log file rotation.
 //!
-//! The full file gets the time in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. Whoever logs only
-//! renames it. A thread of its own compresses and deletes old files, since that takes seconds.
+//! A full file gets a timestamp in its name, as in etcd: `etcd.log` becomes `etcd-2026-12-01T01-02-03.456.log`. The logging
+//! thread only renames it. Another thread compresses and deletes old files, since that takes seconds.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
@@ -14,7 +14,7 @@ use flate2::write::GzEncoder;
 
 use crate::clock::{rest, unix_ms};
 
-/// The form of the time in a name. Each 0 stands for a digit.
+/// The pattern of the timestamp in a file name. Each 0 stands for a digit.
 const STAMP: &str = "0000-00-00T00-00-00.000";
 const COMPRESSED: &str = "gz";
 
@@ -22,7 +22,7 @@ const COMPRESSED: &str = "gz";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
     pub bytes_max: u64,
-    /// How long old files are kept. `None` keeps them for ever.
+    /// How long old files are kept. `None` keeps them forever.
     pub age_ms_max: Option<u64>,
     /// How many old files are kept. `None` keeps all.
     pub files_max: Option<usize>,
@@ -34,9 +34,9 @@ pub(super) struct Rotated {
     file: File,
     bytes: u64,
     bytes_max: u64,
-    /// The time in the name of the last full file. The next one gets a later time, whatever the clock says.
+    /// The timestamp of the last rotated file. The next one is later, even if the clock goes back.
     rotated_ms: u64,
-    /// Wakes the thread that looks after old files.
+    /// Wakes the thread that cleans up old files.
     rotated: Sender<()>,
 }
 
@@ -65,7 +65,7 @@ impl Rotated {
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let line_bytes = line.len() as u64;
         if self.bytes > 0 && self.bytes + line_bytes > self.bytes_max {
-            // A file that is too long is better than a line that is lost. The next line tries again.
+            // An oversized file is better than a lost line. The next line retries.
             self.rotate().ok();
         }
         self.file.write_all(line)?;
@@ -83,18 +83,18 @@ impl Rotated {
         }
         let file = make_like(&self.file, &self.path)?;
         (self.file, self.bytes) = (file, 0);
-        // If the queue is full, the thread is about to look anyway.
+        // If the queue is full, a cleanup is already pending.
         self.rotated.try_send(()).ok();
         Ok(())
     }
 }
 
-/// Deletes the old files of a log that are too many or too old. Then compresses the others.
+/// Deletes the rotated files that exceed the count or the age limit. Then compresses the others.
 fn tidy(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
     let old = old_files(log)?;
     let oldest = stamp(rotation.age_ms_max.map_or(0, |age_ms| now_ms.saturating_sub(age_ms)));
     let mut kept = Vec::new();
-    // A compression that was cut short leaves two files of one time.
+    // An interrupted compression leaves two files with one timestamp.
     for (newer, files) in old.chunk_by(|one, other| one.0 == other.0).rev().enumerate() {
         let (time, first) = &files[0];
         if *time < oldest || rotation.files_max.is_some_and(|files_max| newer >= files_max) {
@@ -107,7 +107,7 @@ fn tidy(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
     kept.into_iter().try_for_each(compress)
 }
 
-/// The old files of a log with their times, the oldest first.
+/// The rotated files of a log with their timestamps, oldest first.
 fn old_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     let (before, behind) = around_stamp(log);
     let endings = [format!("{behind}.{COMPRESSED}"), behind];
@@ -131,7 +131,7 @@ fn old_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
 
 fn compress(path: &Path) -> io::Result<()> {
     let (mut plain, compressed) = (File::open(path)?, path.with_added_extension(COMPRESSED));
-    // Usually there is none. What is there may be a link to a file of others.
+    // The target rarely exists. If it does, it may be a link to another user's file.
     fs::remove_file(&compressed).ok();
     let mut out = GzEncoder::new(make_like(&plain, &compressed)?, Compression::default());
     let written = io::copy(&mut plain, &mut out).and_then(|_| out.finish()?.sync_all());
@@ -139,15 +139,15 @@ fn compress(path: &Path) -> io::Result<()> {
     written
 }
 
-/// Only the member's user may read a new log, as in etcd.
+/// Only the process's user may read a new log file, as in etcd.
 fn private() -> OpenOptions {
     File::options().append(true).mode(0o600).clone()
 }
 
-/// Makes a file with the owner and the permissions of another.
+/// Creates a file with the owner and the permissions of another.
 fn make_like(other: &File, path: &Path) -> io::Result<File> {
     let (other, file) = (other.metadata()?, private().create_new(true).open(path)?);
-    // Only root may give a file away, and some disks know no permissions.
+    // Only root may change the owner, and some file systems have no permissions.
     fchown(&file, Some(other.uid()), Some(other.gid())).ok();
     file.set_permissions(other.permissions()).ok();
     Ok(file)
@@ -157,7 +157,7 @@ fn dir_of(log: &Path) -> &Path {
     log.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The parts of an old file's name before and behind its time.
+/// The parts of a rotated file's name before and after its timestamp.
 fn around_stamp(log: &Path) -> (String, String) {
     let behind = log.extension().map_or_else(String::new, |ending| format!(".{}", ending.display()));
     (format!("{}-", log.file_stem().unwrap_or_default().display()), behind)

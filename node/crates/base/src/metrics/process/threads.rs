@@ -1,4 +1,4 @@
-//! The time of each thread of this process, as the system counts it. No thread is interrupted for it.
+//! CPU and I/O statistics for each thread of this process, read from /proc. No thread is interrupted for them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use crate::clock::Stopwatch;
 
 const HEAD: &str = "thread           works %  waits for a core %  turns/s  reads KiB/s  writes KiB/s  now in\n";
 
-/// The counts of all threads at one moment, by their ids.
+/// A sample of all threads' statistics, by thread id.
 pub struct Threads {
     counted: BTreeMap<OsString, Thread>,
     age: Stopwatch,
@@ -20,19 +20,19 @@ pub struct Threads {
 struct Thread {
     name: String,
     worked_ns: f64,
-    /// The time in which it could have worked, and others had the cores.
+    /// The time in which the thread was runnable but waited for a core.
     waited_ns: f64,
-    /// How often it got a core.
+    /// How often the thread was scheduled.
     turns: f64,
     read_bytes: f64,
     written_bytes: f64,
-    /// The function of the system in which it sleeps. Empty while it works.
+    /// The kernel function in which the thread sleeps. Empty while it runs.
     place: String,
 }
 
 impl Threads {
     /// # Errors
-    /// When the system does not count the time of threads.
+    /// When the kernel has no scheduler statistics.
     pub fn now() -> io::Result<Threads> {
         fs::metadata("/proc/self/schedstat")?;
         let tasks = fs::read_dir("/proc/self/task")?.flatten();
@@ -40,7 +40,7 @@ impl Threads {
         Ok(Threads { counted, age: Stopwatch::start() })
     }
 
-    /// A table of what the threads did since an earlier moment. The busiest comes first.
+    /// A table of the threads' activity since an earlier sample. The busiest thread comes first.
     pub fn since(&self, earlier: &Threads) -> String {
         let seconds = earlier.age.elapsed().as_secs_f64();
         let unborn = Thread::default();

@@ -1,8 +1,8 @@
-//! The command line, read as Go's `flag` package reads it.
+//! Parses the command line as Go's `flag` package does.
 //!
-//! `-x`, `--x`, `--x=v` and `--x v` are one; a boolean takes its value only after `=`; the last of a repeated
-//! flag wins; `--` and the first word that is no flag end the flags, and etcd takes no words. Reading stops at
-//! the first mistake, and `-h` counts the moment it is met.
+//! `-x`, `--x`, `--x=v` and `--x v` are equivalent. A boolean takes its value only after `=`. The last of a repeated flag wins.
+//! `--` or the first positional argument ends the flags, and etcd accepts no positional arguments. Parsing stops at the first
+//! error, or at `-h`.
 
 use std::ffi::OsString;
 
@@ -11,7 +11,7 @@ use super::earlier::{self, Successor};
 use super::flags::{self, Flag, Kind};
 use super::settings::{self, Settings, Value};
 
-/// The meaning of the command line.
+/// The result of parsing the command line.
 pub(super) enum Read {
     Version,
     Help,
@@ -63,7 +63,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<Read, Co
         };
         settings.put(flag, value(flag, given)?);
     }
-    // Behind --feature-gates, wherever that stands.
+    // Legacy gate flags override --feature-gates, regardless of their order.
     for (name, gate, given) in earlier_gates {
         earlier::set_gate(&mut settings, gate, &given)
             .map_err(|words| ConfigError::Usage(format!("invalid value {given:?} for -{name}: {words}")))?;
@@ -75,7 +75,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<Read, Co
 }
 
 enum Word<'a> {
-    /// Without its dashes; may still be misspelt.
+    /// A flag without its dashes. It may be unknown.
     Flag(&'a str),
     /// `--`.
     End,
@@ -114,7 +114,7 @@ fn utf8(argument: Result<String, OsString>) -> Result<String, ConfigError> {
     argument.map_err(|bytes| ConfigError::Usage(format!("argument {bytes:?} is not UTF-8")))
 }
 
-/// etcd's proxies are programs of their own behind the same command.
+/// Refuses etcd's proxy subcommands, which are separate programs in etcd's binary.
 fn refuse_subcommands(first: Option<&Result<String, OsString>>) -> Result<(), ConfigError> {
     match first {
         Some(Ok(word)) if matches!(word.as_str(), "gateway" | "grpc-proxy") => Err(ConfigError::Refused(format!(

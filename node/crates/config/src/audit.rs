@@ -1,4 +1,4 @@
-//! `--audit-log` and `--audit-rules`: where calls are noted, and which.
+//! `--audit-log` and `--audit-rules`: where calls are logged, and which ones.
 
 use std::path::PathBuf;
 
@@ -12,21 +12,21 @@ use super::validate::refused;
 pub struct AuditConfig {
     /// `None` for the standard output.
     pub file: Option<PathBuf>,
-    /// A call is noted if one of these fits it. Empty: every call is.
+    /// A call is logged if any rule matches. Without rules every call is logged.
     pub rules: Vec<AuditRule>,
 }
 
-/// Conditions that a call has to fulfil, all of them.
+/// A rule matches a call that meets all of its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditRule {
     /// A method such as `Put`, or a service such as `Auth`.
     pub call: Option<String>,
     pub user: Option<String>,
-    /// The call asks for keys that begin with this.
+    /// The call names keys with this prefix.
     pub prefix: Option<String>,
     /// Whether the call was refused, or failed.
     pub is_refused: Option<bool>,
-    /// One call is noted of so many that fulfil the rest.
+    /// The sampling rate: one in this many matching calls is logged.
     pub one_in: u64,
 }
 
@@ -38,13 +38,13 @@ pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, Conf
     }
     match settings.text("audit-log") {
         "" if rules.is_empty() => Ok(None),
-        "" => Err(refused("--audit-rules goes with --audit-log, which says where calls are noted")),
+        "" => Err(refused("--audit-rules goes with --audit-log, which says where calls are logged")),
         "stdout" => Ok(Some(AuditConfig { file: None, rules })),
         file => Ok(Some(AuditConfig { file: Some(PathBuf::from(file)), rules })),
     }
 }
 
-/// Reads conditions with `&` between them, such as `call=Put&user=alice`.
+/// Parses conditions joined by `&`, such as `call=Put&user=alice`.
 fn rule(text: &str) -> Result<AuditRule, ConfigError> {
     let mut rule = AuditRule { call: None, user: None, prefix: None, is_refused: None, one_in: 1 };
     for condition in text.split('&') {

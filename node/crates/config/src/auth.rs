@@ -1,4 +1,4 @@
-//! How users log in: the flags --auth-token, --auth-token-ttl and --bcrypt-cost.
+//! Authentication settings: --auth-token, --auth-token-ttl and --bcrypt-cost.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,12 +9,12 @@ use kuorum_base::clock::duration;
 use super::settings::Settings;
 use super::{AuthConfig, ConfigError, TokenConfig};
 
-/// The range of the bcrypt algorithm and etcd's default in it.
+/// The valid costs of bcrypt, and etcd's default.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const BCRYPT_COST_DEFAULT: u32 = 10;
-/// etcd's lifetime of a token where none is set, or 0.
+/// etcd's token TTL if none is set, or 0.
 const TOKEN_TTL_DEFAULT: Duration = Duration::from_mins(5);
-/// The options of signed tokens that etcd knows.
+/// The JWT options that etcd knows.
 const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig, ConfigError> {
@@ -32,12 +32,12 @@ pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig, ConfigError> {
             BCRYPT_COST_DEFAULT
         }
     };
-    // As in etcd, authorities alone make clients show certificates, but not be known by them.
+    // As in etcd, a CA file alone requires client certificates, but does not authenticate users by their common name.
     let names_by_certificate = settings.bool("client-cert-auth");
     Ok(AuthConfig { tokens, bcrypt_cost, names_by_certificate })
 }
 
-/// A type, and options behind commas. A type that is empty lets nobody log in, as in etcd.
+/// Parses a token type followed by comma-separated options. An empty type disables password login, as in etcd.
 fn tokens(text: &str, settings: &mut Settings) -> Result<TokenConfig, String> {
     let (kind, options) = text.split_once(',').map_or((text, None), |(kind, options)| (kind, Some(options)));
     let mut named = BTreeMap::new();

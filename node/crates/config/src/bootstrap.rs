@@ -1,7 +1,7 @@
-//! `--initial-cluster`: who is in the cluster at its first start.
+//! `--initial-cluster`: the members that a new cluster is bootstrapped with.
 //!
-//! The checks are those etcd makes before it writes a new data directory, in its order and words. Host names are
-//! not looked up here: only `localhost` and 127.0.0.1 are known to be the same.
+//! These are the checks that etcd makes before it writes a new data directory, in its order and with its messages. Host names
+//! are not resolved here: only `localhost` and 127.0.0.1 are known to be the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::url::{self, Url};
 use super::validate::refused;
 use super::{Config, ConfigError};
 
-/// The members, and why no member can begin with them. The fields are those of `ClusterConfig`.
+/// The initial members, and the errors that forbid a bootstrap with them. The fields are those of `ClusterConfig`.
 pub(super) struct Initial {
     pub(super) members: BTreeMap<String, Vec<Url>>,
     pub(super) elsewhere: Option<String>,
@@ -22,7 +22,7 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
     let mut cluster = parse(&text(settings, name, advertised))
         .map_err(|words| refused(format!("error setting up initial cluster: {words}")))?;
     let elsewhere = match cluster.get(name) {
-        // The cluster that it joins knows already where it will be.
+        // A joining member is not checked: the running cluster already has its URLs.
         Some(own) if settings.text("initial-cluster-state") != "existing" => {
             check_own_urls(name, own, advertised).err()
         }
@@ -36,10 +36,10 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
     Ok(Initial { members: cluster, elsewhere, unfit })
 }
 
-/// The members that were found in place of `--initial-cluster`, in its form.
+/// Parses the members that discovery found, given in the syntax of `--initial-cluster`.
 ///
 /// # Errors
-/// A sentence, when they can't make a cluster with this member.
+/// A message, when they can't form a cluster with this member.
 pub fn discovered_cluster(config: &Config, members: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let cluster = parse(members).map_err(|words| format!("the members that discovery found: {words}"))?;
     if !cluster.contains_key(&config.member.name) {
@@ -57,12 +57,12 @@ fn text(settings: &Settings, name: &str, advertised: &[Url]) -> String {
     if name == settings::default_text("name") || given != settings::default_text("initial-cluster") {
         return given.to_owned();
     }
-    // etcd's rule: an empty name stands for the default one here, and is then not found.
+    // As in etcd, an empty name means the default name here, so the later lookup of the empty name fails.
     let name = if name.is_empty() { settings::default_text("name") } else { name };
     advertised.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// `a=http://1,a=http://2,b=http://3`. A name without `=` has the URL "", which is none.
+/// Parses `a=http://1,a=http://2,b=http://3`. A name without `=` has an empty URL, which is invalid.
 fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
@@ -75,7 +75,7 @@ fn parse(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
     Ok(cluster)
 }
 
-/// The error is a sentence in etcd's words.
+/// Checks that this member's URLs in `--initial-cluster` equal the advertised ones. The messages are etcd's.
 fn check_own_urls(name: &str, own: &[Url], advertised: &[Url]) -> Result<(), String> {
     let reason = if own.len() != advertised.len() {
         format!("len({}) != len({})", quoted(advertised), quoted(own))

@@ -1,6 +1,6 @@
-//! Who names the members of a new cluster when `--initial-cluster` does not: the DNS, or another cluster.
+//! Discovery settings: without `--initial-cluster`, the initial members come from DNS or from a discovery service.
 //!
-//! The rules and words are etcd's. Nobody is asked here; the server does that at its first start.
+//! The rules and messages are etcd's. No lookup happens here; the server does that at its first start.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,15 +20,15 @@ pub enum Discovery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsConfig {
     pub domain: String,
-    /// The end of the service's name, behind `etcd-server-` and `etcd-server-ssl-`. May be empty.
+    /// The suffix of the SRV service name, after `etcd-server-` and `etcd-server-ssl-`. May be empty.
     pub service: String,
 }
 
-/// A cluster of etcd or Kuorum at which members register under a common token.
+/// The discovery service: an etcd or Kuorum cluster at which members register under a common token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RegistryConfig {
     pub token: String,
-    /// URLs; where one names no scheme, `http://` or `https://` is put in front.
+    /// URLs. An endpoint given without a scheme gets `http://` or `https://`.
     pub endpoints: Vec<String>,
     pub security: SecurityConfig,
     /// Name and password.
@@ -39,7 +39,7 @@ pub struct RegistryConfig {
     pub keepalive_timeout: Duration,
 }
 
-/// Leaves out the password.
+/// Omits the password.
 impl std::fmt::Debug for RegistryConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RegistryConfig").field("endpoints", &self.endpoints).finish_non_exhaustive()
@@ -106,7 +106,7 @@ fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery, Conf
     })))
 }
 
-/// The password may stand behind the name, or apart.
+/// The password comes from `--discovery-user=name:password` or from `--discovery-password`.
 fn user(settings: &Settings) -> Result<Option<(String, String)>, ConfigError> {
     let (user, password) = (settings.text("discovery-user"), settings.text("discovery-password"));
     let pair = match (user, password) {

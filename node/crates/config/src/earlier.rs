@@ -1,12 +1,12 @@
-//! Flags of etcd 3.4 to 3.6 that have another name in 3.7. Tools such as kubeadm still write them.
+//! Legacy flags of etcd 3.4 to 3.6 that were renamed in 3.7. Tools such as kubeadm still use them.
 
 use super::ConfigError;
 use super::flags::{self, Flag};
 use super::settings::{self, Settings, Value};
 
-/// The beginning of most of them. The rest is the name of today.
+/// The prefix of the legacy flags. For most of them, the rest is the current name.
 pub(super) const EXPERIMENTAL: &str = "experimental-";
-/// Those that have become gates.
+/// The legacy flags that are feature gates in 3.7.
 const GATES: [(&str, &str); 6] = [
     ("experimental-compact-hash-check-enabled", "CompactHashCheck"),
     ("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
@@ -16,7 +16,7 @@ const GATES: [(&str, &str); 6] = [
     ("experimental-txn-mode-write-with-shared-buffer", "TxnModeWriteWithSharedBuffer"),
 ];
 
-/// The successor of an earlier flag.
+/// The replacement of a legacy flag.
 #[derive(Clone, Copy)]
 pub(super) enum Successor {
     Flag(&'static Flag),
@@ -26,17 +26,17 @@ pub(super) enum Successor {
 pub(super) fn successor(name: &str) -> Option<Successor> {
     let gate = GATES.iter().find(|(earlier, _)| *earlier == name).map(|(_, gate)| Successor::Gate(gate));
     let today = match name.strip_prefix(EXPERIMENTAL) {
-        // By the one name in files, and by the other as a flag.
+        // etcd spells it one way as a YAML key and the other way as a flag.
         Some("snapshot-catch-up-entries") => Some("snapshot-catchup-entries"),
         today => today,
     };
     gate.or_else(|| flags::find(today?).map(Successor::Flag))
 }
 
-/// Sets a gate as its earlier flag says.
+/// Sets a gate to the value of its legacy flag.
 ///
 /// # Errors
-/// What is wrong with the value.
+/// The reason why the value is invalid.
 pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
     let flag = flags::find("feature-gates").expect("the table has it");
     let Value::Gates(given) = settings::read(flag, &format!("{gate}={text}"))? else { return Ok(()) };
@@ -44,8 +44,8 @@ pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Resul
     Ok(())
 }
 
-/// Takes the value of an earlier flag's variable, unless something else says it already. `has_gates` says whether
-/// --feature-gates is set. Returns false if it is none.
+/// Applies the environment variable of a legacy flag, unless its replacement is set. `has_gates` says whether
+/// --feature-gates is set. Returns false if the variable names no legacy flag.
 pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gates: bool) -> Result<bool, ConfigError> {
     let name = variable.trim_start_matches("ETCD_").to_lowercase().replace('_', "-");
     let Some(successor) = successor(&name) else { return Ok(false) };

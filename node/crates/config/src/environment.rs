@@ -1,7 +1,7 @@
-//! `ETCD_*` variables: a value for every flag that the command line left open.
+//! `ETCD_*` environment variables, which set the flags that the command line does not.
 //!
-//! `ETCD_` and the flag's name in capitals, `-` written as `_`. An empty value counts as none. A variable that
-//! names no flag gets a warning, so that a misspelt one is found.
+//! A variable's name is `ETCD_` and the flag's name in upper case, with `_` for `-`. An empty value counts as unset. A
+//! variable that names no flag gets a warning, so that a typo is found.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::earlier;
 use super::flags;
 use super::settings::{self, Settings};
 
-/// Variables with a meaning of their own for etcd's builds and tests, or none for a server: passed over silently.
+/// Variables that set no flag but are ignored without a warning. etcd's builds and tests use most of them.
 const SPECIAL: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CONFIG_FILE"];
 
 pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, String>) -> Result<(), ConfigError> {
@@ -19,8 +19,8 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
         let variable = variable_name(flag.name);
         if let Some(text) = environment.get(&variable).filter(|text| !text.is_empty()) {
             if settings.is_set(flag.name) {
-                // etcd 3.7 refuses to start here. The command line wins instead: scripts written for
-                // earlier releases rely on it.
+                // etcd 3.7 refuses to start here. The command line wins instead, because scripts written
+                // for older etcd releases rely on it.
                 settings.warn(
                     "environment variable is shadowed by corresponding command-line flag",
                     vec![("environment-variable", variable.clone())],
@@ -40,7 +40,7 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
             continue;
         }
         if is_ours && !SPECIAL.contains(&variable.as_str()) && !is_historic(variable) {
-            // Its value may be a password: some images are told root's by ETCD_ROOT_PASSWORD.
+            // The value is not logged, since it may be a password: some images take root's from ETCD_ROOT_PASSWORD.
             settings.warn("unrecognized environment variable", vec![("environment-variable", variable.clone())]);
         }
     }

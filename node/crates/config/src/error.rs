@@ -1,15 +1,15 @@
-//! Why a configuration is refused, in etcd's words where etcd refuses it too.
+//! Configuration errors. They have etcd's message wherever etcd has the same check.
 
 use std::fmt;
 
 use super::usage;
 
-/// A configuration that cannot be served. Nothing has been touched on disk.
+/// A configuration that the server cannot start with. Nothing has been written to disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConfigError {
-    /// The command line cannot be read. Go's flag package leaves with 2 after printing the usage.
+    /// A syntax error on the command line. Go's flag package prints the usage and exits with 2.
     Usage(String),
-    /// The words are fine, what they say is not.
+    /// The syntax is valid, but the values are not.
     Refused(String),
 }
 

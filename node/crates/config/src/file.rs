@@ -1,9 +1,9 @@
 //! The YAML file of `--config-file`.
 //!
-//! Its keys are the flags' names, except for TLS, discovery and socket options, which sit in sections. The types
-//! are etcd's: durations are whole nanoseconds (or here a text such as `10m`), lists of URLs one comma separated string, other
-//! lists YAML lists. As in etcd, keys match without regard to case. A key that has no effect gets a warning. If it is
-//! about security it ends the start, since the member would be more open than the file says.
+//! Its keys are the flags' names, except for TLS, discovery and socket options, which are in sections. The types are etcd's:
+//! a duration is whole nanoseconds (Kuorum also accepts `10m`), a list of URLs is one comma-separated string, and other lists
+//! are YAML lists. As in etcd, keys are case-insensitive. A key without effect gets a warning. If it concerns security the
+//! start is refused, since the member would be less protected than the file says.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use super::flags::{self, Flag, Kind};
 use super::settings::{self, Settings, Value};
 use super::yaml::{self, Dropped, Node, Yaml};
 
-/// Sections and what their keys mean as flags. A section in another has both names. Those of TLS come first.
+/// The sections, with the flag that each key sets. A nested section has a dotted name. The TLS sections come first.
 const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
     (
         "client-transport-security",
@@ -71,11 +71,11 @@ const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
     ("socket-options", &[("reuse-port", "socket-reuse-port"), ("reuse-address", "socket-reuse-address")]),
 ];
 
-/// Flags that etcd takes from no top-level key although their groups would suggest it.
+/// Flags that have no YAML key in etcd.
 const NOT_KEYS: [&str; 5] = ["raft-read-timeout", "raft-write-timeout", "config-file", "version", "discovery-fallback"];
 
 const TLS_SECTIONS: &str = "client-transport-security or peer-transport-security";
-/// Sections in which an unknown key ends the start.
+/// Sections in which an unknown key is an error.
 const SECURITY_SECTIONS: [&str; 4] = [
     "client-transport-security",
     "peer-transport-security",
@@ -83,12 +83,12 @@ const SECURITY_SECTIONS: [&str; 4] = [
     "discovery-config.client.auth",
 ];
 
-/// Keys that set nothing under its own name in etcd either, but stand in its sample file.
+/// Keys that have no effect in etcd either, but appear in its sample file.
 const SAMPLE_KEYS: [&str; 4] = ["discovery", "discovery-proxy", "discovery-fallback", "proxy"];
 
-/// A duration of fewer nanoseconds was meant as seconds: as those it is three years.
+/// A smaller number was meant as seconds, not nanoseconds: this many seconds are three years.
 const DURATION_NS_MIN: i64 = 100_000_000;
-/// The same for etcd's keys, some of which take a few milliseconds.
+/// The same threshold for etcd's keys, for some of which a few milliseconds are a sensible value.
 const DURATION_OF_ETCD_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
@@ -102,7 +102,7 @@ pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     match document.root.filter(|root| !root.is_null()) {
         Some(root) => reader.root(&root)?,
         None => {
-            reader.settings.warn("the config file is empty, so all defaults count", vec![("path", path.to_owned())])
+            reader.settings.warn("the config file is empty, so all defaults apply", vec![("path", path.to_owned())])
         }
     }
     Ok(reader.settings)
@@ -127,7 +127,7 @@ impl Reader<'_> {
         let gates = entries.iter().rfind(|(key, _)| key == "feature-gates").and_then(|(_, gates)| gates.text());
         let gates = gates.unwrap_or_default().split(',').filter_map(|gate| gate.split('=').next());
         self.gates = gates.map(|name| name.trim().to_owned()).collect();
-        // What had another name goes behind what has the name of today, which counts if a file has both.
+        // Legacy keys are read last, so that the current key wins if a file has both.
         let (earlier, today): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(key, _)| key.starts_with(EXPERIMENTAL));
         today.into_iter().chain(earlier).try_for_each(|(key, value)| self.top_level(&key, value))?;
@@ -146,7 +146,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A key that had another name up to etcd 3.6, or one that nobody knows.
+    /// Reads a legacy key of etcd 3.6 or older, or records an unknown key.
     fn earlier(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
         match earlier::successor(key) {
             Some(Successor::Flag(flag)) if self.settings.is_set(flag.name) => Ok(()),
@@ -187,7 +187,7 @@ impl Reader<'_> {
     }
 
     fn put(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
-        // In Go a null leaves the field alone.
+        // In Go a null leaves the field unchanged.
         if value.is_null() {
             return Ok(());
         }
@@ -226,7 +226,7 @@ impl Reader<'_> {
         Ok(nanoseconds)
     }
 
-    /// Strings with a form of their own. An empty one keeps the default, except where any text will do.
+    /// Reads a string value. An empty one keeps the default, except for free-form text.
     fn put_text(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
         let text = value.text().ok_or_else(|| self.wrong(key, value, "a string; put it in quotes"))?;
         let refuse = |cause: String| self.refuse(value.line, &cause);
@@ -258,7 +258,7 @@ impl Reader<'_> {
         items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| wrong(item))).collect()
     }
 
-    /// Refuses TLS settings outside of their sections. A section with an anchor is there to be merged elsewhere.
+    /// Warns of an unknown key, or refuses it if it holds a security setting. A section with an anchor is only a merge source.
     fn unknown_key(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
         let name = meant(key.rsplit('.').next().unwrap_or(key));
         let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))
@@ -269,7 +269,7 @@ impl Reader<'_> {
             let cause = format!("{key:?} is no section, and {inner} in it would have no effect; write {TLS_SECTIONS}");
             return Err(self.refuse(value.line, &cause));
         }
-        // To lose this one makes a member stricter.
+        // Ignoring a skip flag makes a member stricter, so it is no error.
         let flag = tls_flag(&name).filter(|flag| !flag.contains("skip-"));
         if flag.is_some_and(|flag| is_on(value) && !self.settings.is_on(flag)) {
             return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
@@ -312,26 +312,26 @@ impl Reader<'_> {
     }
 }
 
-/// A key without what people bring along from flags, variables and web pages.
+/// Normalizes a key: removes the dashes, underscores and prefixes that people copy from flags, variables and web pages.
 fn meant(key: &str) -> String {
     let name = key.to_lowercase().replace('_', "-");
     name.trim_start_matches(|letter: char| !letter.is_alphanumeric()).trim_start_matches("etcd-").to_owned()
 }
 
-/// Whether a member without this flag is more open, or less watched.
+/// Whether ignoring this flag would weaken security or auditing.
 fn guards(name: &str) -> bool {
     let groups = flags::GROUPS.iter().filter(|group| matches!(group.title, "Security" | "Auth" | "Audit"));
     let is_in_group = groups.flat_map(|group| group.flags).any(|flag| flag.name == name && !name.contains("skip-"));
     is_in_group || matches!(name, "plugin-trusted-keys" | "backup-recipients")
 }
 
-/// The flag that a key of the TLS sections sets, by the name of either.
+/// The flag of a TLS section that has this name, as a key or as a flag.
 fn tls_flag(name: &str) -> Option<&'static str> {
     let mut keys = SECTIONS[..2].iter().flat_map(|(_, keys)| *keys);
     keys.find(|(key, flag)| *key == name || *flag == name).map(|(_, flag)| *flag)
 }
 
-/// The TLS settings that a section switches on, or a section right below it that has no anchor.
+/// The TLS settings enabled in a section, or in a direct subsection without an anchor.
 fn tls_keys(section: &Node) -> impl Iterator<Item = String> {
     let own = section.mapping().into_iter().flatten();
     let below = own.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
@@ -343,7 +343,7 @@ fn is_on(value: &Node) -> bool {
     !value.is_null() && !is_empty && value.boolean() != Some(false)
 }
 
-/// The system's words without Rust's error number.
+/// The OS's error message without Rust's error number.
 fn plain(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split_once(" (os error").map_or(text.clone(), |(words, _)| words.to_lowercase())

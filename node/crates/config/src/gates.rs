@@ -1,11 +1,11 @@
 //! `--feature-gates`: etcd's switches for alpha and beta behaviour.
 //!
-//! The names are etcd 3.7's, and so are the defaults but for one. A gate whose subject this release does not have keeps its value and
-//! changes nothing.
+//! The names are etcd 3.7's, and so are all defaults but one. A gate for a feature that Kuorum does not have is accepted and
+//! has no effect.
 
 use super::number;
 
-/// Which optional behaviours are on.
+/// The state of each feature gate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "one switch per gate, named as the operator names them")]
 pub struct FeatureGates {
@@ -54,7 +54,7 @@ struct Gate {
 }
 
 const GATES: [Gate; 9] = [
-    // Off in etcd. It costs nothing but a few questions a minute.
+    // Off in etcd. It costs only a few peer RPCs a minute.
     Gate { name: "CompactHashCheck", stage: Stage::Beta, field: |g| &mut g.compact_hash_check },
     Gate { name: "FastLeaseKeepAlive", stage: Stage::Beta, field: |g| &mut g.fast_lease_keep_alive },
     Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, field: |g| &mut g.initial_corrupt_check },
@@ -71,7 +71,7 @@ const GATES: [Gate; 9] = [
 ];
 
 impl FeatureGates {
-    /// Reads `Name=true,Name=false`. A name of its own wins over `AllAlpha` and `AllBeta`, wherever it stands.
+    /// Parses `Name=true,Name=false`. A named gate wins over `AllAlpha` and `AllBeta`, regardless of the order.
     pub(super) fn parse(text: &str) -> Result<FeatureGates, String> {
         let mut gates = FeatureGates::default();
         let mut named = Vec::new();
@@ -108,7 +108,7 @@ impl FeatureGates {
         })
     }
 
-    /// The same gates, of which this one is as `other` has it.
+    /// These gates, with the named one copied from `other`.
     pub(super) fn with(mut self, name: &str, mut other: FeatureGates) -> FeatureGates {
         for gate in GATES.iter().filter(|gate| gate.name == name) {
             *(gate.field)(&mut self) = *(gate.field)(&mut other);
@@ -123,7 +123,7 @@ impl FeatureGates {
     }
 }
 
-/// One line a gate for the usage text.
+/// One line per gate for the usage text.
 pub(super) fn gate_lines() -> Vec<String> {
     let own = GATES.iter().map(|gate| match gate.stage {
         Stage::Alpha => format!("{}=true|false (ALPHA - default=false)", gate.name),
@@ -146,7 +146,7 @@ mod tests {
         assert!(!gates.fast_lease_keep_alive);
     }
 
-    /// The texts are etcd 3.7.3's, seen after `invalid value "..." for flag -feature-gates: `.
+    /// The messages are etcd 3.7.3's, after its prefix `invalid value "..." for flag -feature-gates: `.
     #[test]
     fn wrong_gates_are_refused_in_etcds_words() {
         let words = |text| FeatureGates::parse(text).expect_err("refused");

@@ -1,14 +1,13 @@
-//! Configuration: what the operator said, checked once, as plain data.
+//! The server's configuration, validated once and kept as plain data.
 //!
-//! [`parse`] reads etcd's three sources in etcd's order: command line flags, `ETCD_*` variables for what
-//! the command line left open, or one YAML file that replaces both. All of them fill the same [`Settings`], keyed
-//! by the rows of the one table in `flags`; `validate` turns those into a [`Config`] or a [`ConfigError`].
+//! [`parse`] reads etcd's three sources in etcd's order: command-line flags, then `ETCD_*` variables for the flags that are
+//! still unset, or one YAML file that replaces both. All of them fill the same [`Settings`], keyed by the table in `flags`.
+//! `validate` turns the settings into a [`Config`] or a [`ConfigError`].
 //!
-//! Invariant: a `Config` that exists is one this release can serve. What etcd has and this release has not
-//! (logging to the journal, say) is refused by name and never silently accepted; what is accepted without effect is
-//! reported as a [`Warning`].
+//! Invariant: this release can serve every `Config`. An unsupported feature of etcd is refused by name. A flag that is
+//! accepted without effect is reported as a [`Warning`].
 //!
-//! Called by `main` alone. Nothing here binds a port, resolves a name or writes a file; only `file` reads one.
+//! Knows nothing of the running server. Nothing here listens on a port, resolves a name or writes a file.
 
 pub mod age;
 mod arguments;
@@ -53,22 +52,22 @@ use kuorum_base::trace::{self, LogConfig};
 
 use crate::age::Recipient;
 
-/// The etcd release whose surface this server offers. `--version`, `/version` and snapshots name it.
+/// The etcd release whose API this server implements. `--version`, `/version` and snapshots name it.
 pub const ETCD_VERSION: &str = "3.7.3";
 /// The default of `--initial-advertise-peer-urls`.
 pub const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
-/// The command on the command line.
+/// The action that the command line asks for.
 #[derive(Debug)]
 pub enum Command {
     Serve(Box<Config>, Vec<Warning>),
-    /// Print [`version_text`] and leave with exit code 0.
+    /// Print [`version_text`] and exit with code 0.
     PrintVersion,
-    /// Print the text and leave with exit code 0.
+    /// Print the text and exit with code 0.
     PrintHelp(String),
 }
 
-/// Something accepted that the operator should know about: logged once at start.
+/// A problem with an accepted setting. It is logged once at the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Warning {
     pub message: String,
@@ -85,7 +84,7 @@ impl Warning {
     }
 }
 
-/// Everything the server needs to know to start, grouped by who reads it.
+/// The server's configuration, grouped by the component that reads it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
     pub member: MemberConfig,
@@ -98,35 +97,35 @@ pub struct Config {
     pub compaction: CompactionConfig,
     pub upkeep: UpkeepConfig,
     pub auth: AuthConfig,
-    /// `None` when calls are not noted (the default).
+    /// `None` without an audit log (the default).
     pub audit: Option<AuditConfig>,
     pub tls: TlsConfig,
     pub plugins: PluginConfig,
     pub backup: BackupConfig,
-    /// The source of a new data directory, if it is not to be empty.
+    /// The snapshot or backup that a new data directory is restored from, if any.
     pub restore: Option<RestoreConfig>,
-    /// The etcd in whose place this member runs. The server finds it in the data directory.
+    /// The files of the etcd member that this member takes over. The server detects them in the data directory.
     pub predecessor: Option<Predecessor>,
     pub gates: FeatureGates,
     pub log: LogConfig,
 }
 
-/// Who this member is and where it keeps its files.
+/// This member's name and directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberConfig {
     pub name: String,
     /// `${name}.etcd` when the operator named none.
     pub data_dir: PathBuf,
-    /// The directory of the Raft log, when it is not `<data_dir>/member/wal`.
+    /// The directory of the WAL, when it is not `<data_dir>/member/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Without it a kill of the machine loses acknowledged writes.
+    /// Without fsync, a crash of the machine loses acknowledged writes.
     pub fsync: bool,
-    /// Take the data of the other members where this one's is damaged.
+    /// Fetch the data from the other members if this member's is corrupt.
     pub rebuild_if_damaged: bool,
 }
 
 impl MemberConfig {
-    /// The directory of the Raft log.
+    /// The directory of the WAL.
     pub fn wal_dir(&self) -> PathBuf {
         match &self.wal_dir {
             Some(dir) => dir.clone(),
@@ -135,24 +134,24 @@ impl MemberConfig {
     }
 }
 
-/// The cluster at its first start, and the rules of membership.
+/// The bootstrap of the cluster, and the rules for membership changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// Member name -> sorted peer URLs. This member alone while `discovery` is to find the others.
+    /// Member name -> sorted peer URLs. Only this member if `discovery` is to find the others.
     pub initial: BTreeMap<String, Vec<Url>>,
-    /// Why this member can't begin if its URLs in `initial` lead elsewhere than `advertise_peer_urls`. Different names may lead to
-    /// the same place.
+    /// The bootstrap error if this member's URLs in `initial` differ from `advertise_peer_urls`. It does not apply if the host
+    /// names resolve to the same addresses.
     pub elsewhere: Option<String>,
-    /// Why no member can begin with `initial`. One that has data needs no list.
+    /// The bootstrap error if `initial` is invalid. It does not apply to a member that has data.
     pub unfit: Option<String>,
     pub discovery: Option<Discovery>,
     pub token: String,
-    /// Sorted and without duplicates, as every list of URLs here.
+    /// Sorted and without duplicates, like every list of URLs here.
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// Whether a member without data is to join a running cluster. Of no meaning to one that has data.
+    /// Whether a member without data joins a running cluster. Ignored if the member has data.
     pub joins_existing: bool,
-    /// Forget every other member of an existing data directory and go on alone.
+    /// Remove all other members from an existing data directory and continue as a single-member cluster.
     pub force_new: bool,
     pub strict_reconfig_check: bool,
     pub learners_max: usize,
@@ -162,14 +161,14 @@ pub struct ClusterConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenConfig {
     pub peer: Vec<Url>,
-    /// gRPC, and HTTP too unless `client_http` names its own.
+    /// gRPC, and also HTTP unless `client_http` is set.
     pub client: Vec<Url>,
     pub client_http: Vec<Url>,
     /// `/metrics` and health endpoints only.
     pub metrics: Vec<Url>,
 }
 
-/// Timing of elections and the length of the log.
+/// Election timing and the length of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
     pub heartbeat_interval: Duration,
@@ -178,20 +177,20 @@ pub struct RaftConfig {
     pub election_ticks: usize,
     pub initial_election_tick_advance: bool,
     pub pre_vote: bool,
-    /// Applied entries between two truncations of the log.
+    /// Applied entries between two truncations of the Raft log.
     pub snapshot_entries: u64,
-    /// Entries kept behind a truncation for slow followers.
+    /// Entries kept after a truncation for slow followers.
     pub catch_up_entries: u64,
 }
 
-/// Bounds on what clients may ask for and store.
+/// Limits on what clients may request and store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitConfig {
-    /// `None` when the operator switched the quota off with a negative number.
+    /// `None` when the operator disabled the quota with a negative number.
     pub quota_bytes: Option<u64>,
     pub request_bytes_max: usize,
     pub txn_ops_max: usize,
-    /// Bytes that may wait for clients to read them. `None` when the memory of the machine decides.
+    /// The memory budget for responses buffered for clients. `None` derives it from the machine's memory.
     pub client_buffer_bytes_max: Option<usize>,
 }
 
@@ -199,9 +198,9 @@ pub struct LimitConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcConfig {
     pub concurrent_streams_max: u32,
-    /// A client that pings more often than this is sent away.
+    /// etcd's minimum interval of client pings. Kuorum answers every ping.
     pub keepalive_time_min: Duration,
-    /// `None` when the operator switched server pings off with 0.
+    /// `None` when the operator disabled server pings with 0.
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
 }
@@ -209,11 +208,11 @@ pub struct GrpcConfig {
 /// The HTTP/1.1 side of client connections, and metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpConfig {
-    /// Origins for cross-origin requests; `*` stands for all.
+    /// Allowed origins of cross-origin requests; `*` allows all.
     pub cors: BTreeSet<String>,
-    /// Acceptable `Host` headers; `*` or an empty name stands for all.
+    /// Allowed `Host` headers; `*` or an empty name allows all.
     pub host_whitelist: BTreeSet<String>,
-    /// Whether `/v3/*` serves calls in JSON.
+    /// Whether the JSON gateway at `/v3/*` is served.
     pub gateway: bool,
     /// Whether `/debug/pprof/` is served.
     pub profiles: bool,
@@ -237,7 +236,7 @@ pub struct CompactionConfig {
     pub pause: Duration,
 }
 
-/// The part of the history that stays when nobody compacts by hand.
+/// The history that auto compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {
     Off,
@@ -247,42 +246,42 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// Timers of the upkeep and the thresholds of its warnings.
+/// The intervals of background jobs, and the thresholds for slow-request warnings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpkeepConfig {
     pub watch_progress_interval: Duration,
-    /// `None` when members are not compared periodically (the default).
+    /// `None` when the periodic corruption check is disabled (the default).
     pub corrupt_check_interval: Option<Duration>,
     pub compact_hash_check_interval: Duration,
     pub slow_apply: Duration,
     pub slow_unary_request: Duration,
 }
 
-/// How users log in.
+/// Authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthConfig {
     pub tokens: TokenConfig,
     /// 4 to 31.
     pub bcrypt_cost: u32,
-    /// Whether a client without a token is the user whose name its certificate has.
+    /// Whether a client without a token is authenticated by its certificate's common name.
     pub names_by_certificate: bool,
 }
 
-/// The token of a user who has logged in.
+/// The type of auth token that a login returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenConfig {
-    /// Nobody can log in; users are known by their certificates alone.
+    /// Password login is disabled; users authenticate only by certificate.
     None,
-    /// A random word that every member knows.
+    /// A random string that every member knows.
     Simple { ttl: Duration },
-    /// A signed token. Which keys a method needs is looked at when they are read.
+    /// A signed JWT. Whether the keys fit the method is checked when they are loaded.
     Jwt { method: String, public_key: Option<PathBuf>, private_key: Option<PathBuf>, ttl: Duration },
 }
 
-/// Which plugins this member takes, and what it has for them.
+/// The keys, credentials and directories for this member's plugins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PluginConfig {
-    /// Files of public keys, of which one has to have signed a plugin. Empty: no signature is demanded.
+    /// Files of public keys, one of which must have signed a plugin. Empty: no signature is required.
     pub trusted_keys: Vec<PathBuf>,
     /// A file with the credentials for the servers that plugins are granted.
     pub credentials: Option<PathBuf>,
@@ -290,7 +289,7 @@ pub struct PluginConfig {
     pub directories: BTreeMap<String, PathBuf>,
 }
 
-/// Where this member's backups go, and when it takes them.
+/// The target and the schedule of this member's backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupConfig {
     /// `None` when this member takes no backups.
@@ -302,38 +301,38 @@ pub struct BackupConfig {
     pub keep: Duration,
 }
 
-/// Where an etcd that has stopped left its files.
+/// The directories of a stopped etcd member that is being migrated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Predecessor {
     pub snap_dir: PathBuf,
     pub wal_dir: PathBuf,
 }
 
-/// A snapshot that a new cluster begins with.
+/// The snapshot or backup that a new cluster is restored from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreConfig {
     /// A file, or a directory of backups.
     pub file: PathBuf,
     pub moment: RestoreMoment,
-    /// The cluster whose backups are meant, where there are those of several.
+    /// The id of the cluster to restore, if the directory has backups of several.
     pub cluster: Option<u64>,
     pub skip_hash_check: bool,
-    /// The file with the secret key, for backups that are encrypted.
+    /// The age identity file, for encrypted backups.
     pub identity: Option<PathBuf>,
-    /// Revisions that are left out, all before counting as compacted, so that no client takes an old revision for a new one.
+    /// Revisions to skip. All earlier ones are marked compacted, so that no client mistakes an old revision for a new one.
     pub bump_revision: u64,
 }
 
-/// A moment among the backups of a directory.
+/// The point in time to restore from a backup directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreMoment {
     Newest,
     Revision(i64),
-    /// Milliseconds since 1970.
+    /// Unix milliseconds.
     Time(u64),
 }
 
-/// Reads the command line (without the program's name), the environment and, if one is named, the config file.
+/// Parses the command line (without the program's name), the environment and, if one is named, the config file.
 pub fn parse(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (String, String)>,
@@ -356,7 +355,7 @@ pub fn parse(
             flags.map(|name| format!("--{name}")).chain(environment::of_flags(&environment)).collect();
         settings = file::read(&file)?;
         if !ignored.is_empty() {
-            settings.warn("flags and variables are ignored beside a config file", vec![("ignored", ignored.join(" "))]);
+            settings.warn("flags and variables are ignored with a config file", vec![("ignored", ignored.join(" "))]);
         }
     }
     let config = validate::validate(&mut settings)?;
@@ -374,7 +373,7 @@ pub fn version_text() -> String {
     )
 }
 
-/// Go's name of the processor, which is what etcd prints.
+/// Go's name of the CPU architecture, which is what etcd prints.
 fn go_architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -383,7 +382,7 @@ fn go_architecture() -> &'static str {
     }
 }
 
-/// The addresses to bind for a list of listen URLs, without asking a name server.
+/// The addresses to bind for a list of listen URLs, without a DNS lookup.
 pub fn socket_addresses(urls: &[Url]) -> Vec<SocketAddr> {
     urls.iter().filter_map(Url::socket_address).collect()
 }

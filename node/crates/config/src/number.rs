@@ -1,9 +1,9 @@
-//! Go's text forms of numbers and booleans.
+//! Go's syntax of numbers and booleans.
 //!
-//! Flags and variables are read the way Go's `strconv` package reads them, because the values
-//! in use today were written for it: `0x10`, `1_000`, `T`.
+//! Flags and variables are parsed as Go's `strconv` package parses them, because existing configurations were written for
+//! it: `0x10`, `1_000`, `T`.
 
-/// Go's flag package tells apart only these two.
+/// The only two errors that Go's flag package distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NumberError {
     Syntax,
@@ -11,7 +11,7 @@ pub(super) enum NumberError {
 }
 
 impl NumberError {
-    /// The words of Go's flag package.
+    /// The message of Go's flag package.
     pub(super) fn flag_words(self) -> &'static str {
         match self {
             NumberError::Syntax => "parse error",
@@ -19,7 +19,7 @@ impl NumberError {
         }
     }
 
-    /// The words of Go's `strconv`.
+    /// The message of Go's `strconv`.
     pub(super) fn strconv_words(self) -> &'static str {
         match self {
             NumberError::Syntax => "invalid syntax",

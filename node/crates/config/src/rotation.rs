@@ -1,4 +1,4 @@
-//! `--log-rotation-config-json`: when the log's file is full, and which old files are kept.
+//! `--log-rotation-config-json`: when the log file is rotated, and which old files are kept.
 
 use kuorum_base::trace::Rotation;
 use serde::Deserialize;
@@ -7,11 +7,11 @@ use super::ConfigError;
 use super::settings::Settings;
 use super::validate::refused;
 
-/// etcd's size of a file, which 0 stands for.
+/// etcd's default file size, used for 0.
 const MEBIBYTES: u64 = 100;
 const DAY_MS: u64 = 86_400_000;
 
-/// The rules with etcd's names.
+/// The JSON object, with etcd's field names.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Written {
@@ -27,11 +27,11 @@ pub(super) fn rotation(settings: &mut Settings) -> Result<Option<Rotation>, Conf
     if !settings.bool("enable-log-rotation") {
         return Ok(None);
     }
-    // etcd takes the names in any case.
+    // etcd matches the field names case-insensitively.
     let written: Written = serde_json::from_str(&settings.text("log-rotation-config-json").to_ascii_lowercase())
         .map_err(|error| refused(format!("invalid log rotation config in --log-rotation-config-json: {error}")))?;
     if written.localtime {
-        settings.warn("the names of old log files have the time in UTC, whatever localtime says", Vec::new());
+        settings.warn("localtime is ignored: the names of rotated log files are always in UTC", Vec::new());
     }
     Ok(Some(Rotation {
         bytes_max: if written.maxsize == 0 { MEBIBYTES } else { written.maxsize }.saturating_mul(1 << 20),

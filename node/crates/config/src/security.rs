@@ -1,7 +1,7 @@
-//! TLS: the files of each kind of connection, and who is let in.
+//! TLS settings: the files for client and peer connections, and which certificates are accepted.
 //!
-//! Whether the files are there and fit together is found when the server reads them. Here it is only said which are needed. The
-//! rules are etcd's, and where etcd has words for a mistake they stand here too.
+//! This module only decides which files are needed. The server checks that they exist and match when it loads them. The
+//! rules are etcd's, and so are the messages wherever etcd has the same check.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -11,61 +11,61 @@ use super::url::{self, Scheme, Url};
 use super::validate::refused;
 use super::{ConfigError, ListenConfig};
 
-/// TLS of all connections.
+/// The TLS settings of all connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// Also for pages and metrics.
+    /// Also used by the HTTP and metrics endpoints.
     pub clients: SecurityConfig,
     pub peers: SecurityConfig,
 }
 
-/// How one kind of connection is secured.
+/// The TLS settings of one kind of connection.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SecurityConfig {
-    /// The certificate for those who connect. Without it nobody is served over TLS, unless `self_signed`.
+    /// The server certificate. Without it TLS is not served, unless `self_signed` is set.
     pub own: Option<CertificateFiles>,
-    /// The certificate to show when this member connects to others, if that is another one.
+    /// The client certificate for outgoing connections, if it differs from `own`.
     pub when_calling: Option<CertificateFiles>,
-    /// The authorities, of which one must have signed the certificate of everybody who connects.
+    /// The CA file. If set, every incoming connection needs a certificate that one of its CAs has signed.
     pub authorities: Option<PathBuf>,
     pub revoked: Option<PathBuf>,
-    /// Common names of which a certificate has to carry one. Empty: any will do.
+    /// The allowed common names. Empty allows all.
     pub names: Vec<String>,
-    /// Host names and addresses of which a certificate has to carry one. Empty: any will do.
+    /// The allowed host names and IP addresses, one of which must be a SAN. Empty allows all.
     pub hosts: Vec<String>,
-    /// A certificate that names hosts has to come from one of them.
+    /// Whether the source address of an incoming connection must match its certificate's SANs, if it has any.
     pub checks_address: bool,
-    /// The address to call others from. `None` when the system chooses.
+    /// The source address of outgoing connections. `None` lets the OS choose.
     pub calls_from: Option<IpAddr>,
     pub self_signed: Option<SelfSigned>,
-    /// The name that everybody to whom this member connects has to carry, in place of the host in the URL.
+    /// The server name to verify on outgoing connections, instead of the host in the URL.
     pub called_as: Option<String>,
-    /// Believes everybody to whom this member connects, whatever certificate they show.
+    /// Skips the verification of server certificates (Go: `InsecureSkipVerify`).
     pub believes_anyone: bool,
-    /// Suites of TLS 1.2 by their registered numbers. Empty: all there are. Those of TLS 1.3 can't be chosen, as in Go.
+    /// TLS 1.2 cipher suites by their IANA numbers. Empty enables all. As in Go, TLS 1.3 suites can't be chosen.
     pub suites: Vec<u16>,
     pub is_tls12_off: bool,
     pub is_tls13_off: bool,
 }
 
-/// A certificate, those between it and its authority, and its key.
+/// A certificate with its intermediate CAs, and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// A certificate that this member makes itself. The flags of etcd for it end in `auto-tls`.
+/// A self-signed certificate that this member generates, with `--auto-tls` or `--peer-auto-tls`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelfSigned {
-    /// Where it is kept.
+    /// The directory in which it is saved.
     pub dir: PathBuf,
-    /// Names and addresses in it.
+    /// Its SANs: host names and IP addresses.
     pub hosts: Vec<String>,
     pub years: u64,
 }
 
-/// The suites of TLS 1.2 that there are, by Go's names. Two have an older name besides.
+/// The supported TLS 1.2 cipher suites, by Go's names. Two also have a legacy name.
 const SUITES: [(&str, u16); 8] = [
     ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", 0xc02b),
     ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", 0xc02c),
@@ -76,9 +76,9 @@ const SUITES: [(&str, u16); 8] = [
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256", 0xcca8),
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", 0xcca8),
 ];
-/// Suites that Go knows and that are always on where TLS 1.3 is.
+/// The TLS 1.3 cipher suites. They are accepted in the list, but always enabled.
 const SUITES_OF_TLS13: [&str; 3] = ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
-/// Suites that Go still knows. They are weak, so nobody is offered them here.
+/// Weak cipher suites that Go still knows. They are accepted in the list, but never offered.
 const WEAK_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
@@ -102,7 +102,7 @@ const WEAK_SUITES: [&str; 16] = [
 struct Flags {
     side: &'static str,
     own: [&'static str; 2],
-    /// Nobody calls clients.
+    /// `None` for the client side, which makes no outgoing connections.
     when_calling: Option<[&'static str; 2]>,
     authorities: &'static str,
     demands_certificate: &'static str,
@@ -110,7 +110,7 @@ struct Flags {
     names: &'static str,
     hosts: &'static str,
     self_signed: &'static str,
-    /// Below the data directory, as etcd has it.
+    /// The directory of the self-signed certificate, below the data directory as in etcd.
     dir: &'static str,
 }
 
@@ -150,7 +150,7 @@ pub(super) fn security(
     let mut clients = of_kind(settings, &OF_CLIENTS, data_dir, &mut client_urls())?;
     let mut peers = of_kind(settings, &OF_PEERS, data_dir, &mut listen.peer.iter())?;
     if peers.self_signed.is_some() && peers.authorities.take().is_some() {
-        let reason = "no authority signs certificates that members make themselves";
+        let reason = "no CA signs self-signed certificates";
         warn_of_no_effect(settings, OF_PEERS.authorities, reason);
     }
     peers.checks_address = !settings.bool("peer-skip-client-san-verification");
@@ -161,7 +161,7 @@ pub(super) fn security(
     if settings.gates().set_member_local_addr {
         peers.calls_from = own_address(settings);
     }
-    // Records of the DNS may be forged, and anybody may have a certificate for their own host.
+    // DNS records can be forged, and anyone can get a public certificate for their own host. So require the discovery domain.
     if peers.authorities.is_none() {
         peers.called_as = Some(settings.text("discovery-srv").to_owned()).filter(|domain| !domain.is_empty());
     }
@@ -175,7 +175,7 @@ pub(super) fn security(
     Ok(TlsConfig { clients, peers })
 }
 
-/// The first address among the advertised peer URLs that others can reach, as in etcd.
+/// The first routable IP address among the advertised peer URLs, as in etcd.
 fn own_address(settings: &mut Settings) -> Option<IpAddr> {
     let urls = settings.urls("initial-advertise-peer-urls");
     let mut addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
@@ -187,7 +187,7 @@ fn own_address(settings: &mut Settings) -> Option<IpAddr> {
     address
 }
 
-/// Whether TLS 1.2 and 1.3 are not to be spoken.
+/// Whether TLS 1.2 and TLS 1.3 are disabled.
 fn versions_off(settings: &Settings) -> Result<(bool, bool), ConfigError> {
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| settings.text(name));
     if let Some(version) = [min, max].into_iter().find(|version| !matches!(*version, "" | "TLS1.2" | "TLS1.3")) {
@@ -295,7 +295,7 @@ fn is_secure(url: &Url) -> bool {
     matches!(url.scheme(), Scheme::Https | Scheme::Unixs)
 }
 
-/// `kind` says what the URLs are.
+/// Checks that there is a certificate if any URL uses TLS. `kind` names the URLs in the error.
 fn check_secure_urls<'a>(
     flags: &Flags,
     security: &SecurityConfig,
@@ -313,7 +313,7 @@ fn check_secure_urls<'a>(
     }
 }
 
-/// Refuses rules for certificates if nobody says who may sign them. As in etcd, they have no effect where nobody is asked for one.
+/// Refuses certificate rules without a CA file. As in etcd, they only get a warning if no listener asks for a certificate.
 fn check_authorities<'a>(
     settings: &mut Settings,
     flags: &Flags,
@@ -334,11 +334,11 @@ fn check_authorities<'a>(
     for (_, flag) in needs_them.into_iter().filter(|(is_set, _)| *is_set) {
         if is_asked_for {
             return Err(refused(format!(
-                "--{flag} is set, but nobody says who may sign certificates: name the file of the authorities with --{}",
+                "--{flag} is set without a CA to verify certificates with: name the CA file with --{}",
                 flags.authorities
             )));
         }
-        warn_of_no_effect(settings, flag, "nobody is asked for a certificate");
+        warn_of_no_effect(settings, flag, "no listener asks for a certificate");
     }
     Ok(())
 }
@@ -347,7 +347,7 @@ fn warn_of_no_effect(settings: &mut Settings, flag: &str, reason: &str) {
     settings.warn("flag has no effect", vec![("flag-name", flag.to_owned()), ("reason", reason.to_owned())]);
 }
 
-/// The words are etcd's.
+/// Warns of plain-text URLs for which TLS settings are ignored. The messages are etcd's.
 fn warn_of_open_urls<'a>(
     settings: &mut Settings,
     flags: &Flags,

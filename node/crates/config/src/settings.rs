@@ -1,7 +1,7 @@
-//! What was set, by flag name, before it is judged.
+//! The values that were set, by flag name, before validation.
 //!
-//! Every source (command line, variables, file) puts typed values here under the names of the flag table; what
-//! nobody set reads as the table's default.
+//! Every source (command line, variables, file) stores typed values here under the names of the flag table. An unset flag
+//! reads as the table's default.
 
 use std::collections::BTreeMap;
 
@@ -28,11 +28,11 @@ pub(super) enum Value {
     Gates(FeatureGates),
 }
 
-/// The values of one start, and what is to be said about them.
+/// The values of one start, and the warnings about them.
 #[derive(Debug, Default)]
 pub(super) struct Settings {
     values: BTreeMap<&'static str, Value>,
-    /// Some of etcd's rules hold for the command line and variables alone.
+    /// Some of etcd's rules apply only to the command line and variables.
     pub(super) from_file: bool,
     pub(super) warnings: Vec<Warning>,
 }
@@ -51,12 +51,12 @@ impl Settings {
         self.warnings.push(Warning { message: message.into(), fields });
     }
 
-    /// Whether somebody set it, even to its default.
+    /// Whether the flag was set, even to its default.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// Whether somebody set it to something other than its default.
+    /// Whether the flag was set to something other than its default.
     pub(super) fn is_on(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|value| *value != default(row(name)))
     }
@@ -129,12 +129,12 @@ impl Settings {
     }
 }
 
-/// The value a flag has when nobody sets it.
+/// The value of an unset flag.
 pub(super) fn default(flag: &Flag) -> Value {
     read(flag, flag.default).expect("the table's defaults are values of their kind")
 }
 
-/// The same in the table's text form.
+/// The default of a flag, in command-line syntax.
 pub(super) fn default_text(name: &str) -> &'static str {
     row(name).default
 }
@@ -147,7 +147,7 @@ fn wrong_kind(name: &str, value: &Value) -> ! {
     panic!("flag {name} holds {value:?}, which is not of the kind asked for")
 }
 
-/// Reads a value as Go's flag package and etcd's own flag types read it. The error is what follows
+/// Parses a value as Go's flag package and etcd's own flag types do. The error is what follows
 /// `invalid value "x" for flag -name: `.
 pub(super) fn read(flag: &Flag, text: &str) -> Result<Value, String> {
     let words = |error: NumberError| error.flag_words().to_owned();
@@ -157,9 +157,9 @@ pub(super) fn read(flag: &Flag, text: &str) -> Result<Value, String> {
         Kind::Unsigned => number::unsigned(text).map(Value::Unsigned).map_err(words),
         Kind::Unsigned32 => read_unsigned_32(text),
         Kind::Signed => number::signed(text).map(Value::Signed).map_err(words),
-        // Go's flag package says no more than that about durations, too.
+        // Go's flag package gives no more detail for durations either.
         Kind::Duration => duration::parse(text).map(Value::Duration).map_err(|_| words(NumberError::Syntax)),
-        // etcd's flag keeps its default when it is given nothing.
+        // In etcd an empty value keeps the default.
         Kind::Urls if text.is_empty() && flag.default.is_empty() => Ok(Value::Urls(Vec::new())),
         Kind::Urls if text.is_empty() => url::parse_list(flag.default).map(Value::Urls),
         Kind::Urls => url::parse_list(text).map(Value::Urls),
@@ -176,7 +176,7 @@ pub(super) fn read(flag: &Flag, text: &str) -> Result<Value, String> {
     }
 }
 
-/// etcd has its own type for the one 32-bit flag, and with it `strconv`'s words.
+/// etcd has its own type for its only 32-bit flag, with `strconv`'s messages.
 fn read_unsigned_32(text: &str) -> Result<Value, String> {
     let number = number::unsigned(text)
         .and_then(|number| u32::try_from(number).map_err(|_| NumberError::Range))
@@ -184,7 +184,7 @@ fn read_unsigned_32(text: &str) -> Result<Value, String> {
     Ok(Value::Unsigned(number.into()))
 }
 
-/// `*`, or URLs whose text is kept.
+/// Parses `*`, or URLs, which are kept as written.
 fn read_origins(text: &str) -> Result<Value, String> {
     if text == "*" {
         return Ok(Value::List(vec![text.to_owned()]));

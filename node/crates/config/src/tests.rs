@@ -1,4 +1,4 @@
-//! The configuration as the operator meets it: arguments, variables and files in, `Config` or words out.
+//! Tests from the operator's side: arguments, variables and files in, a `Config` or a message out.
 //!
 //! Texts marked as etcd's were printed by etcd 3.7.3 for the same input.
 
@@ -99,14 +99,14 @@ fn files_of_earlier_releases_are_read() {
     );
     assert!(config.gates.initial_corrupt_check && !config.gates.compact_hash_check && !config.raft.pre_vote);
     assert_eq!((config.raft.catch_up_entries, warnings.len()), (77, 0));
-    // One file for both. What is called as today counts.
+    // A file with both legacy and current keys. The current ones win.
     let (config, warnings) = served_from_file(
         "experimental-snapshot-catch-up-entries: 77\nsnapshot-catchup-entries: 78\nexperimental-initial-corrupt-check: false\n\
          feature-gates: CompactHashCheck=true,InitialCorruptCheck=true\nexperimental-compact-hash-check-enabled: false\n",
     );
     assert!(config.gates.initial_corrupt_check && config.gates.compact_hash_check);
     assert_eq!((config.raft.catch_up_entries, warnings.len()), (78, 0));
-    // As Helm writes large numbers. The last of two counts.
+    // Helm writes large numbers as floats. The last of two equal keys wins.
     let (config, warnings) =
         served_from_file("snapshot-count: 5\nquota-backend-bytes: 8.589934592e+09\nsnapshot-count: 7\n");
     assert_eq!((config.raft.snapshot_entries, warnings.len()), (7, 1));
@@ -125,7 +125,7 @@ fn flags_of_earlier_releases_are_known() {
     assert_eq!(config.upkeep.watch_progress_interval, Duration::from_secs(5));
 }
 
-/// The texts are etcd's; it leaves with 2 after each.
+/// The messages are etcd's; it exits with 2 after each.
 const MISTAKES: &[(&[&str], &str)] = &[
     (&["--foo"], "flag provided but not defined: -foo"),
     (&["-foo=3"], "flag provided but not defined: -foo"),
@@ -180,7 +180,7 @@ fn mistakes_on_the_command_line_are_told_in_gos_words() {
 
 const PEERS: &str = "--initial-advertise-peer-urls=http://127.0.0.1:2398";
 
-/// The texts are etcd's; it leaves with 1 after each.
+/// The messages are etcd's; it exits with 1 after each.
 const NONSENSE: &[(&[&str], &str)] = &[
     (&["extra"], "\"extra\" is not a valid flag"),
     (&["--", "foo"], "\"foo\" is not a valid flag"),
@@ -272,7 +272,7 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
         let words = format!("couldn't find local name {name:?} in the initial cluster configuration");
         assert_eq!(config(&flags).cluster.unfit, Some(words));
     }
-    // Who joins was announced to the others with its URLs.
+    // A joining member's URLs are already known to the cluster.
     let joins = ["--initial-cluster=default=http://127.0.0.1:2397", "--initial-cluster-state=existing", PEERS];
     let joins = config(&joins).cluster;
     assert_eq!((joins.elsewhere, joins.unfit), (None, None));
@@ -317,7 +317,7 @@ fn flags_without_effect_are_accepted_with_a_warning() {
 #[test]
 fn certificates_that_no_url_asks_for_are_warned_of() {
     let (_, warnings) = served(&["--client-cert-auth", "--trusted-ca-file=ca.pem"], &[]);
-    // The words are etcd's.
+    // The message is etcd's.
     let words = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
     assert_eq!(warnings, [words]);
 }
@@ -364,7 +364,7 @@ fn unknown_variables_only_warn() {
     }
 }
 
-/// The texts are etcd's; it leaves with 1, not 2, when a variable is at fault.
+/// The messages are etcd's; it exits with 1, not 2, when a variable is at fault.
 #[test]
 fn wrong_variables_are_refused_in_etcds_words() {
     assert_eq!(
@@ -393,7 +393,7 @@ fn a_file_replaces_flags_and_variables() {
         assert_eq!(config.member.data_dir, PathBuf::from("from-file"));
         assert_eq!(config.raft.snapshot_entries, 10_000);
         assert_eq!(config.upkeep.watch_progress_interval, Duration::from_secs(5));
-        assert_eq!(warnings, ["flags and variables are ignored beside a config file"]);
+        assert_eq!(warnings, ["flags and variables are ignored with a config file"]);
     }
 }
 
@@ -415,7 +415,7 @@ fn a_file_is_read_as_etcd_reads_it() {
     let unknown: Vec<_> = warnings.iter().filter(|warning| warning.message.contains("unknown key")).collect();
     assert_eq!(unknown.len(), 1);
     assert_eq!(unknown[0].fields[0], ("key", "no-such-key".to_owned()));
-    assert_eq!(served_from_file("# name: n1").1[0].message, "the config file is empty, so all defaults count");
+    assert_eq!(served_from_file("# name: n1").1[0].message, "the config file is empty, so all defaults apply");
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn a_wrong_file_is_refused_with_its_key() {
         ("[1, 2]", "holds a list instead of keys; write one `flag-name: value` a line"),
         ("a: b: c", "is not YAML: mapping values are not allowed in this context"),
         ("peer-transport-security: foo", "peer-transport-security is the string \"foo\", must be a section of keys"),
-        // From here on the first words are etcd's.
+        // From here on, the start of each message is etcd's.
         (
             "listen-client-urls: foo",
             "unexpected error setting up listen-client-urls: URL scheme must be http, https, unix, or unixs: foo",
@@ -527,7 +527,7 @@ fn what_waits_for_clients_goes_by_the_memory_unless_it_is_said() {
 fn keys_of_plugins_are_named_by_file() {
     let config = config(&["--plugin-trusted-keys=a.pem,b.pem"]);
     assert_eq!(config.plugins.trusted_keys, ["a.pem", "b.pem"].map(std::path::PathBuf::from));
-    // A script has written "$A,$B" without either.
+    // A script has expanded "$A,$B" with both variables unset.
     for flag in ["--plugin-trusted-keys=,", "--backup-recipients= ,"] {
         assert!(refused(&[flag], &[]).1.contains("has commas but no key"), "{flag}");
     }
@@ -653,11 +653,11 @@ fn half_a_security_is_refused() {
         (&["--listen-metrics-urls=https://127.0.0.1:1"], "must be provided for metrics secure url https://127.0.0.1:1"),
         (
             &[SECURE[0], SECURE[1], SECURE[2], SECURE[3], "--client-cert-auth"],
-            "--client-cert-auth is set, but nobody says who may sign certificates",
+            "--client-cert-auth is set without a CA to verify certificates with",
         ),
         (
             &["--peer-cert-file=c", "--peer-key-file=k", "--listen-peer-urls=https://127.0.0.1:1", "--peer-crl-file=a"],
-            "name the file of the authorities with --peer-trusted-ca-file",
+            "name the CA file with --peer-trusted-ca-file",
         ),
         (
             &["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"],

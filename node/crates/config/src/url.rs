@@ -1,14 +1,14 @@
 //! The URLs of listeners and members: scheme, host and port, nothing else.
 //!
-//! The rules and the words of refusal are those of etcd's `types.NewURLs`. A host is never looked up: `localhost`
-//! stands for 127.0.0.1, every other host of a listener must be an address.
+//! The rules and error messages are those of etcd's `types.NewURLs`. A host is never resolved: `localhost` means 127.0.0.1,
+//! and every other host of a listener must be an IP address.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use kuorum_base::trace::FieldValue;
 
-/// The words that etcd accepts before the `://`.
+/// The URL schemes that etcd accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {
     Http,
@@ -53,7 +53,7 @@ impl Url {
         }
         let ip = match self.host.as_str() {
             "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            // Go listens on every address when the host is empty, and etcd refuses that before it comes to it.
+            // An empty host yields `None`. Go would listen on every address, but etcd refuses it first.
             host => host.parse().ok()?,
         };
         Some(SocketAddr::new(ip, self.port))
@@ -121,7 +121,7 @@ fn split_authority(text: &str, rest: &str) -> Result<(String, u16), String> {
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
         return Err(invalid_port());
     }
-    // Go takes an empty port for 0.
+    // Go reads an empty port as 0.
     let port = if port.is_empty() { 0 } else { port.parse().map_err(|_| invalid_port())? };
     if tail.starts_with('/') {
         return Err(format!("URL must not contain a path: {text}"));
@@ -129,7 +129,7 @@ fn split_authority(text: &str, rest: &str) -> Result<(String, u16), String> {
     Ok((host.to_owned(), port))
 }
 
-/// A comma separated list, sorted and without duplicates as etcd keeps it.
+/// Parses a comma-separated list. Like etcd, it sorts the URLs and removes duplicates.
 pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, String>>()?;
     urls.sort();
@@ -137,7 +137,7 @@ pub(super) fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     Ok(urls)
 }
 
-/// Back to the comma separated form.
+/// Joins URLs with commas.
 pub(super) fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::text).collect::<Vec<_>>().join(",")
 }
@@ -146,7 +146,7 @@ pub(super) fn join(urls: &[Url]) -> String {
 mod tests {
     use super::*;
 
-    /// The texts are etcd 3.7.3's, seen after `invalid value "..." for flag -listen-client-urls: `.
+    /// The messages are etcd 3.7.3's, after its prefix `invalid value "..." for flag -listen-client-urls: `.
     #[test]
     fn wrong_urls_are_refused_in_etcds_words() {
         for (text, words) in [

@@ -1,11 +1,11 @@
-//! The usage texts, written from the flag table.
+//! The usage texts, generated from the flag table.
 
 use std::fmt::Write;
 
 use super::flags::{self, Flag, Kind, Tier};
 use super::gates;
 
-/// The text that follows a mistake on the command line.
+/// The text that follows a syntax error on the command line.
 pub(super) fn short() -> &'static str {
     "Usage:
 
@@ -22,10 +22,10 @@ pub(super) fn short() -> &'static str {
     Take the configuration from a YAML file; all other flags and variables are then ignored.
 
   kuorum plugin ...
-    Bring plugins into a running cluster; `kuorum plugin --help` says how.
+    Manage the plugins of a running cluster; `kuorum plugin --help` says how.
 
   kuorum quota ...
-    Show how full a running cluster is, and set its quota; `kuorum quota --help` says how.
+    Show the space usage of a running cluster, and set its quota; `kuorum quota --help` says how.
 
   kuorum snapshot ...
     Save, check and restore snapshots; `kuorum snapshot --help` says how.
@@ -34,11 +34,11 @@ pub(super) fn short() -> &'static str {
     Take, list, check and restore backups; `kuorum backup --help` says how.
 
   kuorum member rebuild [flags]
-    Give a member whose data is damaged that of the others; `kuorum member --help` says how.
+    Rebuild a member with corrupt data from the other members; `kuorum member --help` says how.
 "
 }
 
-/// The answer to `--help`: every flag of the table by group.
+/// The output of `--help`: every flag of the table, by group.
 pub(super) fn full() -> String {
     let mut text = short().to_owned();
     for group in &flags::GROUPS {

@@ -1,7 +1,7 @@
-//! From what was set to a [`Config`], or the reason why not.
+//! Validates the settings and builds a [`Config`].
 //!
-//! The checks run in etcd's order and answer in etcd's words wherever etcd has the check, because people search
-//! for those words. What only this release refuses comes first and says so.
+//! The checks run in etcd's order and use etcd's messages wherever etcd has the check, because people search for those
+//! messages.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -27,13 +27,13 @@ use crate::age::Recipient;
 
 /// etcd's `maxElectionMs`.
 const ELECTION_TIMEOUT_MS_MAX: u64 = 50_000;
-/// etcd's default quota, which 0 stands for.
+/// etcd's default quota, used for 0.
 const QUOTA_BYTES_DEFAULT: u64 = 2 * 1024 * 1024 * 1024;
 /// etcd warns above this (`recommendedMaxRequestBytes`).
 const REQUEST_BYTES_RECOMMENDED: u64 = 10 * 1024 * 1024;
-/// The largest request. It goes to the other members in one frame, with others beside it.
+/// The largest request. It must fit into one frame of the peer protocol, together with other entries.
 const REQUEST_BYTES_MAX: u64 = 256 << 20;
-/// grpc-go's own rule when etcd sets none: clients may ping every five minutes.
+/// grpc-go's default when etcd sets none: clients may ping every five minutes.
 const KEEPALIVE_TIME_MIN_UNSET: Duration = Duration::from_mins(5);
 
 pub(super) fn validate(settings: &mut Settings) -> Result<Config, ConfigError> {
@@ -95,7 +95,7 @@ fn plugins(settings: &Settings) -> Result<PluginConfig, ConfigError> {
     })
 }
 
-/// Refuses a list of keys that came out empty, since no key means no protection.
+/// Refuses a list of keys that has only commas, since an empty list would silently disable the protection.
 fn check_has_key(flag: &str, list: &str) -> Result<(), ConfigError> {
     if list.contains(',') && list.split(',').all(|key| key.trim().is_empty()) {
         return Err(refused(format!("--{flag} has commas but no key; name one, or leave the flag out")));
@@ -114,7 +114,7 @@ fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The words of the first two are etcd's.
+/// Warns of each set flag that has no effect. The messages of the first two are etcd's.
 fn warn_of_no_effect(settings: &mut Settings) {
     let mut warnings = Vec::new();
     for (flag, _) in settings.set() {
@@ -211,7 +211,7 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
 }
 
 fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
-    // --initial-cluster has to have them too, and only without it they follow from the name.
+    // The peer URLs must match --initial-cluster, so they are derived only if that flag is derived from the name.
     let follows = !settings.is_set("initial-cluster") && settings.text("name") != "default";
     let advertise_peer_urls = match follows {
         true => advertised(settings, "initial-advertise-peer-urls", "listen-peer-urls"),
@@ -261,8 +261,8 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
 /// The defaults of the flags that advertise URLs.
 const DEFAULT_URLS: [&str; 2] = [DEFAULT_PEER_URL, "http://localhost:2379"];
 
-/// The URLs for others. Where this member listens on all addresses and nobody says which of them others should use, it is that of
-/// the machine, as in etcd.
+/// The URLs to advertise. If the member listens on 0.0.0.0 and the flag has its default, the machine's own address is
+/// advertised, as in etcd.
 fn advertised(settings: &Settings, flag: &str, listening: &str) -> Vec<Url> {
     let urls = settings.urls(flag);
     let first = settings.urls(listening).into_iter().next();
@@ -275,9 +275,9 @@ fn advertised(settings: &Settings, flag: &str, listening: &str) -> Vec<Url> {
     }
 }
 
-/// The address from which this machine reaches others.
+/// The source address of this machine's default route.
 fn own_address() -> Option<Ipv4Addr> {
-    // Nothing is sent. The system looks for the way to an address that nobody has.
+    // Nothing is sent. Connecting only makes the OS look up the route to a documentation address.
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     match socket.local_addr().ok()?.ip() {
@@ -317,7 +317,7 @@ fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
         election_ticks: usize::try_from(election / heartbeat).expect("an election has at most 50000 ticks"),
         initial_election_tick_advance: settings.bool("initial-election-tick-advance"),
         pre_vote: settings.bool("pre-vote"),
-        // 0 stands for etcd's defaults, which the flags have too.
+        // 0 means etcd's defaults, which are also the flags' defaults.
         snapshot_entries: or_default("snapshot-count", 10_000),
         catch_up_entries: or_default("snapshot-catchup-entries", 5_000),
     })
@@ -326,7 +326,7 @@ fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
 fn compaction(settings: &Settings) -> Result<CompactionConfig, ConfigError> {
     Ok(CompactionConfig {
         auto: auto_compaction(settings.text("auto-compaction-mode"), settings.text("auto-compaction-retention"))?,
-        // etcd takes 0 and less for its defaults.
+        // etcd uses its defaults for 0 and less.
         batch_revisions_max: match usize::try_from(settings.signed("compaction-batch-limit")) {
             Ok(0) | Err(_) => 1_000,
             Ok(limit) => limit,
@@ -335,7 +335,7 @@ fn compaction(settings: &Settings) -> Result<CompactionConfig, ConfigError> {
     })
 }
 
-/// etcd's `parseCompactionRetention`, except that a duration is no number of revisions.
+/// etcd's `parseCompactionRetention`, except that revision mode refuses a duration.
 fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, ConfigError> {
     let is_periodic = match mode {
         "periodic" => true,
@@ -382,7 +382,7 @@ fn upkeep(settings: &Settings) -> Result<UpkeepConfig, ConfigError> {
         return Err(refused(format!("--compact-hash-check-time must be >0 (set to {text})")));
     }
     Ok(UpkeepConfig {
-        // etcd takes 0 for its default here and for slow requests, but not for slow entries.
+        // etcd uses its default for 0 here and for slow requests, but not for slow applies.
         watch_progress_interval: positive(settings, "watch-progress-notify-interval")
             .unwrap_or(Duration::from_mins(10)),
         corrupt_check_interval: positive(settings, "corrupt-check-time"),
@@ -454,7 +454,7 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
     let cluster = match settings.text("restore-cluster") {
         "" => None,
         text => Some(u64::from_str_radix(text, 16).map_err(|_| {
-            refused(format!("--restore-cluster: {text:?} is no cluster's id, such as cdf818194e3a8c32"))
+            refused(format!("--restore-cluster: {text:?} is not a cluster id, such as cdf818194e3a8c32"))
         })?),
     };
     let identity = settings.text("restore-identity");
@@ -492,7 +492,7 @@ fn limits(settings: &mut Settings) -> LimitConfig {
     if request_bytes < asked_bytes {
         let fields = [("asked", asked_bytes), ("max-request-bytes", request_bytes)];
         let fields = fields.map(|(name, bytes)| (name, bytes.to_string())).to_vec();
-        settings.warn("--max-request-bytes is more than members take from each other", fields);
+        settings.warn("--max-request-bytes is more than the peer protocol allows", fields);
     }
     if request_bytes > REQUEST_BYTES_RECOMMENDED {
         settings.warn(
@@ -521,13 +521,13 @@ fn limits(settings: &mut Settings) -> LimitConfig {
 fn grpc(settings: &Settings) -> GrpcConfig {
     let timeout = positive(settings, "grpc-keepalive-timeout");
     GrpcConfig {
-        // As in etcd, 0 is for no bound.
+        // As in etcd, 0 means unlimited.
         concurrent_streams_max: match settings.unsigned("max-concurrent-streams") {
             0 => u32::MAX,
             most => u32::try_from(most).expect("the flag and the file take 32-bit numbers only"),
         },
         keepalive_time_min: positive(settings, "grpc-keepalive-min-time").unwrap_or(KEEPALIVE_TIME_MIN_UNSET),
-        // As in etcd, pings need both.
+        // As in etcd, pings need both an interval and a timeout.
         keepalive_interval: timeout.and(positive(settings, "grpc-keepalive-interval")),
         keepalive_timeout: timeout.unwrap_or(Duration::from_secs(20)),
     }
@@ -539,7 +539,7 @@ fn http(settings: &mut Settings) -> HttpConfig {
         "basic" => MetricsDetail::Basic,
         other => {
             let fields = vec![("metrics", other.to_owned())];
-            settings.warn("unknown detail of metrics is taken for basic", fields);
+            settings.warn("unknown value of --metrics; using basic", fields);
             MetricsDetail::Basic
         }
     };

@@ -1,8 +1,8 @@
 //! YAML as etcd reads it, with the line of every value.
 //!
 //! etcd's parser is a port of libyaml, as ours is, and gives scalars the meanings of YAML 1.1: `yes` is true, `010` is eight,
-//! `1_000` is a thousand. It reads the first document only. Of two equal keys the later one counts, and a merge key (`<<`)
-//! counts as its keys written in that place. Whatever these rules drop is reported as [`Dropped`].
+//! `1_000` is a thousand. It reads the first document only. Of two equal keys the later one wins, and a merge key (`<<`)
+//! acts as if its keys were written in its position. Whatever these rules drop is reported as [`Dropped`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +34,7 @@ pub(super) enum Yaml {
     Plain(String),
     Quoted(String),
     List(Vec<Node>),
-    /// Sorted by key, the order in which etcd takes keys that differ in case alone.
+    /// Sorted by key, which is the order in which etcd picks among keys that differ only in case.
     Mapping(BTreeMap<String, Node>),
 }
 
@@ -43,13 +43,13 @@ pub(super) enum Yaml {
 pub(super) struct Dropped {
     pub(super) key: String,
     pub(super) node: Node,
-    /// The value that counts instead. `None` if the key stands in a later document.
+    /// The value that replaces it. `None` if the key is in a later document.
     pub(super) by: Option<Node>,
 }
 
 /// The first document of a file.
 pub(super) struct Document {
-    /// `None` if the file has nothing but comments.
+    /// `None` if the file has only comments.
     pub(super) root: Option<Node>,
     pub(super) dropped: Vec<Dropped>,
 }
@@ -62,7 +62,7 @@ pub(super) struct Error {
 }
 
 pub(super) fn parse(text: &str) -> Result<Document, Error> {
-    // The parser wants the last line ended.
+    // The parser needs a final newline.
     let text = format!("{text}\n");
     refuse_lone_tags(&text)?;
     let mut composer = Composer { text: &text, parser: parser(&text), anchors: BTreeMap::new(), dropped: Vec::new() };
@@ -88,7 +88,7 @@ fn parser(text: &str) -> Parser<&[u8]> {
     parser
 }
 
-/// The parser panics at a tag that a comma follows, as in `[!, a]`. With a space between the two it tells of the tag.
+/// Refuses a tag without a value. The parser panics on `[!, a]`, but reports the tag if a space precedes the comma.
 fn refuse_lone_tags(text: &str) -> Result<(), Error> {
     let is_lone = |event: &Event| matches!(&event.data, EventData::Scalar { tag: Some(_), value, style: ScalarStyle::Plain, .. } if value.is_empty());
     match parser(&text.replace(',', " ,")).map_while(Result::ok).find(is_lone) {
@@ -124,7 +124,7 @@ impl Composer<'_> {
             let hint = match error.context().zip(error.context_mark()) {
                 _ if line.trim_start_matches(' ').starts_with('\t') => "; indent with spaces, not tabs".to_owned(),
                 _ if self.text.contains('\u{a0}') => {
-                    "; the file has no-break spaces, which YAML takes for letters".to_owned()
+                    "; the file has no-break spaces, which YAML does not treat as white space".to_owned()
                 }
                 Some((context, mark)) if !context.is_empty() && mark.line != index => {
                     format!(" {context} that begins in line {}", mark.line + 1)
@@ -191,7 +191,7 @@ impl Composer<'_> {
                 }
             };
             for (key, node) in new {
-                // To replace a merged key is what merging is for.
+                // Overriding a merged key is intended, so only written keys are reported.
                 if let Some(earlier) = written.remove(&key) {
                     self.dropped.push(Dropped { key: key.clone(), node: earlier, by: Some(node.clone()) });
                 }
@@ -215,7 +215,7 @@ fn scalar(text: String, tag: Option<&str>, style: ScalarStyle) -> Result<Yaml, S
     }
 }
 
-/// The keys that `<<` brings. Of a list of mappings, the first one that has a key gives it.
+/// The keys that `<<` merges. In a list of mappings, the first one that has a key wins.
 fn merged(node: &Node) -> Result<BTreeMap<String, Node>, Error> {
     let sources = match &*node.value {
         Yaml::List(sources) => sources.as_slice(),
@@ -268,7 +268,7 @@ impl Node {
         exact.ok().or_else(|| float().map(whole))
     }
 
-    /// The value if it is a string. What YAML 1.1 alone takes for another type, such as `no` or `007`, is one too.
+    /// The value if it is a string. Scalars that only YAML 1.1 reads as another type, such as `no` or `007`, count as strings.
     pub(super) fn text(&self) -> Option<&str> {
         match &*self.value {
             Yaml::Quoted(text) => Some(text),

@@ -1,4 +1,4 @@
-//! Config files as people write them. Where etcd 3.7.3 starts with a file, the values are those that it takes.
+//! Config files as people write them. If etcd 3.7.3 starts with a file, the expected values are those that it reads.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn merged_keys_count() {
         format!("a: &a\n{TLS}b: &b {{client-cert-auth: no}}\nclient-transport-security:\n  <<: [*a, *b]\n"),
         format!("a: &a\n{TLS}b: &b {{<<: *a}}\nc: &c {{client-transport-security: {{<<: *b}}}}\n<<: *c\n"),
         format!("a: &a {{client-cert-auth: off}}\nclient-transport-security:\n  <<: *a\n{TLS}"),
-        // Against YAML's specification, a merge replaces what stands before it.
+        // Contrary to the YAML specification, a merge replaces the keys before it.
         format!("a: &a\n{TLS}client-transport-security:\n  client-cert-auth: false\n  <<: *a\n"),
     ] {
         let (config, _) = served_from_file(&format!("{HTTPS}{yaml}"));

@@ -31,16 +31,16 @@ fn clients_are_let_in_by_their_certificates_as_by_etcd() {
     let own = |holder| ours.sign(&format!("{holder:?}"), holder);
     let tries = [
         ("a certificate of the authority", Some(&ours), Some(own(Holder::Client)), true, ""),
-        ("no certificate", Some(&ours), None, false, "it shows no certificate, and has to"),
+        ("no certificate", Some(&ours), None, false, "it presents no certificate, but one is required"),
         (
             "a certificate of another authority",
             Some(&ours),
             Some(other.sign("stranger", Holder::Client)),
             false,
-            "no authority that is trusted has signed its certificate",
+            "no trusted CA has signed its certificate",
         ),
         ("one that has expired", Some(&ours), Some(own(Holder::LateClient)), false, "its certificate has expired"),
-        ("one for servers", Some(&ours), Some(own(Holder::Server)), false, "is not made for those who connect"),
+        ("one for servers", Some(&ours), Some(own(Holder::Server)), false, "is not made for clients"),
         (
             "a wrong authority for the member",
             Some(&other),

@@ -1,5 +1,4 @@
-//! Connections of this program to servers that speak etcd's interface: its own commands make them, and a member that looks for
-//! its cluster at another.
+//! gRPC client connections to servers of etcd's API. The CLI uses them, and so does a member that calls a discovery service.
 
 use anyhow::{Context as _, anyhow};
 use hyper_util::rt::TokioIo;
@@ -19,10 +18,10 @@ use tower::service_fn;
 
 use crate::tls::{self, Credentials};
 
-/// Connects to the server at a URL. TLS is spoken if the URL begins with `https://`.
+/// Connects to the server at a URL, with TLS if the URL begins with `https://`.
 ///
 /// # Errors
-/// When there is no connection, or a certificate can't be used.
+/// When the connection fails, or a certificate can't be used.
 pub async fn connect(
     url: &str,
     rules: &SecurityConfig,
@@ -37,7 +36,7 @@ pub async fn connect(
         }
         _ => endpoint.connect().await,
     };
-    // tonic's chain of causes says the last one twice.
+    // tonic's error chain repeats the root cause.
     channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
 }
 
@@ -52,10 +51,10 @@ async fn secured(
     connector.connect(name, socket).await.map(TokioIo::new).map_err(tls::explain)
 }
 
-/// A channel on which a login is put on every call.
+/// A channel that adds an auth token to every call.
 pub type LoggedIn = InterceptedService<Channel, Login>;
 
-/// Puts the token of a login on every call. There is none without a user.
+/// An interceptor that adds the user's auth token, if there is one, to every call.
 #[derive(Clone, Default)]
 pub struct Login(Option<AsciiMetadataValue>);
 
@@ -65,8 +64,8 @@ impl Login {
     pub async fn of_user(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Login> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match AuthClient::new(channel.clone()).authenticate(request).await {
-            Ok(answer) => Ok(Login(Some(answer.into_inner().token.parse().context("the token is no text")?))),
-            // Authentication is off.
+            Ok(answer) => Ok(Login(Some(answer.into_inner().token.parse().context("the token is not ASCII")?))),
+            // Authentication is disabled.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(Login::default()),
             Err(status) => Err(anyhow!("user {name} can't log in: {}", status.message())),
         }

@@ -1,8 +1,10 @@
 //! TLS and outgoing connections.
 //!
-//! Owns certificates and their verification by Go's rules, DNS lookups for discovery, and gRPC channels to servers of etcd's API.
+//! - [`tls`]: loads and reloads certificates, keys, CAs and CRLs, and verifies certificates by Go's rules
+//! - [`dns`]: SRV lookups for discovery, and PTR lookups for the SAN check of peers
+//! - [`channel`]: gRPC client connections to servers of etcd's API, with login
 //!
-//! Knows nothing of what is sent, or of what an authenticated caller may do.
+//! Opens no listener. Knows nothing of what is sent, or of what an authenticated caller may do.
 
 pub mod channel;
 pub mod dns;

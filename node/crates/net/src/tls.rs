@@ -1,19 +1,19 @@
-//! TLS: as whom this member shows itself, and whom it believes.
+//! TLS: the certificates that this member presents, and those that it trusts.
 //!
-//! [`Credentials`] are of one kind of connection: those of clients, or those between members. They are made of files, which
-//! [`Security::keep`] looks at each second. A connection that begins later is secured by what the files say by then, new
-//! authorities included. One that stands stays as it is. Files that can't be used change nothing but the log.
+//! [`Credentials`] serve one kind of connection: client or peer. They are loaded from files, which [`Security::keep`] polls
+//! every second. A new connection uses the latest files, including new CAs. Established connections are not affected.
+//! Unusable files are logged and change nothing.
 //!
-//! Nothing is resumed: each connection is checked anew, so that a certificate which has run out or was revoked is of no use.
+//! Session resumption is off. Each connection is verified anew, so that an expired or revoked certificate is useless.
 //!
-//! Certificates are judged by the rules of Go, and not by those of the public web, so that etcd and Kuorum accept the same.
+//! Certificates are verified by Go's rules, not by those of the Web PKI, so that etcd and Kuorum accept the same ones.
 //!
 //! - [`files`]: the files that the flags name, read by [`pem`], [`keys`] and [`revoked`]
-//! - [`trust`]: the verdict on the other side of a handshake, and [`refusal`]: its words
+//! - [`trust`]: verification of the other side of a handshake, and [`refusal`]: its errors
 //! - [`chain`]: path building and validation, with [`names`], [`policies`] and [`signature`]
 //! - [`certificate`]: the parser, with [`extensions`] and [`asn1`]
-//! - [`address`]: whether a member calls from where its certificate says
-//! - [`self_signed`]: certificates that a member makes itself
+//! - [`address`]: the check of a peer's source address against its SANs
+//! - [`self_signed`]: certificates that a member generates
 //!
 //! Most cryptography is ring's, which builds in seconds with a C compiler alone.
 
@@ -55,26 +55,26 @@ use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
 use self_signed::Made;
 use trust::{Called, Caller, Trust};
 
-/// How often the files are looked at.
+/// The interval at which the files are polled for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The credentials for all connections of this member.
 pub struct Security {
-    /// Also of pages and metrics.
+    /// Also used by the HTTP and metrics endpoints.
     pub clients: Credentials,
     pub peers: Credentials,
 }
 
-/// The certificates and authorities for one kind of connection. Cheap to clone.
+/// The certificates and CAs for one kind of connection. Cheap to clone.
 #[derive(Clone)]
 pub struct Credentials(Arc<Inner>);
 
 struct Inner {
     rules: SecurityConfig,
     provider: Arc<CryptoProvider>,
-    /// The certificate that this member has made, when it was told to.
+    /// The self-signed certificate, with auto TLS.
     made: Option<Made>,
-    // A lock: connections begin on many threads while the files are looked at on another. Held to copy the pointer.
+    // A lock: connections begin on many threads while another reloads the files. Held only to clone the pointer.
     loaded: RwLock<Arc<Loaded>>,
 }
 
@@ -86,7 +86,7 @@ struct Loaded {
     trust: Arc<Trust>,
 }
 
-/// The certificate that a client has shown in its handshake, and why it was refused. Each is set once at most.
+/// The certificate that a client presented in its handshake, and why it was refused. Each is set at most once.
 #[derive(Clone, Default, Debug)]
 pub struct Shown(Arc<(OnceLock<Certificate>, OnceLock<Refusal>)>);
 
@@ -95,17 +95,17 @@ impl Shown {
         self.0.0.get_or_init(|| certificate)
     }
 
-    /// Keeps the words of a refusal, and returns the error that ends the handshake.
+    /// Records a refusal, and returns the error that ends the handshake.
     fn refuse(&self, refusal: Refusal) -> rustls::Error {
         self.0.1.get_or_init(|| refusal).as_alert()
     }
 
-    /// The certificate, whether or not it was accepted. `None` if none was shown, or one that can't be parsed.
+    /// The certificate, whether or not it was accepted. `None` if none was presented, or it can't be parsed.
     pub fn certificate(&self) -> Option<&Certificate> {
         self.0.0.get()
     }
 
-    /// Says why the handshake has ended with this error.
+    /// Explains why the handshake ended with this error.
     pub fn reason(&self, error: std::io::Error) -> String {
         self.0.1.get().map_or_else(|| explain(error).to_string(), ToString::to_string)
     }
@@ -115,16 +115,16 @@ impl Security {
     /// Reads the files.
     ///
     /// # Errors
-    /// A sentence that names the file, what is wrong with it, and what to do.
+    /// A message that names the file, what is wrong with it, and what to do.
     pub fn load(config: &TlsConfig) -> Result<Security, String> {
         Ok(Security { clients: Credentials::load(&config.clients)?, peers: Credentials::load(&config.peers)? })
     }
 
-    /// Writes certificates that this member has made to its data directory, so that it has the same after a restart. From then
-    /// on looks at all files, on a thread of its own: a disk that hangs holds up nothing else. That ends with the process.
+    /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
+    /// process exits. Polling has its own thread, so that a hanging disk blocks nothing else.
     ///
     /// # Errors
-    /// When a file can't be written, or the system gives no thread.
+    /// When a file can't be written, or the thread can't be started.
     pub fn keep(self) -> Result<(), String> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
@@ -139,7 +139,7 @@ impl Security {
             }
         };
         let thread = std::thread::Builder::new().name("certificates".into()).spawn(look);
-        thread.map(drop).map_err(|error| format!("the system gives no thread: {error}"))
+        thread.map(drop).map_err(|error| format!("cannot start the thread that reloads certificates: {error}"))
     }
 }
 
@@ -147,7 +147,7 @@ impl Credentials {
     /// Reads the files.
     ///
     /// # Errors
-    /// A sentence that names the file, what is wrong with it, and what to do.
+    /// A message that names the file, what is wrong with it, and what to do.
     pub fn load(rules: &SecurityConfig) -> Result<Credentials, String> {
         let provider = Arc::new(provider(&rules.suites));
         let made = rules.self_signed.as_ref().map(Made::find_or_make).transpose()?;
@@ -157,7 +157,7 @@ impl Credentials {
     }
 
     /// # Errors
-    /// A sentence that names the file that can't be written.
+    /// A message that names the file that can't be written.
     fn keep(&self) -> Result<(), String> {
         match (&self.0.made, &self.0.rules.self_signed) {
             (Some(made), Some(rules)) => made.keep(&rules.dir),
@@ -165,13 +165,13 @@ impl Credentials {
         }
     }
 
-    /// Whether those who connect have to call from where their certificate says.
+    /// Whether the source address of an incoming connection must match the SANs of its certificate.
     pub fn checks_address(&self) -> bool {
         self.0.rules.checks_address
     }
 
-    /// The settings of one connection that somebody opens to this member, and what will be known of the certificate shown on
-    /// it. `None` when there is no certificate to answer with.
+    /// The TLS configuration for one incoming connection, and a handle to the certificate that its client will present.
+    /// `None` if this member has no server certificate.
     pub fn for_caller(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, Shown)> {
         let loaded = Arc::clone(&self.0.loaded.read());
         let own = Arc::clone(&loaded.own.as_ref()?.certified);
@@ -191,13 +191,13 @@ impl Credentials {
         Some((Arc::new(config), shown))
     }
 
-    /// The settings of one connection that this member opens to another.
+    /// The TLS configuration for one outgoing connection.
     pub fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
         self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: false }, protocols)
     }
 
-    /// Like [`Self::for_called`] without ALPN, but the CAs of the system count beside those of the CA file.
+    /// Like [`Self::for_called`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
     pub fn for_called_with_system_cas(&self) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
         self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: true }, &[])
@@ -220,19 +220,19 @@ impl Credentials {
         Arc::new(config)
     }
 
-    /// The address to call others from. `None` when the system chooses.
+    /// The source address of outgoing connections. `None` lets the OS choose.
     pub fn calls_from(&self) -> Option<IpAddr> {
         self.0.rules.calls_from
     }
 
-    /// The name that the certificate of whoever is at a URL has to carry.
+    /// The name that the certificate of the server at this URL must have.
     ///
     /// # Errors
-    /// When the URL's host is none.
+    /// When the URL's host is not a valid server name.
     pub fn name_at(&self, url: &Url) -> Result<ServerName<'static>, String> {
         let host = match (&self.0.rules.called_as, url.scheme()) {
             (Some(name), _) => name,
-            // A unix socket leads nowhere else.
+            // A unix socket is always local.
             (None, Scheme::Unix | Scheme::Unixs) => "localhost",
             (None, Scheme::Http | Scheme::Https) => url.host(),
         };
@@ -245,7 +245,7 @@ impl Credentials {
         all.into_iter().filter(|(is_off, _)| !is_off).map(|(_, version)| version).collect()
     }
 
-    /// Takes over what has changed in the files. `refused` is what could not be used at the look before.
+    /// Reloads the files if they have changed. `refused` carries the error of the previous poll.
     fn look(&self, refused: &mut Option<Refused>) {
         let contents = Contents::read(&self.0.rules);
         let before = Arc::clone(&self.0.loaded.read());
@@ -261,13 +261,13 @@ impl Credentials {
             Ok(loaded) => {
                 *refused = None;
                 info!(
-                    "certificates have changed; new connections are secured by them",
+                    "certificates have changed; new connections use them",
                     certificate = loaded.own.as_ref().map_or_else(String::new, |own| own.leaf.to_string())
                 );
                 *self.0.loaded.write() = Arc::new(loaded);
             }
             Err(words) => match refused {
-                // A certificate and its key are rarely written at the same moment.
+                // Warn only at the second failure: a certificate and its key are rarely replaced at the same moment.
                 Some(before) if before.words == words => before.tell(),
                 _ => *refused = Some(Refused { words, is_told: false }),
             },
@@ -275,7 +275,7 @@ impl Credentials {
     }
 }
 
-/// Files that could not be used at the last look.
+/// The error of the last reload, and whether it was logged.
 struct Refused {
     words: String,
     is_told: bool,
@@ -284,7 +284,7 @@ struct Refused {
 impl Refused {
     fn tell(&mut self) {
         if !std::mem::replace(&mut self.is_told, true) {
-            warn!("new certificates can't be used; those before stay in use", error = self.words);
+            warn!("new certificates can't be used; the previous ones stay in use", error = self.words);
         }
     }
 }
@@ -312,13 +312,13 @@ impl Loaded {
 
 #[expect(
     deprecated,
-    reason = "rustls advises its other provider for keys that withstand quantum computers; that one builds for minutes"
+    reason = "rustls advises its other provider for post-quantum key exchange, but that one takes minutes to build"
 )]
 fn ring() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// ring, with the suites of TLS 1.2 that these numbers name, or with all.
+/// The ring provider with these TLS 1.2 cipher suites, or with all if the list is empty.
 fn provider(suites: &[u16]) -> CryptoProvider {
     let mut provider = ring();
     provider

@@ -1,22 +1,22 @@
-//! Whether a certificate that names hosts comes from one of them, as etcd checks it between members.
+//! Checks a peer's source address against the SANs of its certificate, as etcd does.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
 use super::names::AltNames;
 use crate::dns;
 
-/// Asks the name server where the certificate names hosts and no addresses, and so may take seconds.
+/// Checks that a SAN matches the address. If no IP SAN does, DNS SANs are looked up, which may take seconds.
 ///
 /// # Errors
-/// A sentence with the names, when none of them is this address.
+/// A message that lists the SANs, when none of them matches.
 pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
     let dns_names = &names.dns;
     let address = address.to_canonical();
     if names.has_address(address) || (names.ips.is_empty() && dns_names.is_empty()) {
         return Ok(());
     }
-    // A wildcard can't be looked up, so the names of the address are asked for. Where there is no name server, that takes longer
-    // than a handshake may.
+    // A wildcard can't be resolved, so it needs a reverse lookup of the address. Without a name server, that takes longer
+    // than the handshake timeout.
     let is_named = |host: &String| dns_names.iter().any(|name| is_name_of(name, host));
     let leads_here = |name: &String| {
         let addresses = (name.as_str(), 0).to_socket_addrs();
@@ -25,21 +25,21 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
     let host = if dns_names.is_empty() { None } else { dns_lookup::lookup_addr(&address).ok() };
     if host.as_ref().is_some_and(is_named)
         || dns_names.iter().filter(|name| !name.starts_with('*')).any(leads_here)
-        // The system tells one name, and a pod of Kubernetes has one for each of its services. Where it finds none, asking again would
-        // only take time from the next who connects.
+        // The OS returns one name, but a Kubernetes pod has one for each of its services. If the OS finds none, a second
+        // query would only delay the next connection.
         || (host.is_some() && dns::names_of(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
     {
         return Ok(());
     }
-    // The first words are Go's.
+    // The start of the message is Go's.
     Err(format!(
-        "x509: certificate is valid for {}, not {address}, from where it calls; name that address in it, or set \
+        "x509: certificate is valid for {}, not {address}, its source address; add that address as a SAN, or set \
          --peer-skip-client-san-verification",
         names.hosts()
     ))
 }
 
-/// Whether a name in a certificate stands for this host. A wildcard stands for any beginning, and only before a dot, as in etcd.
+/// Whether a DNS SAN matches this host. As in etcd, a wildcard must precede a dot, and matches any number of labels.
 fn is_name_of(name: &str, host: &str) -> bool {
     match name.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
         Some(domain) => host.ends_with(domain),

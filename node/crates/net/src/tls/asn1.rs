@@ -1,7 +1,7 @@
 //! Reads the fields for which the types of `x509-cert` are narrower than Go's parser.
 //!
 //! Those types refuse dates before 1970, OIDs with large arcs such as `2.25.UUID`, path lengths above 255 and CRLs of version 1.
-//! Sites have all of these, so such fields are taken from the crate's DER reader one by one.
+//! All of these occur in practice, so such fields are decoded one by one with the crate's DER reader.
 
 use time::{Date, Month};
 use x509_cert::der::asn1::AnyRef;
@@ -45,7 +45,7 @@ pub(super) fn trimmed(number: &[u8]) -> &[u8] {
     &number[number.iter().take_while(|byte| **byte == 0).count()..]
 }
 
-/// A UTCTime or GeneralizedTime as seconds since 1970.
+/// A UTCTime or GeneralizedTime in Unix seconds.
 pub(super) fn time(value: AnyRef<'_>) -> Option<i64> {
     let (digits, offset) = match value.value() {
         [digits @ .., b'Z'] => (digits, 0),

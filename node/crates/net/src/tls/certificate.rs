@@ -15,7 +15,7 @@ use super::extensions::Extensions;
 use super::names::AltNames;
 use super::signature::{Algorithm, PublicKey};
 
-/// The attributes of a name that the log shows.
+/// The attributes of a distinguished name that log lines show.
 const ATTRIBUTES: [(ObjectIdentifier, &str); 7] = [
     (rfc4519::CN, "CN"),
     (rfc4519::C, "C"),
@@ -32,7 +32,7 @@ pub struct Certificate {
     pub(super) issuer: Name,
     /// Big-endian, without leading zeros.
     pub(super) serial: Vec<u8>,
-    /// The first and the last valid second, since 1970.
+    /// The first and the last valid second, in Unix time.
     pub(super) validity: [i64; 2],
     pub(super) key: PublicKey,
     /// The key as SubjectPublicKeyInfo.
@@ -65,7 +65,7 @@ pub(super) struct Signature {
 
 impl Certificate {
     /// # Errors
-    /// A clause that says which part is wrong.
+    /// A message fragment that says which part is wrong.
     pub(super) fn parse(der: &[u8]) -> Result<Certificate, String> {
         let unreadable = || "it is not X.509 in DER".to_owned();
         let parts = AnyRef::from_der(der).ok().and_then(asn1::fields).ok_or_else(unreadable)?;
@@ -113,12 +113,12 @@ impl Certificate {
         &self.extensions.names
     }
 
-    /// The first valid moment, such as `2027-01-31T12:00:00Z`.
+    /// The start of the validity period, such as `2027-01-31T12:00:00Z`.
     pub(super) fn not_before(&self) -> String {
         time_text(self.validity[0])
     }
 
-    /// The last valid moment.
+    /// The end of the validity period.
     pub fn not_after(&self) -> String {
         time_text(self.validity[1])
     }
@@ -169,7 +169,7 @@ fn string(value: AnyRef<'_>) -> Option<String> {
     };
     match value.tag() {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        // `*` and `&` are against the standard, and common.
+        // `*` and `&` violate the standard, but are common.
         Tag::PrintableString => latin_1(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),
         Tag::Ia5String => latin_1(u8::is_ascii),
         Tag::NumericString => latin_1(|byte| byte.is_ascii_digit() || *byte == b' '),

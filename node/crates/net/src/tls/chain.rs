@@ -1,8 +1,8 @@
 //! Path building and validation by the rules of Go's crypto/x509.
 //!
-//! A leaf is accepted if it stands in the CA file itself, or if any path leads from it to a certificate of that file and passes
+//! A leaf is accepted if it is in the CA file itself, or if any path leads from it to a certificate of that file and passes
 //! every check. Such a root is checked like any other signer, except for its own signature. The other certificates of a handshake
-//! are only candidates: their order does not matter, and unused ones do no harm.
+//! are only candidates: their order does not matter, and unused ones are ignored.
 
 use std::collections::HashMap;
 
@@ -15,10 +15,10 @@ use super::{Certificate, policies};
 
 /// The most issuers that are tried for one leaf (Go: maxChainSignatureChecks).
 const CANDIDATES_MAX: usize = 100;
-/// The most pairs of a name and a name constraint that are compared for one leaf: some ten milliseconds.
+/// The most comparisons of a name with a name constraint for one leaf. They take about ten milliseconds.
 const COMPARISONS_MAX: usize = 1_000_000;
 
-/// The side of a connection on which a certificate is shown.
+/// The side of a connection that presents a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Side {
     Client,
@@ -50,7 +50,7 @@ impl Pool {
         self.0.get(&certificate.subject.der).into_iter().flatten().any(|own| own.signature == certificate.signature)
     }
 
-    /// The certificates with the name of this one's issuer. Those whose key id fits come first.
+    /// The certificates whose subject is the child's issuer. Those with a matching key id come first.
     fn issuers_of(&self, child: &Certificate) -> Vec<&Certificate> {
         let wanted = &child.extensions.issuer_key_id;
         let mut issuers: Vec<_> = self.0.get(&child.issuer.der).into_iter().flatten().collect();
@@ -70,7 +70,7 @@ pub(super) struct Search<'a> {
     now_unix_s: i64,
     candidates: usize,
     comparisons: usize,
-    /// The reason to report if no path is valid: that of the attempt which came furthest.
+    /// The error to report if no path is valid: that of the attempt that got furthest.
     refusal: Option<(Stage, Refusal)>,
 }
 
@@ -136,7 +136,7 @@ impl<'a> Search<'a> {
         self.fail(Stage::Issuer, Refusal::unknown_issuer(&child.issuer.text))
     }
 
-    /// Notes why an attempt failed. Returns false.
+    /// Records why an attempt failed. Returns false.
     fn fail(&mut self, stage: Stage, refusal: Refusal) -> bool {
         if self.refusal.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
             self.refusal = Some((stage, refusal));
@@ -147,7 +147,7 @@ impl<'a> Search<'a> {
     /// Checks the rules that span a whole path: extended key usage, policies and name constraints.
     fn check_path(&mut self, path: &[&Certificate]) -> Result<(), Refusal> {
         let (usage, holders): (ObjectIdentifier, _) = match self.side {
-            Side::Client => (rfc5280::ID_KP_CLIENT_AUTH, "those who connect (extended key usage lacks clientAuth)"),
+            Side::Client => (rfc5280::ID_KP_CLIENT_AUTH, "clients (extended key usage lacks clientAuth)"),
             Side::Server => (rfc5280::ID_KP_SERVER_AUTH, "servers (extended key usage lacks serverAuth)"),
         };
         if let Some(at) = path.iter().position(|certificate| !certificate.extensions.allows(usage)) {
@@ -173,19 +173,19 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The place of a signer in a path.
+/// The role of a signer in a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Place {
     Intermediate,
     Root,
 }
 
-/// Whether two certificates stand for the same CA, as cross-signed ones do. A path has each CA once.
+/// Whether two certificates represent the same CA, as cross-signed ones do. A path has each CA once.
 fn is_same_subject(one: &Certificate, other: &Certificate) -> bool {
     one.subject.der == other.subject.der && one.key_der == other.key_der && one.names() == other.names()
 }
 
-/// Checks the rules that hold for every certificate of a path. `name` stands for it in the refusal.
+/// Checks critical extensions and the validity period, as for every certificate of a path. The error calls it `name`.
 pub(super) fn check_alone(certificate: &Certificate, name: &str, now_unix_s: i64) -> Result<(), Refusal> {
     if let Some(extension) = &certificate.extensions.unhandled {
         return Err(Refusal::bad(format!("{name} has an unhandled critical {extension}")));
@@ -210,7 +210,7 @@ fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), Re
         (Algorithm::Refused(algorithm), _) => format!("{} is signed with {algorithm}", named(path)),
         (_, Some(flaw)) => format!("{} has {flaw}", signer(issuer)),
         (_, None) => format!(
-            "no authority that is trusted has signed {}: a CA has the issuer's name {:?}, but another key",
+            "no trusted CA has signed {}: a CA has the issuer's name {:?}, but another key",
             named(path),
             issuer.subject.text
         ),
@@ -218,10 +218,10 @@ fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), Re
     Err(Refusal::new(Alert::UnknownCa, words))
 }
 
-/// Checks that a certificate may sign another, with so many intermediate CAs below it.
+/// Checks that a certificate may sign another, with `cas_below` intermediate CAs below it.
 fn check_signer(issuer: &Certificate, place: Place, cas_below: usize, now_unix_s: i64) -> Result<(), Refusal> {
     let (name, extensions) = (signer(issuer), &issuer.extensions);
-    // Versions 1 and 2 cannot say that they are a CA. They count as one in the CA file only.
+    // Versions 1 and 2 have no basic constraints. They count as a CA only in the CA file.
     let is_old_root = place == Place::Root && !issuer.is_version_3;
     let flaw = if !extensions.is_ca.unwrap_or(is_old_root) {
         "is not a CA (its basic constraints lack CA:TRUE)".to_owned()

@@ -44,7 +44,7 @@ pub(super) struct Extensions {
 
 impl Extensions {
     /// # Errors
-    /// A clause that names the extension that is wrong.
+    /// A message fragment that names the invalid extension.
     pub(super) fn parse(der: &[u8]) -> Result<Extensions, String> {
         let mut extensions = Extensions::default();
         let mut seen = BTreeSet::new();
@@ -101,7 +101,7 @@ impl Extensions {
             rfc5280::ID_CE_SUBJECT_KEY_IDENTIFIER => {
                 self.key_id = asn1::first::<SubjectKeyIdentifier>(value)?.0.as_bytes().to_vec();
             }
-            // Go reads only a part of the next three, and no verdict depends on their contents.
+            // Go parses the next three only in part, and verification does not depend on their contents.
             rfc5280::ID_CE_AUTHORITY_KEY_IDENTIFIER => {
                 asn1::sequence(value)?;
                 let id = asn1::first::<AuthorityKeyIdentifier>(value).and_then(|id| id.key_identifier);
@@ -126,7 +126,7 @@ impl Extensions {
     }
 }
 
-/// Takes an extension apart: its OID, whether it is critical, and its value.
+/// Splits an extension into its OID, its critical flag and its value.
 fn split(extension: AnyRef<'_>) -> Option<(Oid, bool, &[u8])> {
     let fields = asn1::fields(extension)?;
     let (oid, rest) = fields.split_first()?;
@@ -134,7 +134,7 @@ fn split(extension: AnyRef<'_>) -> Option<(Oid, bool, &[u8])> {
     Some((asn1::oid(*oid)?, is_critical, asn1::contents(*rest.first()?, Tag::OctetString)?))
 }
 
-/// Reads a `BOOLEAN DEFAULT FALSE`, and returns the fields behind it.
+/// Reads a `BOOLEAN DEFAULT FALSE`, and returns the fields after it.
 fn optional_flag<'a, 'der>(fields: &'a [AnyRef<'der>]) -> Option<(bool, &'a [AnyRef<'der>])> {
     match fields {
         [flag, rest @ ..] if flag.tag() == Tag::Boolean => Some((flag.decode_as().ok()?, rest)),

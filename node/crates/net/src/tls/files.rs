@@ -19,15 +19,15 @@ const CERTIFICATE: &str = "CERTIFICATE";
 #[derive(PartialEq, Eq)]
 pub(super) struct Contents(BTreeMap<PathBuf, Vec<u8>>);
 
-/// Sentences about parts of files that are not used. They are logged once the files are in use.
+/// Messages about parts of files that are skipped. They are logged once the files are in use.
 pub(super) type Warnings = Vec<String>;
 
 /// The effect of a certificate in a CA file that can't be parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unparsable {
-    /// For a port of a member, as in etcd.
+    /// The file is refused. This applies to a member's listeners, as in etcd.
     Refused,
-    /// For calls alone. Their file is often a bundle of public CAs, and old bundles have a negative serial number.
+    /// For outgoing connections only. Their file is often a bundle of public CAs, and old bundles have a negative serial number.
     Skipped,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Identity {
 
 impl Contents {
     /// # Errors
-    /// A sentence about the first file that can't be read.
+    /// A message about the first file that can't be read.
     pub(super) fn read(rules: &SecurityConfig) -> Result<Contents, String> {
         let pairs = [&rules.own, &rules.when_calling].into_iter().flatten();
         let paths = pairs.flat_map(|files| [&files.certificate, &files.key]);
@@ -52,7 +52,7 @@ impl Contents {
         self.0.get(path).expect("all files that the configuration names were read")
     }
 
-    /// Refuses a file that has begun to end inside a block. It may be half written, and lack CAs that are in use.
+    /// Refuses a file that ends inside a PEM block, unless it did so before. It may be half written and lack CAs.
     pub(super) fn check_whole(&self, before: &Contents) -> Result<(), String> {
         let is_cut = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_cut);
         match self.0.iter().find(|(path, file)| is_cut(file) && !is_cut(before.of(path))) {
@@ -104,7 +104,7 @@ impl Contents {
     }
 
     /// # Errors
-    /// When the file holds no CRL, or a damaged one.
+    /// When the file holds no CRL, or a corrupt one.
     pub(super) fn revoked(&self, path: &Path) -> Result<Revoked, String> {
         Revoked::parse(self.of(path)).map_err(|words| named(path, &words))
     }
@@ -128,7 +128,7 @@ impl Identity {
         }
         let key = PrivateKey::from_pem(key).map_err(|words| named(&files.key, &words))?;
         if !key.belongs_to(&leaf) {
-            // A damaged leaf was skipped, and the certificate of its CA has taken its place.
+            // A corrupt leaf may have been skipped, so that its CA's certificate came first.
             return Err(pem.damaged.first().map(|damage| of_chain(damage)).unwrap_or_else(|| {
                 format!(
                     "the key in {} is not that of the first certificate in {}; name files that belong together",

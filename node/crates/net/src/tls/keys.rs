@@ -1,4 +1,4 @@
-//! Key files, for TLS and for signed tokens.
+//! Key files, for TLS and for JWT tokens.
 //!
 //! As in Go, the contents of a block decide its format (PKCS#1, PKCS#8 or SEC 1) and not its label, and a public key is derived
 //! from the private one. ring signs handshakes where it can. The RustCrypto crates sign with P-521 and the remaining RSA keys.
@@ -36,7 +36,7 @@ impl PrivateKey {
     /// Reads the first private key of a PEM file.
     ///
     /// # Errors
-    /// A clause about the file.
+    /// A message fragment about the file.
     pub fn from_pem(file: &[u8]) -> Result<PrivateKey, String> {
         let pem = Pem::parse(file)?;
         let Some(block) = pem.blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY")) else {
@@ -45,13 +45,13 @@ impl PrivateKey {
         parse(&block.der).ok_or_else(|| match block.is_encrypted || block.label.starts_with("ENCRYPTED") {
             true => format!("the key at line {} is encrypted; decrypt it with `openssl pkey`", block.line),
             false => format!(
-                "the key at line {} is damaged or of another kind than RSA, P-256, P-384, P-521 or Ed25519",
+                "the key at line {} is corrupt or of another kind than RSA, P-256, P-384, P-521 or Ed25519",
                 block.line
             ),
         })
     }
 
-    /// Whether this is the private half of a certificate's key.
+    /// Whether this private key matches a certificate's public key.
     pub(super) fn belongs_to(&self, certificate: &Certificate) -> bool {
         let public = match self {
             PrivateKey::Rsa(key) => key.to_public_key().to_public_key_der(),
@@ -63,7 +63,7 @@ impl PrivateKey {
         public.is_ok_and(|public| PublicKey::parse(public.as_bytes()).is_ok_and(|public| public == certificate.key))
     }
 
-    /// Makes the key ready to sign handshakes.
+    /// Converts the key into a signer for handshakes.
     pub(super) fn into_signer(self) -> Arc<dyn SigningKey> {
         let pkcs8 = match &self {
             PrivateKey::Rsa(key) => key.to_pkcs8_der(),
@@ -82,7 +82,7 @@ impl PrivateKey {
 /// SubjectPublicKeyInfo if the block is a certificate.
 ///
 /// # Errors
-/// A clause about the file.
+/// A message fragment about the file.
 pub fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> Result<K, String> {
     let pem = Pem::parse(file)?;
     let of_block = |block: &Block| match Certificate::parse(&block.der) {
@@ -139,7 +139,7 @@ fn sec1(der: &[u8], curve: Option<ObjectIdentifier>) -> Option<PrivateKey> {
     }
 }
 
-/// A key that ring does not sign with.
+/// A key that ring does not support, so that the slower RustCrypto crates sign with it.
 #[derive(Debug)]
 struct SlowKey(Arc<PrivateKey>);
 

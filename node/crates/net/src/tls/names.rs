@@ -68,7 +68,7 @@ impl AltNames {
         self.ips.iter().any(|own| own.to_canonical() == address.to_canonical())
     }
 
-    /// Whether one of the names stands for this host name or address.
+    /// Whether a SAN matches this host name or IP address.
     pub(super) fn match_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         match bare.parse() {
@@ -89,7 +89,7 @@ impl AltNames {
     }
 }
 
-/// A wildcard is a whole first label, and stands for one label. Text that is no host name matches only itself.
+/// A wildcard must be the whole first label, and matches one label. A pattern that is not a host name matches only itself.
 fn pattern_matches(pattern: &str, host: &str) -> bool {
     let relative = host.strip_suffix('.').unwrap_or(host);
     match pattern.strip_prefix("*.") {
@@ -223,7 +223,7 @@ fn is_within(name: &str, subtree: &str) -> bool {
     is_at_label && tail.eq_ignore_ascii_case(subtree)
 }
 
-/// Like [`is_within`], and also true for a wildcard that could stand for the subtree.
+/// Like [`is_within`], and also true for a wildcard that could match the subtree.
 fn may_be_within(name: &str, subtree: &str) -> bool {
     let parents = name.split_once('.').zip(subtree.split_once('.'));
     is_within(name, subtree)

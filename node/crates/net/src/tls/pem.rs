@@ -1,6 +1,6 @@
-//! PEM files, read as Go's encoding/pem reads them, in any encoding that [`kuorum_base::files::text`] knows.
+//! Parses PEM files as Go's encoding/pem does, in any encoding that [`kuorum_base::files::text`] supports.
 //!
-//! Go skips a damaged block without a word. Here each one is reported with its line.
+//! Go skips a corrupt block silently. Here each one is reported with its line.
 
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine as _, alphabet};
@@ -15,9 +15,9 @@ const BASE64: GeneralPurpose =
 #[derive(Default)]
 pub(super) struct Pem {
     pub(super) blocks: Vec<Block>,
-    /// One clause for each damaged block.
+    /// One message fragment for each corrupt block.
     pub(super) damaged: Vec<String>,
-    /// The file ends inside a block, as one does that is still being written.
+    /// The file ends inside a block, as it does while it is being written.
     pub(super) is_cut: bool,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Block {
     /// The line of its BEGIN, from 1.
     pub(super) line: usize,
     pub(super) label: String,
-    /// It has the header of a key that OpenSSL has encrypted.
+    /// The block has the header of a key that OpenSSL has encrypted.
     pub(super) is_encrypted: bool,
     pub(super) der: Vec<u8>,
 }
@@ -41,7 +41,7 @@ struct Open<'a> {
 
 impl Pem {
     /// # Errors
-    /// When the file is broken UTF-16.
+    /// When the file is invalid UTF-16.
     pub(super) fn parse(file: &[u8]) -> Result<Pem, String> {
         let text = files::text::normalize(file).map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&text);
@@ -56,7 +56,7 @@ impl Pem {
         }
         pem.is_cut = open.is_some();
         pem.abandon(open);
-        // DER and UTF-16 have such bytes. Zeros alone are padding.
+        // DER and UTF-16 contain such control bytes. Trailing zeros are only padding.
         if let Some(index) = text.lines().position(|line| line.trim_end_matches('\0').contains(|byte| byte < '\t')) {
             pem.damaged
                 .push(format!("line {} is not text; DER or UTF-16 can't be joined with PEM in UTF-8", index + 1));
@@ -88,7 +88,7 @@ impl Pem {
             .extend(open.map(|open| format!("the block at line {} has no END line; it was cut short", open.line)));
     }
 
-    /// Says why something that was looked for is missing.
+    /// The error message for a file that lacks what is `wanted`.
     pub(super) fn lacks(&self, wanted: &str) -> String {
         match (self.damaged.first(), self.blocks.first()) {
             (Some(damage), _) => format!("no {wanted} is in it: {damage}"),

@@ -1,6 +1,6 @@
-//! Certificate policies (RFC 5280, 6.1). A member asks for no policy, so they matter only where a CA of the chain requires one.
+//! Certificate policies (RFC 5280, 6.1). A member requires no policy, so they matter only if a CA of the chain requires one.
 //!
-//! The verdict depends only on whether the last level of the policy tree is empty. So one level is kept, as a set, and the work
+//! The result depends only on whether the last level of the policy tree is empty. So one level is kept, as a set, and the work
 //! is linear in the size of the chain.
 
 use std::collections::BTreeSet;

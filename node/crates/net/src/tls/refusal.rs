@@ -1,11 +1,11 @@
-//! The reasons for a failed handshake, in words for the log and as alerts for the other side.
+//! The reasons for a failed handshake, as log messages and as TLS alerts for the other side.
 
 use std::sync::Arc;
 use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
 
-/// A certificate of the other side is not accepted. The words call that side "it".
+/// The refusal of the other side's certificate. The message calls that side "it".
 #[derive(Clone)]
 pub(super) struct Refusal {
     alert: Alert,
@@ -32,13 +32,12 @@ impl Refusal {
 
     pub(super) fn unknown_issuer(issuer: &str) -> Refusal {
         let words = format!(
-            "no authority that is trusted has signed its certificate: its chain ends at the issuer {issuer:?}, which is \
-             not a trusted CA"
+            "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted CA"
         );
         Refusal::new(Alert::UnknownCa, words)
     }
 
-    /// An error for which rustls sends the right alert. It has no room for the words.
+    /// An error for which rustls sends the right alert. It cannot carry the message.
     pub(super) fn as_alert(&self) -> Error {
         Error::InvalidCertificate(match self.alert {
             Alert::UnknownCa => CertificateError::UnknownIssuer,
@@ -48,7 +47,7 @@ impl Refusal {
         })
     }
 
-    /// An error that carries the words to [`explain`]. rustls sends the alert "unknown certificate" for it.
+    /// An error that carries the message to [`explain`]. rustls sends the alert "unknown certificate" for it.
     pub(super) fn into_error(self) -> Error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(self))))
     }
@@ -69,7 +68,7 @@ impl fmt::Debug for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// Replaces an error of rustls, which has Rust names for most causes, by one in words. Other errors stay as they are.
+/// Replaces an error of rustls, which prints most causes as Rust identifiers, by a readable one. Other errors pass unchanged.
 pub fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(reason) => io::Error::new(error.kind(), words(reason)),
@@ -79,7 +78,7 @@ pub fn explain(error: io::Error) -> io::Error {
 
 fn words(error: &Error) -> String {
     match error {
-        Error::NoCertificatesPresented => "it shows no certificate, and has to".to_owned(),
+        Error::NoCertificatesPresented => "it presents no certificate, but one is required".to_owned(),
         Error::AlertReceived(alert) => format!("it refuses this member's certificate or settings: {}", told(*alert)),
         Error::InvalidCertificate(CertificateError::Other(refusal)) => refusal.to_string(),
         Error::InvalidCertificate(reason) => format!("its certificate is refused: {}", spaced(reason)),
@@ -104,7 +103,7 @@ fn words(error: &Error) -> String {
     }
 }
 
-/// The words of Go for an alert of the other side, which operators search for.
+/// Go's message for an alert from the other side, which operators search for.
 pub fn told(alert: AlertDescription) -> String {
     let words = match alert {
         AlertDescription::UnknownCA => "unknown certificate authority",
@@ -121,7 +120,7 @@ pub fn told(alert: AlertDescription) -> String {
     format!("remote error: tls: {words}")
 }
 
-/// Takes the name of a variant such as `BadCertificate` apart into words, and drops its fields.
+/// Splits the name of a variant such as `BadCertificate` into lower-case words, and drops its fields.
 fn spaced(variant: &impl fmt::Debug) -> String {
     let mut words = String::new();
     for letter in format!("{variant:?}").chars().take_while(char::is_ascii_alphanumeric) {

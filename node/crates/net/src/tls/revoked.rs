@@ -22,7 +22,7 @@ impl Revoked {
     /// Reads CRLs in DER or PEM.
     ///
     /// # Errors
-    /// A clause about the file. A damaged list is never skipped, since that would let revoked certificates in.
+    /// A message fragment about the file. A corrupt CRL is never skipped, since that would admit revoked certificates.
     pub(super) fn parse(file: &[u8]) -> Result<Revoked, String> {
         let lists = match from_der(file) {
             Some(lists) => Some(lists),
@@ -38,24 +38,24 @@ impl Revoked {
         let lists = lists.filter(|lists| !lists.is_empty());
         lists
             .map(Revoked)
-            .ok_or_else(|| "is no list of revoked certificates; write one with `openssl ca -gencrl`".to_owned())
+            .ok_or_else(|| "is not a certificate revocation list (CRL); write one with `openssl ca -gencrl`".to_owned())
     }
 
-    /// A single list counts for every issuer, as in etcd. Several lists count each for its own.
+    /// A single CRL applies to every issuer, as in etcd. With several CRLs, each applies to its own issuer.
     pub(super) fn contains(&self, certificate: &Certificate) -> bool {
         let mut lists = self.0.iter().filter(|list| self.0.len() == 1 || list.issuer == certificate.issuer.der);
         lists.any(|list| list.serials.contains(&certificate.serial))
     }
 }
 
-/// Reads one list in DER, or several that were joined. `None` if the file is something else.
+/// Parses one CRL in DER, or several concatenated ones. `None` if the file is something else.
 fn from_der(file: &[u8]) -> Option<Vec<List>> {
     let mut reader = SliceReader::new(file).ok()?;
     let mut lists = vec![List::parse(reader.decode().ok()?)?];
     while Tag::peek(&reader).is_ok_and(|tag| tag == Tag::Sequence) {
         lists.push(List::parse(reader.decode().ok()?)?);
     }
-    // etcd passes over what follows, but it must not be another list.
+    // etcd ignores trailing bytes. Here they must not be another CRL in PEM.
     let rest = reader.read_slice(reader.remaining_len()).ok()?;
     (!rest.contains(&b'-')).then_some(lists)
 }

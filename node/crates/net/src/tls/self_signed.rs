@@ -1,5 +1,4 @@
-//! Certificates that a member makes itself, for `--auto-tls` and `--peer-auto-tls`. They keep others from listening, and say
-//! nothing about who is there.
+//! Self-signed certificates for `--auto-tls` and `--peer-auto-tls`. They give encryption, but no authentication.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,7 +13,7 @@ use time::{Duration, OffsetDateTime};
 use super::chain::check_alone;
 use super::files::{Identity, Warnings};
 
-/// The names that etcd gives them.
+/// etcd's file names.
 const CERTIFICATE_FILE: &str = "cert.pem";
 const KEY_FILE: &str = "key.pem";
 
@@ -22,15 +21,15 @@ const KEY_FILE: &str = "key.pem";
 pub(super) struct Made {
     certificate: String,
     key: String,
-    /// It was found where it is kept.
+    /// Whether it was loaded from the data directory.
     is_kept: bool,
 }
 
 impl Made {
-    /// The certificate of the last start, if it is still valid and of a kind that can be used, or a new one.
+    /// Loads the saved certificate if it is still valid and usable, or generates a new one.
     ///
     /// # Errors
-    /// When the names in it are none.
+    /// When a host is not a valid SAN.
     pub(super) fn find_or_make(rules: &SelfSigned) -> Result<Made, String> {
         let read = |file| fs::read_to_string(rules.dir.join(file)).ok();
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
@@ -40,14 +39,15 @@ impl Made {
                 return Ok(found);
             }
         }
-        Made::new(rules).map_err(|error| format!("no certificate can be made for {}: {error}", rules.hosts.join(", ")))
+        Made::new(rules)
+            .map_err(|error| format!("cannot generate a certificate for {}: {error}", rules.hosts.join(", ")))
     }
 
     fn new(rules: &SelfSigned) -> Result<Made, rcgen::Error> {
         let mut parameters = CertificateParams::new(rules.hosts.clone())?;
         parameters.not_before = OffsetDateTime::now_utc();
         let days = i64::try_from(rules.years).unwrap_or(i64::MAX).saturating_mul(365);
-        // A year that no calendar has stands for one far off, which is the default.
+        // On overflow the library's default stays, which is far in the future.
         if let Some(until) = parameters.not_before.checked_add(Duration::seconds(days.saturating_mul(24 * 60 * 60))) {
             parameters.not_after = until;
         }
@@ -61,16 +61,16 @@ impl Made {
     }
 
     /// # Errors
-    /// When it can't be used.
+    /// When the certificate or the key is unusable.
     pub(super) fn identity(&self) -> Result<Identity, String> {
         let files = CertificateFiles { certificate: CERTIFICATE_FILE.into(), key: KEY_FILE.into() };
         Identity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut Warnings::new())
     }
 
-    /// Writes it to a directory, unless it was found there.
+    /// Saves the certificate and the key in a directory, unless they were loaded from there.
     ///
     /// # Errors
-    /// A sentence that names the file.
+    /// A message that names the file.
     pub(super) fn keep(&self, dir: &Path) -> Result<(), String> {
         if self.is_kept {
             return Ok(());
@@ -79,7 +79,8 @@ impl Made {
             let path = dir.join(file);
             let options = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&path);
             let outcome = options.and_then(|mut file| file.write_all(text.as_bytes()));
-            outcome.map_err(|error| format!("{}: {error}; make room for a new certificate", path.display()))
+            outcome
+                .map_err(|error| format!("{}: {error}; make the file writable for a new certificate", path.display()))
         };
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         write(KEY_FILE, &self.key, 0o600)?;

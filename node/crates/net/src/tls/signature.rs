@@ -1,7 +1,7 @@
 //! Public keys, and the signatures in certificates and handshakes that they verify.
 //!
-//! ring verifies what it knows. The RustCrypto crates verify the rest of what Go accepts, some milliseconds slower: P-521, ECDSA
-//! with SHA-512, and RSA below 2048 or above 8192 bits.
+//! ring verifies what it supports. The RustCrypto crates verify the rest of what Go accepts, some milliseconds slower: P-521,
+//! ECDSA with SHA-512, and RSA below 2048 or above 8192 bits.
 
 use p256::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::signature::{self as fast, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
@@ -27,7 +27,7 @@ const RSA_BITS_MAX: usize = 16_384;
 const ISO_SHA_1_WITH_RSA: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.14.3.2.29");
 const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
 
-/// The signature schemes of a handshake, in order of preference. P-521 stands last: with TLS 1.2, holders of other curves would
+/// The signature schemes of a handshake, in order of preference. P-521 comes last: with TLS 1.2, holders of other curves would
 /// choose its scheme too, and ring does not verify that.
 pub(super) const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
@@ -56,7 +56,7 @@ pub(super) enum Algorithm {
     RsaPss(Hash),
     Ecdsa(Hash),
     Ed25519,
-    /// An algorithm that Go refuses, in words.
+    /// An algorithm that Go refuses, with its description for messages.
     Refused(&'static str),
 }
 
@@ -71,7 +71,7 @@ pub(super) enum PublicKey {
     P384(Vec<u8>),
     P521(Vec<u8>),
     Ed25519(Vec<u8>),
-    /// A key that verifies nothing, such as DSA. Its certificate may still stand in a CA file or a chain.
+    /// A key that verifies nothing, such as DSA. Its certificate may still appear in a CA file or a chain.
     Unsupported,
 }
 
@@ -125,7 +125,7 @@ impl PublicKey {
     /// Reads a SubjectPublicKeyInfo.
     ///
     /// # Errors
-    /// A clause about the key of a certificate.
+    /// A message fragment about the certificate's key.
     pub(super) fn parse(der: &[u8]) -> Result<PublicKey, String> {
         let bad = || malformed("public key");
         let SubjectPublicKeyInfoRef { algorithm, subject_public_key } =
@@ -172,13 +172,13 @@ impl PublicKey {
         modulus.first().map_or(0, |top| modulus.len() * 8 - top.leading_zeros() as usize)
     }
 
-    /// Says why this key verifies no signature, if that is so.
+    /// The reason why this key cannot verify signatures, if there is one.
     pub(super) fn flaw(&self) -> Option<String> {
         match self {
             PublicKey::Rsa { .. } if !(RSA_BITS_MIN..=RSA_BITS_MAX).contains(&self.rsa_bits()) => {
                 Some(format!("an RSA key of {} bits; use 2048 to 4096", self.rsa_bits()))
             }
-            // Go takes odd exponents from 3 to 2^31 - 1.
+            // Go accepts odd exponents from 3 to 2^31 - 1.
             PublicKey::Rsa { exponent, .. } => match exponent[..] {
                 [] | [1] | [0x80..=0xff, _, _, _] | [_, _, _, _, _, ..] => {
                     Some("an RSA key with a bad exponent".to_owned())
@@ -190,7 +190,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether TLS 1.3 lets this key sign a handshake in this way. It ties each curve to one hash, and has no PKCS#1 v1.5.
+    /// Whether TLS 1.3 allows this algorithm with this key. It ties each curve to one hash, and has no PKCS#1 v1.5.
     pub(super) fn fits_tls13(&self, algorithm: Algorithm) -> bool {
         matches!(
             (self, algorithm),

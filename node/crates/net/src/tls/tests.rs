@@ -1,4 +1,4 @@
-//! Handshakes in memory between one who calls and one who is called.
+//! In-memory handshakes between a client and a server.
 
 mod chains;
 mod loading;
@@ -16,7 +16,7 @@ use rustls::{AlertDescription, ClientConnection, Connection, ServerConnection};
 
 use super::*;
 
-/// An authority, and the directory with the files that it has made.
+/// A CA, and the directory with the files that it has issued.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -108,7 +108,7 @@ fn write_pair(dir: &Path, name: &str, chain: impl AsRef<[u8]>, key: impl AsRef<[
     CertificateFiles { certificate, key: write(dir, &format!("{name}.key"), key) }
 }
 
-/// Connects the two. Returns the certificate that the server has seen, or the words of whoever refuses first.
+/// Runs a handshake. Returns the certificate that the server saw, or the error of the side that refuses first.
 fn meet(caller: &Credentials, called: &Credentials) -> Result<Option<Certificate>, String> {
     meet_with(caller.for_called(&[b"h2"]), called)
 }
@@ -159,7 +159,7 @@ fn only_those_with_a_good_certificate_are_let_in() {
     assert_eq!(certificate.to_string(), "CN=fine, valid until 4000-01-01T00:00:00Z");
     for (files, words) in [
         (None, "no certificate"),
-        (Some(other.signs(FINE)), "no authority that is trusted"),
+        (Some(other.signs(FINE)), "no trusted CA"),
         (Some(authority.signs(Says { name: "late", until_year: 2020, ..FINE })), "expired"),
         (Some(authority.server()), "extended key usage"),
         (Some(authority.signs(Says { name: "revoked", serial: 99, ..FINE })), "revoked"),
@@ -206,7 +206,7 @@ fn a_certificate_has_to_carry_a_name_that_is_allowed() {
     }
 }
 
-/// A member that is refused for its name learns that by this alert. Its log has the words that etcd's would have.
+/// A member that is refused for its name gets this alert, and logs the same message as etcd.
 #[test]
 fn whoever_is_refused_is_told_in_the_words_of_go() {
     let alert = AlertDescription::from(match Refusal::bad("").as_alert() {
@@ -245,7 +245,7 @@ fn clients_may_have_certificates_that_openssl_makes_without_being_told_more() {
         Credentials::load(&SecurityConfig { own, authorities, revoked, is_tls13_off, ..SecurityConfig::default() })
             .unwrap()
     };
-    // It says that it is an authority's.
+    // A leaf with CA:TRUE.
     let mut parameters = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.serial_number = Some(SerialNumber::from(99));
@@ -344,7 +344,7 @@ fn files_that_are_of_no_use_are_named() {
     assert!(load(&keyless, None, None).contains("server.pem: no key is in it"));
     let gone = Some(PathBuf::from("/nonexistent"));
     assert!(load(&own, gone, None).starts_with("/nonexistent: "));
-    assert!(load(&own, authority.file(), authority.file()).contains("is no list of revoked certificates"));
+    assert!(load(&own, authority.file(), authority.file()).contains("is not a certificate revocation list"));
 }
 
 #[test]

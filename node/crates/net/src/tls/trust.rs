@@ -1,5 +1,5 @@
-//! The verdict on the other side of a handshake. Its certificate needs a valid chain, must not be revoked, and must carry an
-//! allowed name. It must also prove that it holds the key.
+//! Verifies the other side of a handshake. Its certificate needs a valid chain, must not be revoked, and must have an
+//! allowed name. The other side must also prove that it holds the key.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
@@ -20,7 +20,7 @@ use super::{Certificate, Shown};
 /// The most bytes of CA names in a handshake. Java refuses messages above 32 KiB, and Go those above 64 KiB.
 const CA_NAMES_BYTES_MAX: usize = 32_000;
 
-/// The CAs of the system, for connections without a CA file. Go also leaves out those that it cannot parse.
+/// The OS's CAs, for connections without a CA file. Go also skips those that it cannot parse.
 static SYSTEM: LazyLock<Pool> = LazyLock::new(|| {
     rustls_native_certs::load_native_certs().certs.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
 });
@@ -40,7 +40,7 @@ pub(super) struct Trust {
 
 impl Trust {
     /// # Errors
-    /// A sentence that names the file, and what is wrong with it.
+    /// A message that names the file, and what is wrong with it.
     pub(super) fn new(contents: &Contents, rules: &SecurityConfig, warnings: &mut Warnings) -> Result<Trust, String> {
         let is_served = rules.own.is_some() || rules.self_signed.is_some();
         let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
@@ -69,12 +69,12 @@ impl Trust {
         })
     }
 
-    /// Whether those who connect have to show a certificate.
+    /// Whether a CA file is set, so that clients must present a certificate.
     pub(super) fn has_ca_file(&self) -> bool {
         self.roots.is_some()
     }
 
-    /// `roots` is `None` for the CAs of the system.
+    /// `roots` is `None` for the OS's CAs.
     fn check(
         &self,
         (leaf, others): (&Certificate, &[CertificateDer<'_>]),
@@ -101,7 +101,7 @@ impl Trust {
         if is_allowed {
             return Ok(());
         }
-        // The first words are etcd's.
+        // The start of the message is etcd's.
         let allowed = [&self.names[..], &self.hosts].concat().join(", ");
         Err(Refusal::bad(format!(
             "client certificate authentication failed: it carries no name that is allowed ({allowed})"
@@ -109,7 +109,7 @@ impl Trust {
     }
 }
 
-/// Parses a certificate of a handshake. `name` stands for it in the refusal.
+/// Parses a certificate of a handshake. The error calls it `name`.
 fn parse_sent(der: &[u8], name: &str) -> Result<Certificate, Refusal> {
     let certificate =
         Certificate::parse(der).map_err(|flaw| Refusal::bad(format!("{name} can't be parsed: {flaw}")))?;
@@ -139,7 +139,7 @@ fn check_handshake(
     Err(Refusal::bad(words).into_error())
 }
 
-/// Checks the certificate of one who connects to this member.
+/// Verifies the client certificate of an incoming connection.
 #[derive(Debug)]
 pub(super) struct Caller {
     pub(super) trust: Arc<Trust>,
@@ -187,11 +187,11 @@ impl ClientCertVerifier for Caller {
     }
 }
 
-/// Checks the certificate of one to whom this member connects.
+/// Verifies the server certificate of an outgoing connection.
 #[derive(Debug)]
 pub(super) struct Called {
     pub(super) trust: Arc<Trust>,
-    /// The CAs of the system count beside those of the CA file.
+    /// Trust the OS's CAs in addition to those of the CA file.
     pub(super) keeps_system_cas: bool,
 }
 
@@ -205,7 +205,7 @@ impl Called {
         }
         match leaf.names().match_host(host) {
             true => Ok(()),
-            // The words are Go's.
+            // The message is Go's.
             false => Err(Refusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts()))),
         }
     }

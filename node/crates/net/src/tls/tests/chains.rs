@@ -1,10 +1,10 @@
-//! Verdicts on chains, in both directions, with their words. `tests/wire/chains.rs` compares many more with etcd's.
+//! Chain verification in both directions, with its messages. `tests/wire/chains.rs` compares many more cases with etcd.
 
 use rcgen::{CustomExtension, GeneralSubtree, Issuer, NameConstraints};
 
 use super::*;
 
-/// A certificate that may sign others, whatever it says about itself.
+/// A certificate that signs others, whatever its extensions allow.
 struct Signer {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -24,7 +24,7 @@ fn issue(name: &str, by: Option<&Signer>, change: Change) -> Signer {
     Signer { pem: certificate.unwrap().pem(), key: key.serialize_pem(), issuer: Issuer::new(parameters, key) }
 }
 
-/// Shows a chain to a member that trusts `roots`. Returns the verdicts on it as a client and as a server.
+/// Presents a chain to a member that trusts `roots`. Returns the results for it as a client and as a server.
 fn check(chain: &[&Signer], roots: &[&Signer]) -> [Result<(), String>; 2] {
     let dir = tempfile::tempdir().unwrap();
     let joined = |list: &[&Signer]| list.iter().map(|one| one.pem.as_str()).collect::<String>();

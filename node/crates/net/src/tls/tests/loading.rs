@@ -1,4 +1,4 @@
-//! Files as tools and editors write them, damaged files, and the CAs that a handshake names.
+//! Files as tools and editors write them, corrupt files, and the CAs that a handshake names.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use p256::pkcs8::DecodePrivateKey as _;
@@ -22,7 +22,7 @@ fn utf16(text: &str) -> Vec<u8> {
     format!("\u{feff}{}", text.replace('\n', " \r\n")).encode_utf16().flat_map(u16::to_le_bytes).collect()
 }
 
-/// Has the holder of a certificate call itself, with both versions of TLS. The certificate is its own CA file.
+/// Runs a handshake with this certificate on both sides, in both TLS versions. The certificate is its own CA file.
 fn assert_usable(files: &CertificateFiles) {
     for is_tls13_off in [false, true] {
         let (own, authorities) = (Some(files.clone()), Some(files.certificate.clone()));
@@ -60,7 +60,7 @@ fn a_fault_is_blamed_on_its_own_file() {
         (&block("CERTIFICATE", b"\x30\x00"), &key, "own.pem: the certificate at line 1 can't be used"),
         (&bad_base64, &key, "own.pem: the block at line 1 is not valid base64"),
         (&certificate[..99].to_owned(), &key, "own.pem: no certificate is in it: the block at line 1 has no END"),
-        (&certificate, &block("PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is damaged"),
+        (&certificate, &block("PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is corrupt"),
         (&certificate, &block("ENCRYPTED PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is encrypted"),
     ] {
         let own = Some(write_pair(dir.path(), "own", certificate, key));
@@ -110,7 +110,7 @@ fn a_crl_is_read_in_every_form_and_never_in_part() {
     assert!(is_revoked(format!("{other_pem}{}", &listed_pem[..99]).as_bytes()).unwrap_err().contains("cut short"));
 }
 
-/// Notes the CAs that a server names, and shows no certificate.
+/// Counts the CAs that a server names, and presents no certificate.
 #[derive(Default, Debug)]
 struct Listener(Mutex<Option<usize>>);
 

@@ -1,4 +1,4 @@
-//! Follows the guide for authors, the front page and the way back from a loss as a reader would, who copies the commands.
+//! Runs the commands of the plugin tutorial, the front page and the disaster recovery page, as a reader would copy them.
 
 use kuorum_tests::guide::{Shell, blocks, section, sessions};
 use kuorum_tests::ports::free_ports;
@@ -71,15 +71,15 @@ fn the_front_page_tells_the_truth() {
 
 #[test]
 fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
-    let page = "node/docs/operate.md";
-    let text = std::fs::read_to_string(workspace().join(page)).expect("there is a page for operators");
-    let starts: Vec<String> =
-        blocks(section(&text, "## Several members")).into_iter().map(|step| step.command).collect();
+    let page = "node/docs/clustering.md";
+    let text = std::fs::read_to_string(workspace().join(page)).expect("there is a page on clustering");
+    let sections = ["## Start a cluster", "## Add a member"].map(|heading| section(&text, heading));
+    let starts: Vec<String> = sections.into_iter().flat_map(blocks).map(|step| step.command).collect();
     let (of_etcdctl, mut starts): (Vec<&String>, Vec<&String>) =
         starts.iter().partition(|command| command.starts_with("etcdctl"));
     let fourth = [of_etcdctl[1], starts.pop().expect("there are starts")];
-    let snapshots = std::fs::read_to_string(workspace().join("node/docs/snapshots.md")).expect("there is such a page");
-    let recovery = blocks(section(&snapshots, "## When all members are lost"));
+    let disasters = std::fs::read_to_string(workspace().join("node/docs/disaster-recovery.md")).expect("it is there");
+    let recovery = blocks(section(&disasters, "## Restore a cluster from a snapshot"));
     let (before, after): (Vec<_>, Vec<_>) = recovery
         .into_iter()
         .partition(|step| ["save", "status", "verify"].iter().any(|word| step.command.contains(word)));

@@ -1,9 +1,9 @@
 //! The audit log: who called what, on which keys, when, for how long, and with which outcome.
 //!
-//! Each call is one line of JSON. The shard that serves a call makes its line, and a thread writes it. If that thread does not
-//! keep up, lines are lost, and the next one that is written says how many. A call never waits for its line.
+//! Each call is one line of JSON. The I/O worker that serves the call formats the line, and a dedicated thread writes it. A call
+//! never waits for that thread. If it falls behind, lines are dropped, and a later line says how many.
 //!
-//! A request is shown by fields that are named in [`request`]. Values, passwords and tokens are not among them.
+//! Only the request fields that [`request`] lists are logged. Values, passwords and tokens are not among them.
 
 mod request;
 mod writer;
@@ -23,12 +23,12 @@ use serde::Serialize;
 use request::Request;
 use writer::{Note, Output, Writer};
 
-/// Bytes of lines that may wait to be written: tens of thousands of calls.
+/// Bytes of lines that may be queued: tens of thousands of calls.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// How long the last lines may take to be written when the member stops.
+/// How long shutdown waits for the last lines to be written.
 const STOP_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The way to the log. Cheap to clone.
+/// A handle to the audit log. Cheap to clone.
 #[derive(Clone)]
 pub struct Audit(Arc<Inner>);
 
@@ -38,17 +38,17 @@ struct Inner {
     counts: Arc<Counts>,
 }
 
-/// The counts that those who serve calls share with the thread.
+/// The counters that I/O workers share with the writer thread.
 #[derive(Default)]
 struct Counts {
     waiting_bytes: AtomicUsize,
-    /// Lines that found no room, or could not be written, and that the log does not tell of yet.
+    /// Lines that were dropped or could not be written, and that the log does not report yet.
     lost: AtomicU64,
 }
 
 struct Rule {
     conditions: AuditRule,
-    /// How many calls have fulfilled the other conditions.
+    /// Calls that have matched the other conditions, for sampling.
     fits: AtomicU64,
 }
 
@@ -57,11 +57,11 @@ pub struct Entry<'a> {
     pub method: Method,
     pub remote: SocketAddr,
     pub user: Option<&'a str>,
-    /// The common name in the certificate of the client.
+    /// The common name of the client certificate.
     pub certificate: Option<&'a str>,
-    /// The bytes of the request, or of the first message of a stream, or their beginning.
+    /// The encoded request, or the first message of a stream. May be truncated.
     pub request: &'a [u8],
-    /// Whether these are only the beginning.
+    /// Whether `request` is truncated.
     pub is_cut: bool,
     /// The name of a gRPC code.
     pub code: &'a str,
@@ -87,10 +87,10 @@ struct Line<'a> {
 }
 
 impl Audit {
-    /// Opens the log, and starts its thread. It ends with the process.
+    /// Opens the log and starts the writer thread, which runs until the process exits.
     ///
     /// # Errors
-    /// A sentence that names the file, when it can't be written.
+    /// A message that names the file, when it cannot be opened for writing.
     pub fn start(config: &AuditConfig) -> Result<Audit, String> {
         let (notes, taken) = crossbeam_channel::unbounded();
         let counts = Arc::<Counts>::default();
@@ -100,7 +100,7 @@ impl Audit {
         })?;
         let writer = Writer::new(output, Arc::clone(&counts));
         let thread = std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&taken));
-        thread.map_err(|error| format!("the system gives no thread: {error}"))?;
+        thread.map_err(|error| format!("cannot start a thread: {error}"))?;
         let rule = |conditions: &AuditRule| Rule { conditions: conditions.clone(), fits: AtomicU64::new(0) };
         Ok(Audit(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), notes, counts })))
     }
@@ -132,21 +132,21 @@ impl Audit {
             counts.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return counts.lose(1);
         }
-        // The thread ends with the process alone.
+        // The writer thread never exits, so sending cannot fail.
         notes.send(Note::Line(line)).ok();
     }
 
-    /// Has the file opened anew, after it was given another name.
+    /// Reopens the file, for log rotation.
     pub fn reopen(&self) {
-        // The thread ends with the process alone.
+        // The writer thread never exits, so sending cannot fail.
         self.0.notes.send(Note::Reopen).ok();
     }
 
-    /// Waits until everything is written, but not for long.
+    /// Waits a bounded time until all queued lines are written.
     pub fn finish(&self) {
         let (done, is_done) = crossbeam_channel::bounded(1);
         self.0.notes.send(Note::Finish(done)).ok();
-        // A disk that hangs must not keep the member from stopping.
+        // A hung disk must not block shutdown.
         is_done.recv_timeout(STOP_PATIENCE).ok();
     }
 }
@@ -159,7 +159,7 @@ impl Counts {
 }
 
 impl Rule {
-    /// Whether a call fulfils what can be told without its request.
+    /// Whether a call matches the conditions that do not need its request decoded.
     fn fits(&self, entry: &Entry<'_>) -> bool {
         let AuditRule { call, user, is_refused, .. } = &self.conditions;
         call.as_deref().is_none_or(|call| entry.method.is_called(call))
@@ -182,7 +182,7 @@ mod tests {
 
     use super::*;
 
-    /// The methods and users of the calls that are noted under these rules.
+    /// The users and methods of the calls that these rules log.
     fn noted(rules: &str) -> Vec<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         let flags = [format!("--audit-log={}", file.path().display()), format!("--audit-rules={rules}")];
@@ -195,7 +195,7 @@ mod tests {
             (Method::DeleteRange, "alice", "a/1", false),
             (Method::UserList, "bob", "", true),
         ] {
-            // Another call has something else in the place of the value.
+            // In other requests this field number is not the value.
             let value = if method == Method::Put { "secret" } else { "" };
             let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
             audit.note(&Entry {

@@ -1,7 +1,7 @@
-//! Pages: health, version and metrics on client and metrics URLs; version and members on peer URLs.
+//! HTTP endpoints: health, version and metrics on client and metrics URLs; version and members on peer URLs.
 //!
-//! Paths, codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] knows how calls
-//! look in JSON.
+//! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] has the
+//! JSON mapping of gRPC calls.
 
 mod for_members;
 pub mod gateway;
@@ -39,10 +39,10 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
 
-/// Stands for every origin or host in the flags.
+/// The wildcard in `--cors` and `--host-whitelist`.
 const ALL: &str = "*";
 
-/// Who may send requests, as the flags say.
+/// The allowed origins and hosts, and whether profiling is enabled.
 #[derive(Clone, Debug)]
 pub struct Access {
     origins: Origins,
@@ -57,13 +57,13 @@ impl From<&HttpConfig> for Access {
 }
 
 impl Access {
-    /// Refuses a request from a web page that may not send it. Every listener calls this before it routes a request.
+    /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request.
     pub(crate) fn check_origin(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
         self.origins.check(path, headers)
     }
 }
 
-/// The pages of a client URL, beside gRPC. `gateway` makes calls for clients that speak JSON.
+/// The HTTP routes of a client URL. `gateway` has the routes of the JSON gateway.
 pub(crate) fn client_pages(node: Arc<Node>, access: &Access, gateway: Router) -> Router {
     let members = node.members.clone();
     let profiles = if access.profiles { profile::pages() } else { Router::new() };
@@ -71,18 +71,18 @@ pub(crate) fn client_pages(node: Arc<Node>, access: &Access, gateway: Router) ->
     for_clients(pages(Arc::clone(&node)).merge(debug.with_state(node)).merge(gateway), members, access)
 }
 
-/// Adds what only clients are served, and the checks that only they need.
+/// Adds the routes and access checks that only client URLs have.
 fn for_clients(pages: Router, members: Members, access: &Access) -> Router {
     let pages = pages.merge(version_page(members)).layer(middleware::from_fn(to_clean_path));
     pages.layer(middleware::from_fn_with_state(Arc::new(access.clone()), check_access))
 }
 
-/// The pages of a metrics URL.
+/// The routes of a metrics URL.
 pub(crate) fn metrics_pages(node: Arc<Node>) -> Router {
     pages(node).layer(middleware::from_fn(to_clean_path))
 }
 
-/// Makes the pages of a peer URL: the version, the members, and those that members ask each other for.
+/// The routes of a peer URL: version, members, and the endpoints that members call on each other.
 pub(crate) fn peer_pages(node: Arc<Node>) -> Router {
     let members = Router::new().route("/members", any(members)).layer(middleware::from_fn(only_get));
     let pages = members.merge(version_page(node.members.clone())).merge(for_members::pages()).fallback(not_found);
@@ -108,7 +108,7 @@ fn version(members: &Members) -> Response<Body> {
     response
 }
 
-/// A member as etcd writes it for its peers: what is empty is left out.
+/// A member in etcd's JSON format for peers, which omits empty fields.
 #[derive(Serialize)]
 struct PeerMember {
     id: u64,
@@ -151,7 +151,7 @@ async fn only_get(request: Request, next: Next) -> Response<Body> {
     response
 }
 
-/// Sends whoever asks for a path with empty parts, or with dots for parts, to the same path without them.
+/// Redirects a path with empty, `.` or `..` segments to its clean form.
 async fn to_clean_path(request: Request, next: Next) -> Response<Body> {
     let path = request.uri().path();
     let clean = clean(path);
@@ -159,7 +159,7 @@ async fn to_clean_path(request: Request, next: Next) -> Response<Body> {
         return next.run(request).await;
     }
     let query = request.uri().query().map_or_else(String::new, |query| format!("?{query}"));
-    // Browsers take a backslash for a slash, and two of them for the beginning of a host.
+    // Browsers treat a backslash as a slash, and two slashes as the start of a host.
     let location = format!("{clean}{query}").replace('\\', "%5C");
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
@@ -187,10 +187,10 @@ fn clean(path: &str) -> String {
 #[derive(Clone, Copy)]
 pub struct OverTls;
 
-/// Keeps to --host-whitelist, against DNS rebinding (CVE-2018-5702), and adds the headers of CORS.
+/// Enforces --host-whitelist against DNS rebinding (CVE-2018-5702), and adds the CORS headers.
 async fn check_access(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response<Body> {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    // A foreign page can't make a browser believe this server's certificate.
+    // With TLS, the browser's certificate check already prevents DNS rebinding.
     if request.extensions().get::<OverTls>().is_none() && !is_known_host(&access, host) {
         let sentence = format!("host {host:?} is not in --host-whitelist");
         return error(StatusCode::MISDIRECTED_REQUEST, &sentence);
@@ -218,17 +218,17 @@ fn is_known_host(access: &Access, host: &str) -> bool {
     access.hosts.is_empty() || access.hosts.iter().any(|known| known == ALL || known == name)
 }
 
-/// Refuses a page because of its origin.
+/// The response to a request from a disallowed origin.
 pub(crate) fn forbidden(foreign: &ForeignOrigin) -> Response<Body> {
     error(StatusCode::FORBIDDEN, &foreign.to_string())
 }
 
-/// Refuses a page because too many requests are under way.
+/// The response when too many requests are in flight.
 pub fn busy() -> Response<Body> {
     error(StatusCode::SERVICE_UNAVAILABLE, "Too Many Requests Under Way")
 }
 
-/// A page as Go's `http.Error` writes it.
+/// An error response in the format of Go's `http.Error`.
 fn error(code: StatusCode, text: &str) -> Response<Body> {
     let mut response = page(format!("{text}\n"));
     *response.status_mut() = code;
@@ -242,8 +242,7 @@ fn page(text: String) -> Response<Body> {
     response
 }
 
-/// The values that a query gives a name, in order. Names and values on these pages are plain words, so nothing is
-/// unescaped.
+/// The values of a query parameter, in order. These endpoints use only plain words, so nothing is percent-decoded.
 fn query_values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = query.unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
@@ -256,7 +255,7 @@ mod tests {
 
     use super::*;
 
-    /// The answer of a client URL: its code, its text and the names of its headers.
+    /// The response of a client URL: status code, body and header names.
     fn check(access: &Access, request: Request) -> (u16, String, Vec<String>) {
         let mut pages = for_clients(Router::new().fallback(not_found), Members::new(Vec::new()), access);
         let response = futures::executor::block_on(pages.call(request)).unwrap();

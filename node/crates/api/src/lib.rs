@@ -1,9 +1,11 @@
-//! The API: etcd's gRPC services, Kuorum's own, the JSON gateway and the HTTP endpoints.
+//! The API layer: etcd's gRPC services, Kuorum's own, the JSON gateway and the HTTP endpoints.
 //!
-//! Owns listeners, client connections and the I/O workers ([`rpc`], [`http`]), what each call does ([`service`]), and the audit log.
-//! Only [`service::status`] knows gRPC codes and etcd's error texts.
+//! - [`rpc`] owns the listeners, client connections, I/O workers and gRPC framing.
+//! - [`service`] has the request handlers. Only [`service::status`] maps refusals to gRPC codes and etcd's error texts.
+//! - [`http`] has the health, metrics and peer endpoints, and the JSON mapping.
+//! - [`audit`] writes the audit log.
 //!
-//! Decides no rule of the store, and changes state only through proposals.
+//! This crate decides no rule of the store and knows no on-disk format. It changes replicated state only through proposals.
 
 pub mod audit;
 pub mod http;

@@ -1,16 +1,15 @@
-//! The front door: client connections, and gRPC on them. What a request does is in [`crate::service`].
+//! Client connections, and gRPC on them. The handlers are in [`crate::service`].
 //!
-//! [`listen`] binds, [`shards`] serves: one single-threaded runtime a core, a connection stays on the shard that got
-//! it. [`connection`] tells gRPC (HTTP/2) from pages (HTTP/1.1, see [`crate::http`]), and [`inflow`] joins small frames.
-//! [`authority`] lets clients in that give their server an impossible name.
-//! [`grpc`] finds the method, decodes, sets the deadline, counts, encodes. [`gateway`] brings it calls in JSON. [`reply`] frames
-//! every answer. [`places`] are for connections, [`client`] is what others know of one, and [`noted`] what the audit log is told.
+//! - [`listen`] binds the listeners. [`shards`] runs the I/O workers, one single-threaded runtime per core.
+//! - [`places`] limits connections, [`entrance`] does the TLS handshake, and [`client`] tracks each connection's memory.
+//! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inflow`] and [`authority`] rewrite input for h2.
+//! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] feeds it calls in JSON.
+//! - [`reply`] frames responses, and [`noted`] reports calls to the audit log.
 //!
-//! Framing is hand-written over hyper; of tonic only the status type is used.
+//! gRPC framing is our own, on top of hyper. Only the status type comes from tonic.
 //!
-//! Bounds: connections of each kind (from the limit on open files), streams of a connection (flag), bytes of a message (flag), bytes
-//! in flight to this process on a connection, sockets waiting for their shard, bytes of answers that wait for clients (flag), and of
-//! requests that wait for their end ([`unfinished`]).
+//! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound bytes per
+//! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`unfinished`]).
 
 mod authority;
 mod call;
@@ -42,7 +41,7 @@ use crate::http;
 pub use self::listen::{Bound, bind};
 pub use self::shards::{Opener, Serving, serve, shards};
 
-/// etcd's overhead over --max-request-bytes: what a gRPC message may be larger than the request in it.
+/// A gRPC message may exceed --max-request-bytes by this much, as in etcd.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The settings for client connections.
@@ -52,14 +51,14 @@ pub struct Options {
     keepalive_interval: Option<Duration>,
     keepalive_timeout: Duration,
     message_bytes_max: usize,
-    /// Calls of one message each way that take longer are logged.
+    /// Unary calls that take longer are logged.
     slow_unary: Duration,
-    /// How often the standing of the leader is looked at for streams that require one.
+    /// How often streams that require a leader check for one.
     election_timeout: Duration,
     /// The origins and hosts that are served.
     access: http::Access,
     has_gateway: bool,
-    /// `None` while calls are not noted.
+    /// `None` when the audit log is off.
     audit: Option<Audit>,
 }
 

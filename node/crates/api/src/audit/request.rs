@@ -1,7 +1,7 @@
-//! The facts of a request that the audit log shows.
+//! Extracts the request fields that the audit log shows.
 //!
-//! They are read from the request's bytes. Each message in it that has some becomes an object, with the name of the field that it
-//! stands in: a transaction shows the keys of all its parts.
+//! They are read from the encoded request. Each nested message with such fields becomes an object that names its parent field.
+//! So a transaction shows the keys of all its operations.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use crate::http::gateway::request_of;
 
-/// Fields that are shown. A new one is not shown before it is named here, since it may hold a secret.
+/// The allowlist of logged fields. A new field may hold a secret, so it is not logged until it is listed here.
 const SHOWN: [&str; 25] = [
     "key",
     "range_end",
@@ -41,38 +41,38 @@ const SHOWN: [&str; 25] = [
     "mode",
     "rev",
 ];
-/// Bytes of texts that are shown of one request: the longest key and its range's end. Each field that is looked at counts as some
-/// more. What is beyond is left out.
+/// Bytes that are logged of one request: enough for the longest key and range end. Each visited field costs [`FIELD_BYTES`]
+/// more. The remainder is left out.
 const SHOWN_BYTES_MAX: usize = 64 << 10;
 const FIELD_BYTES: usize = 4;
 
-/// The facts of one request.
+/// The logged fields of one request.
 #[derive(Default)]
 pub(super) struct Request {
     objects: Vec<Map<String, Value>>,
     ranges: Vec<Range>,
     is_cut: bool,
-    /// Whether a message came in several parts. The server joins them, and so gets a range that none of them has.
+    /// Whether a singular message field occurred twice. Protobuf merges them, which can give a range that neither has.
     is_split: bool,
 }
 
-/// Keys that are asked for: one, or all from it to the end.
+/// The requested keys: a single key, or a range.
 #[derive(Default, PartialEq, Eq)]
 struct Range {
     key: Vec<u8>,
     end: Vec<u8>,
 }
 
-/// A message whose fields are to be looked at.
+/// A message that is queued for scanning.
 struct Part<'a> {
-    /// The field that it stands in; empty for the request itself.
+    /// The name of its parent field. Empty for the request itself.
     place: String,
     message: MessageDescriptor,
     bytes: &'a [u8],
 }
 
 impl Request {
-    /// Reads the bytes of a request as far as they are one. `is_cut` says that some are missing at the end.
+    /// Reads an encoded request as far as it is valid. `is_cut` means that it is truncated.
     pub(super) fn read(method: Method, bytes: &[u8], is_cut: bool) -> Request {
         let mut request = Request::default();
         let Some(message) = request_of(method) else { return request };
@@ -87,7 +87,7 @@ impl Request {
         request
     }
 
-    /// Takes the facts of one message. Those within wait for their turn.
+    /// Extracts the fields of one message, and queues its nested messages.
     fn take<'a>(&mut self, part: &Part<'a>, parts: &mut VecDeque<Part<'a>>, left: &mut usize) {
         let (mut object, mut range, mut rest) = (Map::new(), Range::default(), part.bytes);
         let mut single_messages = BTreeSet::new();
@@ -103,7 +103,7 @@ impl Request {
                 }
             }
             match (field.kind(), value) {
-                // The server passes over a field of another type than its own.
+                // The server ignores a field with the wrong wire type.
                 (Kind::Bytes | Kind::String, Field::Number(_)) | (_, Field::Other) => continue,
                 (kind, Field::Bytes(_)) if kind.wire_type() != WireType::LengthDelimited => continue,
                 (Kind::Message(message), Field::Bytes(bytes)) => {
@@ -116,14 +116,14 @@ impl Request {
             match field.name() {
                 "key" => range.key = text.to_vec(),
                 "range_end" => range.end = text.to_vec(),
-                // An election and a lock have their keys below their name.
+                // The keys of an election or a lock have its name as their prefix.
                 "name" if ["v3electionpb", "v3lockpb"].contains(&part.message.package_name()) => {
                     (range.key, range.end) = ([text, b"/"].concat(), [text, b"0"].concat());
                 }
                 _ => {}
             }
         }
-        // Something unreadable.
+        // The remainder is malformed.
         self.is_cut |= !rest.is_empty();
         if range != Range::default() {
             self.ranges.push(range);
@@ -136,7 +136,7 @@ impl Request {
         }
     }
 
-    /// Whether keys are asked for that begin with this. True where that is not known.
+    /// Whether the request covers any key with this prefix. True when that is unknown.
     pub(super) fn touches(&self, prefix: &[u8]) -> bool {
         let touches = |Range { key, end }: &Range| match &end[..] {
             [] => key.starts_with(prefix),
@@ -162,11 +162,11 @@ impl Serialize for Request {
 enum Field<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    /// No request of the interface has another kind. A client may send it all the same, and must not hide the rest by it.
+    /// Any other wire type. The API uses none, but a client must not be able to hide later fields behind one.
     Other,
 }
 
-/// Takes the next field. `None` at the end, or where the bytes are no message.
+/// Takes the next field. `None` at the end, or at malformed bytes.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
     let (number, kind) = decode_key(bytes).ok()?;
     let field = match kind {
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn nothing_is_hidden_behind_fields_that_nobody_knows() {
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
-        // A number of eight bytes, one of four, and a group.
+        // A fixed64, a fixed32 and a group.
         for strange in [&b"\xa1\x06\0\0\0\0\0\0\0\0"[..], b"\xa5\x06\0\0\0\0", b"\xa3\x06\xa4\x06"] {
             let request = Request::read(Method::Range, &[strange, &range].concat(), false);
             assert_eq!(serde_json::to_string(&request).unwrap(), r#"[{"key":"a"}]"#);
@@ -297,10 +297,10 @@ mod tests {
 
     #[test]
     fn odd_messages_hide_no_keys() {
-        // The range from "x" to "z", and a second part that makes it begin at "a".
+        // The range from "x" to "z", merged with a second message that makes it begin at "a".
         let split = b"\x12\x0d\x0a\x06\x0a\x01x\x12\x01z\x0a\x03\x0a\x01a";
         assert!(Request::read(Method::Txn, split, false).touches(b"secret"));
-        // The key once more, as a number.
+        // The key again, as a varint.
         let request = Request::read(Method::Range, b"\x0a\x06secret\x08\x01", false);
         assert!(request.touches(b"secret"));
         assert_eq!(serde_json::to_string(&request).unwrap(), r#"[{"key":"secret"}]"#);

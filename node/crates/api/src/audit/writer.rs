@@ -1,4 +1,4 @@
-//! The thread that writes the lines.
+//! The writer thread of the audit log.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,14 +13,14 @@ use kuorum_base::{error, trace};
 
 use super::Counts;
 
-/// Bytes that are written at a time.
+/// The size of a write batch.
 const WRITTEN_BYTES_MAX: usize = 256 << 10;
 
 /// A message to the thread.
 pub(super) enum Note {
     Line(Vec<u8>),
     Reopen,
-    /// Everything before is to be written, and then this is told.
+    /// Flushes all earlier lines, then signals this channel.
     Finish(Sender<()>),
 }
 
@@ -35,7 +35,7 @@ impl Output {
     /// When the file can't be written.
     pub(super) fn open(path: Option<PathBuf>) -> io::Result<Output> {
         let Some(path) = path else { return Ok(Output::Stdout) };
-        // Others need not know who reads what.
+        // Mode 0600: the log reveals who reads which keys.
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path)?;
         Ok(Output::File(path, file))
     }
@@ -49,7 +49,7 @@ impl Output {
             }
             Output::File(_, file) => {
                 let whole_bytes = file.metadata()?.len();
-                // A full disk may have taken a part of a line. What can't be cut is no plain file.
+                // A full disk may leave a partial line, so truncate it. That fails only if this is no regular file.
                 file.write_all(lines).inspect_err(|_| drop(file.set_len(whole_bytes)))
             }
         }
@@ -59,7 +59,7 @@ impl Output {
 pub(super) struct Writer {
     output: Output,
     counts: Arc<Counts>,
-    /// The last write failed, and the log says so.
+    /// The last write failed, and that was logged.
     is_broken: bool,
 }
 
@@ -85,7 +85,7 @@ impl Writer {
                     }
                     Note::Finish(done) => {
                         self.write(&mut lines, &mut count);
-                        // Whoever waits may have given up.
+                        // The waiter may have timed out.
                         done.send(()).ok();
                     }
                 }

@@ -1,4 +1,4 @@
-//! Pages on peer URLs that members ask each other for: hashes of their data, as in etcd, and a new place in the cluster.
+//! Endpoints on peer URLs that members call on each other: KV hashes, as in etcd, and member replacement.
 
 use std::sync::Arc;
 
@@ -17,23 +17,23 @@ use serde::{Deserialize, Serialize};
 use super::{CLUSTER_ID, JSON, error, only_get, page};
 use crate::service::{self, Node, Unreplaced, status};
 
-/// Where a member tells the hash of its data.
+/// Returns the hash of a member's KV data.
 pub const HASH_KV: &str = "/members/hashkv";
-/// Where a member whose data is of no use asks to be taken in anew.
+/// A member with unusable data calls this to be removed and added under a new id.
 pub const REPLACE: &str = "/members/replace";
 
-/// Bytes of a request: a member's peer URLs, or a revision.
+/// The size limit of a request body, which holds peer URLs or a revision.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// The request to [`REPLACE`]. The answer is the new id as a number.
+/// The request to [`REPLACE`]. The response is the new id as a number.
 #[derive(Serialize, Deserialize)]
 pub struct Replacement {
-    /// The name of the member. Empty from earlier builds, which do not tell it.
+    /// The member's name. A request may omit it.
     #[serde(default)]
     pub name: String,
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// Whether the member may have asked before.
+    /// Whether this may be a retry.
     #[serde(rename = "again")]
     pub is_again: bool,
 }
@@ -49,7 +49,7 @@ struct HashRequest {
     revision: i64,
 }
 
-/// etcd's answer: what is zero is left out.
+/// etcd's response, which omits zero fields.
 #[derive(Serialize)]
 struct HashAnswer {
     header: HashHeader,
@@ -107,7 +107,7 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
     }
 }
 
-/// etcd's words.
+/// etcd's error texts.
 fn unreadable(refusal: &BadRevision) -> &'static str {
     match refusal {
         BadRevision::Compacted { .. } => "mvcc: required revision has been compacted",
@@ -115,7 +115,7 @@ fn unreadable(refusal: &BadRevision) -> &'static str {
     }
 }
 
-/// Takes in a member of this cluster anew. No web page gets here ([`super::origin`]).
+/// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).
 async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -> Response<Body> {
     if !is_of_cluster(&node, &headers) {
         return mismatch();
@@ -124,7 +124,7 @@ async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) 
     let Ok(Replacement { name, peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
         return error(StatusCode::BAD_REQUEST, "the request names no peer URLs");
     };
-    // Runs to its end though the member that asks may go: half done it would be one member less.
+    // Spawned, so that it completes if the requester disconnects. Stopping halfway would leave one member fewer.
     let replaced = tokio::spawn(async move { service::replace_member(node, &name, &peer_urls, is_again).await });
     match replaced.await.unwrap_or(Err(Unreplaced::HalfWay(Refusal::Stopped))) {
         Ok(id) => page(id.0.to_string()),

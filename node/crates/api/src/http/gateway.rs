@@ -1,12 +1,12 @@
-//! The JSON gateway: what a path, a JSON text and a gRPC code mean to a client that speaks HTTP/1.1.
+//! The JSON mapping of the gateway: paths to gRPC methods, JSON to protobuf and back, gRPC codes to HTTP status codes.
 //!
 //! ```text
 //!  POST /v3/kv/put  {"key": "YQ=="}     -> Method::Put, the bytes of a PutRequest     ([`read`])
 //!  {"header": {"revision": "2"}}        <- the bytes of a PutResponse                 ([`write`])
 //! ```
 //!
-//! The gateway has no rules of its own. A request goes on as the bytes of its message, by the way of every gRPC call, and its
-//! answer comes back the same way ([`crate::rpc`] does both). Paths, codes and the shape of the JSON are those of etcd 3.7.3.
+//! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths, codes and
+//! the shape of the JSON are those of etcd 3.7.3.
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -79,7 +79,7 @@ const ROUTES: [(&str, Method); 51] = [
     ("election/resign", Method::Resign),
 ];
 
-/// The method that a path leads to. Paths of `/v3beta/` are served as those of `/v3/`.
+/// The method for a path. `/v3beta/` is an alias of `/v3/`.
 pub(crate) fn method_at(path: &str) -> Option<Method> {
     let name = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
     ROUTES.iter().find(|(known, _)| *known == name).map(|(_, method)| *method)
@@ -88,13 +88,13 @@ pub(crate) fn method_at(path: &str) -> Option<Method> {
 static DESCRIPTIONS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(kuorum_proto::DESCRIPTORS).expect("the build wrote the descriptions"));
 
-/// The messages that a method takes and gives.
+/// The descriptors of a method's request and response.
 pub(crate) fn messages_of(method: Method) -> (MessageDescriptor, MessageDescriptor) {
     let described = described(method).expect("the methods are those of the described services");
     (described.input(), described.output())
 }
 
-/// The message that a method takes. `None` for a method of gRPC's own.
+/// The descriptor of a method's request. `None` for gRPC's health service.
 pub(crate) fn request_of(method: Method) -> Option<MessageDescriptor> {
     described(method).map(|described| described.input())
 }
@@ -104,10 +104,10 @@ fn described(method: Method) -> Option<MethodDescriptor> {
     service.methods().find(|known| known.name() == method.name())
 }
 
-/// A refusal as clients see it.
+/// The JSON body of an error.
 #[derive(Serialize)]
 pub struct Problem<'a> {
-    /// A code of gRPC.
+    /// A gRPC status code.
     #[serde(skip_serializing_if = "is_ok")]
     pub code: i32,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -119,7 +119,7 @@ fn is_ok(code: &i32) -> bool {
 }
 
 impl Problem<'_> {
-    /// The text for the end of a stream. It stands where a result would.
+    /// The error as the last line of a stream, in place of a result.
     pub fn line(&self) -> String {
         format!("{{\"error\":{}}}\n", self.text())
     }
@@ -138,7 +138,7 @@ impl Problem<'_> {
         response
     }
 
-    /// The HTTP status for a code of gRPC.
+    /// The HTTP status for the gRPC code.
     pub fn status(&self) -> StatusCode {
         let status = match self.code {
             0 => 200,
@@ -158,8 +158,8 @@ impl Problem<'_> {
     }
 }
 
-/// Refuses a client whose certificate names a user. Browsers show certificates on behalf of every page, so a foreign page could
-/// write with them (etcd: accessController). A token has to name the user here.
+/// Refuses a client whose certificate names a user. Browsers present client certificates for any site, which would allow
+/// cross-site request forgery (etcd: accessController). Gateway clients must use a token.
 pub(crate) fn refuse_certificate() -> Response<Body> {
     let sentence = "CommonName of client sending a request against gateway will be ignored and not used as expected";
     error(StatusCode::BAD_REQUEST, sentence)

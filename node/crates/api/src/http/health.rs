@@ -17,7 +17,7 @@ use kuorum_store::mvcc::query::RangeQuery;
 use super::{TEXT, error, not_found, page, query_values};
 use crate::service::{Node, status};
 
-/// Any key: what counts is that a read is served.
+/// An arbitrary key. The probe only checks that a read succeeds.
 const PROBED_KEY: &[u8] = b"health";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,7 +75,7 @@ async fn probe(
     name: &'static str,
     checks: &[Check],
 ) -> Response<Body> {
-    // A name that is no check excludes nothing, in etcd as here.
+    // As in etcd, an unknown check name excludes nothing.
     let is_excluded = |check: &&Check| query_values(query.as_deref(), "exclude").any(|name| name == check.name());
     let wanted: Vec<Check> = checks.iter().filter(|check| !is_excluded(check)).copied().collect();
     run(&node, name, &wanted, query.as_deref()).await
@@ -104,7 +104,7 @@ async fn run(node: &Node, name: &'static str, checks: &[Check], query: Option<&s
     describe(name, &outcomes, query_values(query, "verbose").next().is_some())
 }
 
-/// The page on these outcomes: details when something failed or the client wants them.
+/// The response for these outcomes. It has details if a check failed or `verbose` is set.
 fn describe(name: &str, outcomes: &[Outcome], verbose: bool) -> Response<Body> {
     let mut details = String::new();
     for Outcome { check, failure } in outcomes {
@@ -160,7 +160,7 @@ fn describe_health(failure: Option<&str>) -> Response<Body> {
     response
 }
 
-/// Whether a read is served; else why not.
+/// Tries a read, and returns the error text if it fails.
 async fn read(node: &Node, serializable: bool) -> Result<(), String> {
     let served = async {
         if !serializable {

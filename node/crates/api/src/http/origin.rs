@@ -1,8 +1,8 @@
-//! Which web pages may send requests to this member.
+//! The Origin check, which protects against cross-site requests from browsers.
 //!
-//! A browser names the page behind a request in the header `Origin`, and a page can't suppress that on a POST or a WebSocket.
-//! CORS headers only decide who may read an answer, and a text/plain POST or a WebSocket needs no preflight. So a request from
-//! an origin that `--cors` does not name is refused before it is routed. Requests without the header are from other programs.
+//! A browser sends the `Origin` header with every POST and WebSocket, and a web page cannot suppress it. CORS headers only
+//! control who may read a response, and a text/plain POST or a WebSocket needs no preflight. So a request from an origin that
+//! `--cors` does not list is refused before routing. Requests without the header are not from browsers.
 //!
 //! The member's own origin gets no exception: after DNS rebinding a foreign page has the same origin as the member.
 
@@ -14,16 +14,16 @@ use axum::http::{HeaderMap, HeaderValue};
 
 use super::{ALL, REPLACE};
 
-/// The start of the paths of Kuorum's own gRPC services.
+/// The path prefix of Kuorum's own gRPC services.
 const OWN_SERVICES: &str = "/kuorum.";
-/// Bytes of an origin that a refusal repeats.
+/// Bytes of an origin that an error message quotes.
 const SHOWN_BYTES_MAX: usize = 256;
 
 /// The origins of `--cors`, as browsers write them.
 #[derive(Clone, Debug)]
 pub(super) struct Origins(BTreeSet<String>);
 
-/// A request from a page that may not send it.
+/// The error for a request from a disallowed origin.
 #[derive(PartialEq, Eq, Debug)]
 pub struct ForeignOrigin {
     origin: String,
@@ -35,7 +35,7 @@ impl Origins {
         Origins(named.iter().map(|origin| canonical(origin)).collect())
     }
 
-    /// Refuses the origins that are not named. Kuorum's own services refuse every origin.
+    /// Refuses origins that are not listed. Kuorum's own services refuse every origin.
     pub(super) fn check(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
         for origin in headers.get_all(ORIGIN) {
             let is_own_service = path.starts_with(OWN_SERVICES) || path == REPLACE;
@@ -47,7 +47,7 @@ impl Origins {
         Ok(())
     }
 
-    /// The value of `Access-Control-Allow-Origin` in the answer to a request.
+    /// The value of `Access-Control-Allow-Origin` in the response.
     pub(super) fn allowed(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if self.0.contains(ALL) {
             return Some(HeaderValue::from_static(ALL));

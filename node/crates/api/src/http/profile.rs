@@ -1,6 +1,6 @@
-//! `/debug/pprof/`: which threads work, which wait for a core, and which use the disk.
+//! `/debug/pprof/`: each thread's CPU time, run queue wait and disk I/O.
 //!
-//! Each part of a member has a thread of its own. So this table says which part is busy or stuck. etcd serves profiles of Go here.
+//! Each component has its own thread, so this table shows which one is busy or stuck. etcd serves Go profiles here.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use super::{busy, error, page, query_values};
 use crate::service::Node;
 use crate::service::caller::Caller;
 
-/// How long the threads may be watched. The shortest time is the default.
+/// The allowed sampling durations. The shortest is the default.
 const SECONDS: RangeInclusive<u64> = 1..=60;
-/// Profiles that are taken at the same time.
+/// Concurrent profiles.
 const PROFILES_MAX: usize = 4;
 const NOT_GO: &str = "there are no profiles of Go here; /debug/pprof/ shows what each thread does";
 

@@ -1,4 +1,4 @@
-//! `/metrics`: sets the gauges whose values other modules own, then shows everything.
+//! `/metrics`: samples the gauges whose values other modules own, then renders all series.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub(super) async fn metrics(
         return busy();
     }
     sample(&node);
-    // Writing it down takes some milliseconds.
+    // Rendering takes some milliseconds.
     let budget = node.budget.clone();
     let page = node.lanes.medium.run(caller.peer, move || counted(metrics::get().render().into(), &budget));
     let Ok(page) = page.await else { return busy() };

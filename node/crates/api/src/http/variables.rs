@@ -1,5 +1,5 @@
-//! `/debug/vars`: facts about a running member, with etcd's names. etcd shows the command line and the memory of Go as well. The
-//! first may hold passwords, and `/metrics` has what there is to say about memory.
+//! `/debug/vars`: the state of a running member, under etcd's names. etcd also shows the command line and Go's memory
+//! statistics. The command line may hold passwords, and `/metrics` covers memory.
 
 use std::sync::Arc;
 

@@ -1,44 +1,44 @@
-//! Replaces the name by which a client calls its server, so that HTTP/2's library takes every client that etcd takes.
+//! Rewrites the `:authority` header, so that h2 accepts every client that etcd accepts.
 //!
-//! Go's clientv3 3.5.0 sends `#initially=[127.0.0.1:2379]` as `:authority`. h2 refuses every call whose authority is no host,
-//! before anybody can say otherwise. Nothing here asks for the authority, so each of its bytes in the header block (RFC 7541)
-//! becomes a letter.
+//! Go's clientv3 3.5.0 sends `#initially=[127.0.0.1:2379]` as `:authority`. h2 rejects a call whose authority is not a valid
+//! host, and has no hook to allow it. Kuorum never uses the authority, so each of its bytes in the HPACK block (RFC 7541)
+//! becomes `a`.
 //!
-//! Both sides remember headers in a table, whose size is counted in letters. Huffman's code makes names shorter. So h2 counts
-//! fewer letters than the client, and still knows each header that the client refers to. Only `[::1]` without a port gets longer,
-//! by one letter.
+//! Both sides keep a dynamic table whose size is counted in decoded bytes. Huffman coding shortens an authority, so the rewritten
+//! one is shorter than the client's. h2 therefore still has every entry that the client refers to. Only `[::1]` without a port
+//! gets longer, by one byte.
 
-/// The place of `:authority` in HPACK's static table.
+/// The index of `:authority` in HPACK's static table.
 const AUTHORITY: u8 = 1;
-/// A part of HPACK's numbers and texts that says "more bytes follow" or "in Huffman's code".
+/// The continuation bit of an HPACK integer, and the Huffman flag of a string.
 const HIGH_BIT: u8 = 0x80;
 /// Flags of a HEADERS frame.
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
-/// The longest text that is looked at, far above what h2 takes. It keeps the lengths from overflowing.
+/// The longest string that is parsed, far above h2's limit. It keeps lengths from overflowing.
 const TEXT_BYTES_MAX: usize = 1 << 24;
 
-/// Where the next byte of a client's header block stands. A block may go on in further frames.
+/// The parser state in a client's header block, which may span several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderBlock {
     /// In a block that is left as it is.
     Untouched,
-    /// Before the first field.
+    /// In the priority fields, before the first header field.
     Priority { left: usize },
     /// Before a field.
     Field,
-    /// In the rest of a number that does not matter. Behind it comes a text, or the next field.
+    /// In the continuation bytes of an integer whose value is not needed. A string or the next field follows.
     Number { before_text: bool },
-    /// Before a text.
+    /// Before a string.
     Text(Text),
-    /// In the length of a text, which goes on at this bit.
+    /// In a string's length, which continues at bit `shift`.
     Length { text: Text, bytes: usize, shift: u32 },
-    /// In a text.
+    /// In a string.
     Bytes { text: Text, left: usize },
 }
 
-/// The meaning of a text.
+/// The role of a string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Text {
     /// The name of a field. Its value follows.
@@ -48,7 +48,7 @@ pub(super) enum Text {
 }
 
 impl HeaderBlock {
-    /// Begins with the payload of a HEADERS frame that has these flags. No usual client pads its headers.
+    /// The initial state for a HEADERS frame with these flags. Padded frames are left alone: no common client sends them.
     pub(super) fn begin(flags: u8) -> HeaderBlock {
         match (flags & PADDED, flags & PRIORITY) {
             (0, 0) => HeaderBlock::Field,
@@ -57,7 +57,7 @@ impl HeaderBlock {
         }
     }
 
-    /// Replaces what `bytes`, the next of the block, have of an authority.
+    /// Parses the next bytes of the block, and overwrites those of an authority.
     pub(super) fn pass(&mut self, mut bytes: &mut [u8]) {
         while !bytes.is_empty() {
             let passed = self.step(bytes);
@@ -65,7 +65,7 @@ impl HeaderBlock {
         }
     }
 
-    /// Returns how many of `bytes` are passed, which is at least one.
+    /// Returns how many bytes it consumed, at least one.
     fn step(&mut self, bytes: &mut [u8]) -> usize {
         let byte = &mut bytes[0];
         *self = match *self {
@@ -107,12 +107,12 @@ impl HeaderBlock {
     }
 }
 
-/// Reads the first byte of a field (RFC 7541, 6). Returns where the next one stands.
+/// Parses the first byte of a field (RFC 7541, 6), and returns the next state.
 fn field(byte: u8) -> HeaderBlock {
     let (name, longest) = match byte {
         HIGH_BIT.. => return indexed(byte == 0xff),
         0x40.. => (byte & 0x3f, 0x3f),
-        // The size of the table.
+        // A dynamic table size update.
         0x20.. => return indexed(byte == 0x3f),
         _ => (byte & 0xf, 0xf),
     };
@@ -128,7 +128,7 @@ fn indexed(goes_on: bool) -> HeaderBlock {
     if goes_on { HeaderBlock::Number { before_text: false } } else { HeaderBlock::Field }
 }
 
-/// Where the next byte stands when so many of a text are left.
+/// The state when `left` bytes of a string remain.
 fn within(text: Text, left: usize) -> HeaderBlock {
     match (left, text) {
         (0, Text::Name) => HeaderBlock::Text(Text::Value),
@@ -149,16 +149,16 @@ mod tests {
         block
     }
 
-    /// Fields around an authority, which `value` with its length says.
+    /// A header block that contains the encoded `authority` field among others.
     fn block(authority: &[u8]) -> Vec<u8> {
         let long = [&[0x7f, 0x80 | 0x49, 0x01][..], &[b'x'; 127 + 0x49 + 128]].concat();
         [
-            // The size of the table, then what stands in it.
+            // A table size update, then indexed fields.
             &[0x3f, 0xe1, 0x1f, 0x83, 0xff, 0x80, 0x01][..],
-            // A path, not to be remembered.
+            // A path, without indexing.
             b"\x04\x02/A",
             authority,
-            // A name and a value, a name of the table far behind, and a value that is long.
+            // A literal name and value, names with large indexes, and a long value.
             b"\x40\x02te\x08trailers\x7f\x05\x01A\x1f\x05\x01A\x5f",
             &long,
             authority,
@@ -172,9 +172,9 @@ mod tests {
         let plain = |byte: u8| [&[0x41, 0x7f, 0x03][..], &[byte; 130]].concat();
         let cases: [(Vec<u8>, Vec<u8>); 5] = [
             (b"\x41\x05#a=[]".to_vec(), b"\x41\x05aaaaa".to_vec()),
-            // In Huffman's code.
+            // Huffman-coded.
             (b"\x41\x83\xff\xc0\x41".to_vec(), b"\x41\x03aaa".to_vec()),
-            // Not to be remembered, or never.
+            // Without indexing, and never indexed.
             (b"\x01\x01#\x11\x01#".to_vec(), b"\x01\x01a\x11\x01a".to_vec()),
             (b"\x41\x00".to_vec(), b"\x41\x00".to_vec()),
             (long(0xff), plain(b'a')),

@@ -1,4 +1,4 @@
-//! One call: what its headers ask for, when it has to end, and its count.
+//! One gRPC call: its metadata, deadline, preconditions and metrics.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -20,27 +20,27 @@ use super::shards::{Front, becomes_true};
 use crate::service;
 use crate::service::caller::Caller;
 
-/// Client versions that are counted by name on one shard. A version is whatever a client sends, and every one becomes a
-/// series that is never dropped.
+/// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that is
+/// never dropped.
 const VERSIONS_MAX: usize = 32;
-/// Longer ones are none. They would stay in memory as long as the call.
+/// Longer values are not real versions, and would stay in memory for the whole call.
 const VERSION_BYTES_MAX: usize = 32;
-/// Where versions beyond these bounds are counted.
+/// The label for versions beyond these limits.
 const OTHER_VERSION: &str = "other";
-/// The longest token that somebody may have.
+/// The size of the longest valid token.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
 
-/// A call under way, as its headers describe it.
+/// A call in flight, as its headers describe it.
 pub(super) struct Call {
     pub(super) front: Arc<Front>,
     pub(super) client: Arc<Client>,
-    /// Who asks, for the services.
+    /// The caller's identity, for the handlers.
     pub(super) caller: Arc<Caller>,
     pub(super) method: Method,
     pub(super) deadline: Option<Instant>,
     pub(super) encoding: Encoding,
     requires_leader: bool,
-    /// `None` when the client states its API version in bytes that are no text.
+    /// `None` when the client's API version is not valid UTF-8.
     version: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl Call {
         let encoding = encoding(headers, &front, &client)?;
         Ok(Call {
             front,
-            // Whether authentication is on may be known only once this member is up to date.
+            // The token is kept even with authentication off, since this member's state may be stale.
             caller: match token(headers) {
                 None => Arc::clone(client.caller()),
                 Some(token) => client.caller().with_token(token),
@@ -93,12 +93,12 @@ impl Call {
         Ok(())
     }
 
-    /// Refuses the call if only others may make it.
+    /// Refuses the call if the caller may not use the method.
     pub(super) async fn guard(&self) -> Result<(), Fault> {
         Ok(service::users::guard(&self.front.node, &self.caller, self.method).await?)
     }
 
-    /// Resolves when a stream of this call has to end though neither side wants it to.
+    /// Resolves when a stream must be aborted: at shutdown, on loss of a required leader, or at the deadline.
     pub(super) async fn cut_short(front: Arc<Front>, requires_leader: bool, deadline: Option<Instant>) -> Fault {
         tokio::select! {
             () = becomes_true(front.stopping.clone()) => Refusal::Stopped.into(),
@@ -114,25 +114,25 @@ impl Call {
     }
 }
 
-/// Resolves once there has been no leader for long.
+/// Resolves once there has been no leader for several election timeouts.
 async fn loses_leader(front: &Front) {
     let mut leaderless = front.leaderless.clone();
     while leaderless.wait_for(|leaderless| *leaderless).await.is_ok() {
         if front.node.consensus.status().leader.is_none() {
             return;
         }
-        // There is one again, which was not looked at yet.
+        // There is a leader again, and the flag is not updated yet.
         if leaderless.wait_for(|leaderless| !*leaderless).await.is_err() {
             return;
         }
     }
 }
 
-/// The token of whoever has logged in, under either of etcd's names. One that is no text is nobody's.
+/// The auth token, from either of etcd's headers. One that is not valid UTF-8 matches no user.
 fn token(headers: &HeaderMap) -> Option<String> {
     let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION))?;
     if token.len() > TOKEN_BYTES_MAX {
-        // Nobody's. It would stay in memory as long as the call.
+        // Replaced by an invalid token, so that it does not stay in memory for the whole call.
         return Some(String::new());
     }
     let text = String::from_utf8_lossy(token.as_bytes());
@@ -156,7 +156,7 @@ fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Fault> {
     }
 }
 
-/// At most eight digits and a unit, as gRPC over HTTP/2 has it.
+/// Parses `grpc-timeout`: at most eight digits and a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
@@ -175,7 +175,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 thread_local! {
-    /// The counters of the versions seen on this shard, so that a call formats nothing.
+    /// This I/O worker's counters by client version, cached so that a call formats no labels.
     static VERSIONS: RefCell<Vec<(String, [Counter; 2])>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -195,13 +195,13 @@ fn count_version(method: Method, version: &str) {
     });
 }
 
-/// Counts a call from its start to its end. Dropped before the end is told, it counts as canceled by the client.
+/// Records a call's metrics and audit line. If it is dropped before `end`, the call counts as canceled by the client.
 pub(super) struct Tally {
     method: Method,
-    /// Only when latencies are wanted.
+    /// Set only when latency histograms are enabled.
     started: Option<Instant>,
     is_open: bool,
-    /// Only when the call is noted in the audit log.
+    /// Set only when the audit log is on.
     noted: Option<Box<Noted>>,
 }
 
@@ -217,7 +217,7 @@ impl Tally {
         metrics::get().methods.count_received(self.method);
     }
 
-    /// The part of the call that the audit log is told of, if it is.
+    /// The call's audit state, if the audit log is on.
     pub(super) fn noted(&self) -> Option<&Noted> {
         self.noted.as_deref()
     }
@@ -228,7 +228,7 @@ impl Tally {
         metrics.client.sent_bytes.increment(bytes as u64);
     }
 
-    /// The call has ended with this code.
+    /// Records the call's status code.
     pub(super) fn end(&mut self, code: Code) {
         if std::mem::take(&mut self.is_open) {
             let seconds = self.started.map(|started| started.elapsed().as_secs_f64());

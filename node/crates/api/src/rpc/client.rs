@@ -1,8 +1,7 @@
-//! The connection of one client, as those who work for it know it, and how it reads what it is sent.
+//! Per-connection accounting of calls and buffered bytes, and the eviction of clients that do not read.
 //!
-//! Large answers hold room in the budget until their client has taken them. A client that takes next to nothing may keep its
-//! room as long as nobody else needs it. After that its connection is closed: HTTP/2 has no way to take back what waits on
-//! one stream.
+//! A large response counts against the budget until its client has read it. A stalled client may keep that memory as long as
+//! nobody else needs it. Then its whole connection is closed, since HTTP/2 cannot discard the data queued on one stream.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -19,55 +18,55 @@ use super::connection::CONNECTION_WINDOW_BYTES;
 use super::listen::Role;
 use crate::service::caller::Caller;
 
-/// The part of the budget's size for each call that may be under way.
+/// One concurrent call is allowed per this many bytes of the budget.
 const CALL_BYTES: usize = 4 << 10;
 const CALLS_MIN: usize = 10_000;
-/// Calls that a client may have under way when there are too many. Where there are twice as many, it may have one.
+/// Calls that each client may still have open above the global limit. Above twice that limit, it may have one.
 const CALLS_PER_CLIENT_MIN: usize = 100;
-/// How often a shard looks how its clients read.
+/// How often an I/O worker checks its clients' progress.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Looks in a row at which a client had taken next to nothing before it counts as stuck: half a minute, which is longer than
-/// clients are usually paused.
+/// Consecutive checks with almost no progress before a client counts as stalled: half a minute, longer than usual client
+/// pauses.
 const SLOW_LOOKS_MAX: u32 = 3;
-/// The same for a client for which few bytes wait, such as one that is told of changes and is paused for a minute.
+/// The limit for a client with few unread bytes, such as a watcher that is paused for a minute.
 const PATIENT_LOOKS_MAX: u32 = 9;
 const FEW_BYTES: usize = 256 << 10;
-/// Small pieces of streams hold room together, in steps of this size. So hardly any of them touches what all threads share.
+/// Small stream chunks are reserved together in steps of this size, so that few of them touch the shared counter.
 const ROOM_STEP_BYTES: usize = 16 << 10;
-/// The part of what waits for a client that it has to take from one look to the next. So 500 MB have twenty minutes.
+/// A client must read one part in this many of its backlog between two checks. So 500 MB may take twenty minutes.
 const TAKEN_SHARE: usize = 128;
-/// The same for a client that has more than one part in so many of the budget. It leaves little to others.
+/// The same divisor for a client that holds more than 1/[`GREEDY_PART`] of the budget, which leaves little to others.
 const GREEDY_TAKEN_SHARE: usize = 16;
 const GREEDY_PART: usize = 8;
-/// A client may send so many bytes that its calls don't take, whatever others do. They are counted together in steps of this size.
+/// Each client may have this many inbound bytes that its calls have not consumed. More is counted globally, in these steps.
 const UNTAKEN_STEP_BYTES: usize = 256 << 10;
-/// The part of the budget's size that all clients together may have beyond that.
+/// The divisor of the budget that limits that global count.
 const UNTAKEN_PART: usize = 8;
-/// Requests of one client whose rest is passed over at a time.
+/// Request bodies of one client that are drained concurrently.
 const PASSING_MAX: usize = 1_000;
 
-/// Bytes that clients have sent and their calls have not taken, in whole steps of each client.
+/// Inbound bytes that calls have not consumed, summed over all clients in whole steps.
 static UNTAKEN_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 pub(super) struct Client {
     pub(super) address: SocketAddr,
-    /// Made with the first request, or when the client shows its certificate.
+    /// Set by the TLS handshake or the first request.
     caller: OnceLock<Arc<Caller>>,
-    /// The role of the port that it came to.
+    /// The role of the listener that accepted it.
     pub(super) role: Role,
     has_asked: AtomicBool,
-    /// Bytes of large answers that wait for the client, and of those that it has taken.
+    /// Response bytes that the client has yet to read, and those that it has read.
     waiting_bytes: AtomicUsize,
     taken_bytes: AtomicUsize,
     calls: AtomicUsize,
-    /// Requests that were answered and whose rest is passed over.
+    /// Answered requests whose bodies are still being drained.
     passing: AtomicUsize,
-    /// The budget in which its bytes count.
+    /// The budget that its bytes count against.
     pub(super) budget: Budget,
-    /// Small pieces that wait for the client.
-    // A lock for two numbers that go together. All that a connection does is done on one thread.
+    /// Small chunks that the client has not read.
+    // The lock keeps two values consistent. It is uncontended, since a connection stays on one thread.
     small: Mutex<Small>,
-    /// Bytes of requests that came, less those that calls have taken.
+    /// Request bytes that were received but not consumed by their calls.
     untaken_bytes: AtomicIsize,
     /// The part of them that is counted in [`UNTAKEN_BYTES`].
     counted_bytes: AtomicUsize,
@@ -76,7 +75,7 @@ pub(super) struct Client {
 #[derive(Default)]
 struct Small {
     bytes: usize,
-    /// Room for whole steps of them.
+    /// The reservation for them, in whole steps.
     room: Option<Held>,
 }
 
@@ -106,29 +105,29 @@ impl Client {
         }
     }
 
-    /// Notes a small piece that waits for the client from now on, or with `is_taken` one that does no more.
+    /// Counts a small chunk as queued for the client, or with `is_taken` as sent.
     pub(super) fn awaits_small(&self, bytes: usize, is_taken: bool) {
         let mut small = self.small.lock();
         small.bytes = if is_taken { small.bytes - bytes } else { small.bytes + bytes };
         let held = small.room.as_ref().map_or(0, Held::bytes);
-        // Given back a step late, so that a client that reads does not move it all the time.
+        // Released one step late, so that a client that keeps reading does not change the reservation all the time.
         if small.bytes < held + ROOM_STEP_BYTES && small.bytes + ROOM_STEP_BYTES >= held {
             return;
         }
         let steps = small.bytes / ROOM_STEP_BYTES * ROOM_STEP_BYTES;
         let room = (steps > 0).then(|| self.budget.hold(steps));
         let before = std::mem::replace(&mut small.room, room);
-        // Others may wait for it.
+        // Releasing may wake other tasks, so it is done outside the lock.
         drop(small);
         drop(before);
     }
 
-    /// Notes bytes of requests that have come, or fewer than none that a call has taken.
+    /// Counts received request bytes. A negative number means that a call has consumed them.
     pub(super) fn sent(&self, bytes: isize) {
-        // What came for calls that had ended was taken off already. All that a connection does is done on one thread.
+        // Clamped, since bytes for ended calls are already subtracted. Only this connection's thread writes the value.
         let untaken = (self.untaken_bytes.load(Ordering::Relaxed) + bytes).max(0);
         self.untaken_bytes.store(untaken, Ordering::Relaxed);
-        // There can't be more than this.
+        // Flow control allows no more than this.
         let untaken = untaken.unsigned_abs().min(CONNECTION_WINDOW_BYTES as usize);
         let steps = untaken / UNTAKEN_STEP_BYTES * UNTAKEN_STEP_BYTES;
         if steps != self.counted_bytes.load(Ordering::Relaxed) {
@@ -141,14 +140,14 @@ impl Client {
         self.untaken_bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes a place for a request whose rest is passed over. `None` if there are many already.
+    /// Takes a permit to drain a request body. `None` at the limit.
     pub(super) fn passes_over(self: &Arc<Client>) -> Option<Passing> {
         let passing = Passing(Arc::clone(self));
         (self.passing.fetch_add(1, Ordering::Relaxed) < PASSING_MAX).then_some(passing)
     }
 
-    /// Whether the client has sent much that its calls don't take, and all clients together too much. HTTP/2 keeps it in memory. Calls
-    /// that are polled take it at once, but those whose answers the client does not read are not.
+    /// Whether this client has much unconsumed input, and all clients together too much. h2 buffers it in memory. A polled call
+    /// consumes its input at once, but a call is not polled while the client does not read its responses.
     pub(super) fn sends_in_vain(&self) -> bool {
         self.counted_bytes.load(Ordering::Relaxed) > 0
             && UNTAKEN_BYTES.load(Ordering::Relaxed) > self.budget.bytes_max() / UNTAKEN_PART
@@ -161,43 +160,43 @@ impl Client {
         );
     }
 
-    /// Notes the name in the certificate that the client has shown, before it asks for anything.
+    /// Sets the common name of the client certificate, before the first request.
     pub(super) fn identify(&self, common_name: String) {
         let mut caller = Caller::unnamed(self.address);
         caller.certificate = Some(common_name);
-        // A connection is secured once.
+        // A connection has only one TLS handshake.
         self.caller.get_or_init(|| Arc::new(caller));
     }
 
-    /// Who asks over this connection.
+    /// The identity of this connection.
     pub(super) fn caller(&self) -> &Arc<Caller> {
         self.caller.get_or_init(|| Arc::new(Caller::unnamed(self.address)))
     }
 
-    /// Notes that a request has come.
+    /// Records that a request has arrived.
     pub(super) fn asks(&self) {
         self.has_asked.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the connection has to stay when all places are taken. One that makes no calls may go: pages take a moment.
+    /// Whether the connection is safe from eviction when all slots are taken. Metrics and peer HTTP connections never are.
     pub(super) fn is_at_work(&self) -> bool {
         let makes_calls = matches!(self.role, Role::Client | Role::Grpc | Role::ClientPages);
         makes_calls && self.has_asked.load(Ordering::Relaxed)
     }
 
-    /// Notes bytes that wait for the client from now on.
+    /// Counts bytes that are queued for the client.
     pub(super) fn awaited(&self, bytes: usize) {
         self.waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Notes that bytes have left this process, or are not needed any more.
+    /// Counts bytes that were sent or discarded.
     pub(super) fn took(&self, bytes: usize) {
         self.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.taken_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-/// The place of a request whose rest is passed over.
+/// A permit to drain one request body.
 pub(super) struct Passing(Arc<Client>);
 
 impl Drop for Passing {
@@ -206,27 +205,27 @@ impl Drop for Passing {
     }
 }
 
-/// The calls under way over all connections, and how many there may be.
+/// The number of open calls on all connections, and its limit.
 pub(super) struct Calls {
     open: AtomicUsize,
     max: usize,
 }
 
 impl Calls {
-    /// Each call takes some kilobytes, which the budget does not count.
+    /// Derives the limit from the budget. Each call takes some kilobytes that the budget does not count.
     pub(super) fn within(budget: &Budget) -> Calls {
         Calls { open: AtomicUsize::new(0), max: (budget.bytes_max() / CALL_BYTES).max(CALLS_MIN) }
     }
 }
 
-/// A call under way, until its answer is sent or given up.
+/// Counts a call until its response is sent or dropped.
 pub(super) struct OpenCall {
     calls: Arc<Calls>,
     client: Arc<Client>,
 }
 
 impl OpenCall {
-    /// Begins a call. `None` where there are too many, and many of them are this client's.
+    /// Opens a call. `None` if the global limit is reached and this client has used its share.
     pub(super) fn begin(calls: &Arc<Calls>, client: &Arc<Client>) -> Option<OpenCall> {
         let of_client = client.calls.fetch_add(1, Ordering::Relaxed);
         let of_all = calls.open.fetch_add(1, Ordering::Relaxed);
@@ -239,18 +238,18 @@ impl OpenCall {
 impl Drop for OpenCall {
     fn drop(&mut self) {
         if self.client.calls.fetch_sub(1, Ordering::Relaxed) == 1 {
-            // HTTP/2 forgets what was sent for calls that have ended.
+            // h2 discards the buffered input of calls that have ended.
             self.client.sent(-self.client.untaken_bytes());
         }
         self.calls.open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// The connections of one shard.
+/// The connections of one I/O worker.
 #[derive(Default)]
 pub(super) struct Connections {
     open: HashMap<Id, Connection>,
-    /// How often room had been short at the last look.
+    /// The budget's shortage count at the last check.
     shortages: usize,
 }
 
@@ -259,12 +258,12 @@ struct Connection {
     task: AbortHandle,
     taken_bytes: usize,
     slow_looks: u32,
-    /// Whether it sent in vain at the last look.
+    /// Whether it had too much unconsumed input at the last check.
     sent_in_vain: bool,
 }
 
 impl Connections {
-    /// Notes a connection that is served by a task, until [`Connections::closed`].
+    /// Tracks a connection and its task until [`Connections::closed`].
     pub(super) fn opened(&mut self, client: Arc<Client>, task: AbortHandle) {
         self.open.insert(task.id(), Connection { client, task, taken_bytes: 0, slow_looks: 0, sent_in_vain: false });
     }
@@ -273,7 +272,7 @@ impl Connections {
         self.open.remove(&task);
     }
 
-    /// Closes the connections of clients that are stuck, if somebody has been short of room since the last look.
+    /// Closes the connections of stalled clients, if the budget has run short since the last check.
     pub(super) fn look(&mut self, budget: &Budget) {
         let shortages = budget.shortages();
         let is_short = std::mem::replace(&mut self.shortages, shortages) != shortages || budget.is_waited_for();
@@ -296,7 +295,7 @@ impl Connections {
 }
 
 impl Connection {
-    /// To be called at each look.
+    /// Updates the progress count. Must be called once per check.
     fn is_stuck(&mut self) -> bool {
         let taken = self.client.taken_bytes.load(Ordering::Relaxed);
         let waiting = self.client.waiting_bytes.load(Ordering::Relaxed);
@@ -367,7 +366,7 @@ mod tests {
         is_short();
         (0..3).for_each(|_| look());
         tokio::task::yield_now().await;
-        // There was enough room since.
+        // The budget has not run short since.
         assert!(tasks.iter().all(|task| !task.is_finished()));
         is_short();
         look();

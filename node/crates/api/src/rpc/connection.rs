@@ -1,10 +1,10 @@
-//! One client connection: HTTP/2 is gRPC, HTTP/1.1 is pages.
+//! Serves one client connection: gRPC over HTTP/2, and the HTTP endpoints.
 //!
-//! Bounds on what a client can make this process hold: nothing is kept of a connection but its socket until it has sent
-//! a byte; the preface of HTTP/2, or a request line with headers, must be there within seconds, and costs no time while it is
-//! not; HTTP/2 windows bound the bytes in flight. A connection that has asked for nothing yet gives way when all places are
-//! taken ([`super::places`]). Pings are answered however often they come: etcd sends away clients that ping more often than
-//! every five seconds, which the clients whose users complained about it don't deserve.
+//! A client can make this process hold only bounded memory. Until the first byte, a connection is only its socket. The HTTP/2
+//! preface or the request head has a timeout, and waiting for it costs no CPU. HTTP/2 flow control bounds the bytes in flight.
+//! A connection without a request is evicted when all slots are taken ([`super::places`]).
+//!
+//! Pings are not rate-limited. etcd disconnects clients that ping more often than every five seconds, which hits legitimate ones.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -42,35 +42,34 @@ use super::shards::{Front, becomes_true};
 use super::{gateway, grpc};
 use crate::http::{self, ForeignOrigin};
 
-/// Bytes that a connection of HTTP/1.1 may have in memory, which bounds the head of a request.
+/// The buffer size of an HTTP/1.1 connection, which bounds the request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How long the head of an HTTP/1.1 request may take, and how long a connection may be idle between two requests: hyper has one time
-/// for both. It is etcd's for the head. Those that have asked for nothing yet give way when all places are taken.
+/// The timeout for an HTTP/1.1 request head and for idle time between requests, since hyper has one setting for both. The value
+/// is etcd's for the head. Connections without any request are evicted earlier when all slots are taken.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-/// The type of gRPC's requests, which may go on to name an encoding.
+/// The content type of gRPC requests, which may have an encoding as a suffix.
 const GRPC: &[u8] = b"application/grpc";
-/// Bytes of one call that may be on their way to this process: the largest message with the default limit, so that it
-/// needs no second round trip.
+/// The flow control window of a stream. It fits the largest message at the default limit, which saves a round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
-/// Bytes of one connection that may be on their way to this process.
+/// The flow control window of a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
-/// Bytes of one call that wait for the client to take them before more are asked for (grpc-go: defaultWriteQuota).
+/// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// Bytes of all headers of one request.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// Calls of one connection that may be canceled by the client before this process has looked at them. hyper's own limit
-/// of 20 sends away honest clients that give up a burst of calls; without one, a client could keep a core busy.
+/// Streams that a client may reset before they are accepted. hyper's default of 20 disconnects legitimate clients that cancel a
+/// burst of calls. Without a limit, a rapid reset attack could keep a core busy.
 const CANCELED_UNSEEN_MAX: usize = 1024;
 
-/// How often a shard logs a request from a foreign origin. A page can send them without end.
+/// How often an I/O worker logs a request from a disallowed origin. A web page can send them endlessly.
 const FOREIGN_LOGGED_EVERY: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// When this shard last logged one.
+    /// When this I/O worker last logged one.
     static FOREIGN_LOGGED: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// The pages of each kind of listener. Cheap to clone.
+/// The HTTP routers for each kind of listener. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Pages {
     client: Router,
@@ -105,7 +104,7 @@ pub(super) async fn serve(
     match entered {
         None => {}
         Some(Entered::Member(socket)) => {
-            // On a thread of its own from here on: members write without end, and must not wait for clients.
+            // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
             drop(quiet);
             front.node.peers.accept(socket, place);
         }
@@ -136,7 +135,7 @@ async fn serve_http(front: &Arc<Front>, pages: Pages, socket: Socket, client: &A
     let service = service_fn(|request: Request<Incoming>| {
         client.asks();
         let mut request = request.map(|body| Body::new(body, client, front));
-        // Only HTTP/1.1 can go on as something else. So gRPC's calls need no map of extensions.
+        // Only HTTP/1.1 can be upgraded to a WebSocket, so gRPC calls allocate no extension map.
         if request.version() != Version::HTTP_2 {
             request.extensions_mut().insert(later.clone());
         }
@@ -163,8 +162,8 @@ async fn serve_http(front: &Arc<Front>, pages: Pages, socket: Socket, client: &A
     }
 }
 
-/// Serves requests until either side closes the connection, or the node stops. Boxed, since the compiler can not tell otherwise that
-/// it may be sent.
+/// Serves requests until either side closes the connection, or the node stops. Boxed, because the compiler cannot otherwise prove
+/// that the future is `Send`.
 fn until_closed<'a, C>(front: &'a Front, connection: C, turns: Turns) -> BoxFuture<'a, ()>
 where
     C: GracefulConnection<Error: Display + Send> + Send + 'a,
@@ -183,13 +182,13 @@ where
             }
         };
         if let Err(error) = closed {
-            // A client that goes away or talks nonsense is no fault of this process.
-            debug!("a client connection ended in disorder", error = error.to_string());
+            // A disconnect or protocol error of the client is no fault of this process.
+            debug!("a client connection ended with an error", error = error.to_string());
         }
     })
 }
 
-/// Refuses a request because too many are under way.
+/// Refuses a request because too many are in flight.
 fn refuse(request: &Request<Body>, client: &Arc<Client>) -> Response<Reply> {
     if is_grpc(request) {
         return reply::refused(&Fault::from(Refusal::TooManyRequests).status());
@@ -212,8 +211,8 @@ fn is_grpc(request: &Request<Body>) -> bool {
     request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC))
 }
 
-/// HTTP/2 without TLS is taken for gRPC whatever it asks for, as etcd's port does. With TLS, programs that ask for pages speak
-/// HTTP/2 as well. Everything else is taken for a page, and all that comes to a port for pages alone.
+/// Plaintext HTTP/2 is always gRPC, as in etcd. With TLS, HTTP clients use HTTP/2 too, so the content type decides. All other
+/// requests, and all on an HTTP-only listener, go to the HTTP endpoints.
 fn route(
     front: &Arc<Front>,
     pages: &Router,
@@ -248,7 +247,7 @@ fn builder(front: &Front, role: Role) -> Builder<TokioExecutor> {
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
-        // Sends the parts of a page without copying them together. hyper would not, since `Inflow` says no before its first write.
+        // Forced, because `Inflow` denies vectored writes until its first write. hyper would then copy response bodies.
         .writev(true);
     builder
         .http2()

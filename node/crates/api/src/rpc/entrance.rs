@@ -1,11 +1,11 @@
-//! The first moments of a connection: whether TLS is spoken, who is there, and whether it is another member.
+//! The start of a connection: TLS detection, the TLS handshake, and telling peers from HTTP clients.
 //!
-//! A connection to a URL with `https://` has to begin with TLS, and one to `http://` must not. Where both are served on one
-//! port, the first byte tells. What hinders a handshake is logged in one line, with the certificate that was shown.
+//! A connection to an `https://` URL must begin with TLS, and one to `http://` must not. If one port serves both, the first byte
+//! decides. A failed handshake is logged in one line, with the presented certificate.
 //!
-//! Bounds on whoever connects: nothing is computed before the client has said all of its greeting; a handshake has ten seconds;
-//! and a shard computes for one handshake at a time, with a turn for everybody else in between. A connection that has asked for
-//! nothing yet gives way when all places are taken ([`super::places`]).
+//! Limits on unauthenticated clients: no cryptography runs before the whole ClientHello has arrived, and a handshake times out
+//! after ten seconds. An I/O worker computes for one handshake at a time, and runs its other tasks in between. A connection
+//! without a request is evicted when all slots are taken ([`super::places`]).
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -31,31 +31,31 @@ use super::listen::{Entrance, Role};
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a handshake may take from the first byte on, and a connection that has to begin with one until then (etcd:
+/// The timeout of a TLS handshake. On a TLS-only listener it also limits the wait for the first byte (etcd:
 /// tlsHandshakeTimeout).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the words may take with which plain connections begin.
+/// The timeout for the preface of a plaintext connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first bytes of every HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The first byte of every connection with TLS.
+/// The first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
-/// Lines about refused connections that a shard writes in a second.
+/// Log lines about rejected connections, per I/O worker and second.
 const LINES_MAX: u32 = 20;
 
-/// A connection as HTTP has it.
+/// A connection that carries HTTP.
 pub(super) enum Socket {
     Plain(TcpStream),
     Secure(Box<TlsStream<TcpStream>>),
 }
 
-/// Whose a connection is.
+/// An established connection: from a peer, or from an HTTP client.
 pub(super) enum Entered {
     Member(transport::Socket),
     Http(Socket),
 }
 
-/// Lets a connection in. `None` when it has ended, or was refused.
+/// Establishes a connection. `None` if it was closed or rejected.
 pub(super) async fn enter(socket: TcpStream, entrance: &Entrance, client: &Client) -> Option<Entered> {
     let patience = if entrance.is_open { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
     let mut first = [0];
@@ -80,7 +80,7 @@ pub(super) async fn enter(socket: TcpStream, entrance: &Entrance, client: &Clien
     }
 }
 
-/// Tells members from others by their first bytes. `None` when these don't come in time, or only a part of them.
+/// Tells peers from HTTP clients by the preface. `None` if it does not arrive in time.
 async fn plain(socket: TcpStream, role: Role) -> Option<Entered> {
     let words = match role {
         Role::Peer => &MAGIC,
@@ -94,12 +94,12 @@ async fn plain(socket: TcpStream, role: Role) -> Option<Entered> {
     Some(Entered::Http(Socket::Plain(socket)))
 }
 
-/// The socket as a thread of its own uses it. `None` when the connection has ended.
+/// Converts the socket to blocking mode, for a dedicated thread. `None` if the connection is closed.
 fn blocking(socket: TcpStream) -> Option<std::net::TcpStream> {
     socket.into_std().ok().filter(|socket| socket.set_nonblocking(false).is_ok())
 }
 
-/// Whether these are the first bytes of a connection, which are left there. Waits while only a part of them has come.
+/// Peeks whether the connection begins with these bytes. Waits while only a prefix of them has arrived.
 async fn begins_with(socket: &TcpStream, words: &[u8]) -> io::Result<bool> {
     let mut head = [0; PREFACE.len()];
     let head = &mut head[..words.len()];
@@ -109,16 +109,16 @@ async fn begins_with(socket: &TcpStream, words: &[u8]) -> io::Result<bool> {
         if count == 0 || count == words.len() || !words.starts_with(&head[..count]) || ready.is_read_closed() {
             return Ok(head[..count] == *words);
         }
-        // What is here already keeps the socket readable. Told that it was not, it waits for what comes next.
+        // Peeked bytes keep the socket readable. Clear tokio's readiness, so that the loop waits for new bytes.
         let nothing_new = socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         debug_assert!(nothing_new.is_err(), "the closure reads nothing");
     }
 }
 
-/// The facts about a client that the log names when it is refused.
+/// What is logged about a rejected client.
 #[derive(Default)]
 struct Known {
-    /// The name by which it calls this member.
+    /// The SNI name.
     server_name: String,
     shown: Shown,
 }
@@ -129,9 +129,9 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
         let stream = handshake(socket, credentials, client.role, &mut known).await?;
         if let Some(certificate) = known.shown.certificate() {
             let (shown, from) = (certificate.names().clone(), client.address.ip());
-            // Nobody calls a unix socket from elsewhere.
+            // A unix socket has no remote address to check.
             if client.role == Role::Peer && credentials.checks_address() && !from.is_unspecified() {
-                // Asks the name server.
+                // Blocks on DNS.
                 let checked = tokio::task::spawn_blocking(move || address::check(&shown, from)).await?;
                 checked.map_err(io::Error::other)?;
             }
@@ -147,7 +147,7 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
         }
         Ok(Ok(stream)) => Some(Entered::Http(Socket::Secure(Box::new(stream)))),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            // As often as somebody looks whether the port is open.
+            // Only at debug level, since every TCP health probe causes this.
             debug!("a connection ended before it was secured", "remote-addr" = client.address.to_string());
             None
         }
@@ -183,12 +183,11 @@ async fn handshake(
 }
 
 thread_local! {
-    /// The right to compute for a handshake. A shard has one.
+    /// The permit to compute for a handshake. Each I/O worker has one.
     static TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
-/// Does work that computes for long whenever it is polled. Only one such work is polled until everybody else on the shard has
-/// had a turn.
+/// Runs a future whose polls are CPU-heavy. After one such poll, the I/O worker's other tasks run before the next.
 async fn in_turns<T>(work: impl Future<Output = T>) -> T {
     let turns = TURN.with(Arc::clone);
     let mut work = pin!(work);
@@ -199,18 +198,18 @@ async fn in_turns<T>(work: impl Future<Output = T>) -> T {
         if let Poll::Ready(done) = polled {
             return done;
         }
-        // The work has noted whom to wake.
+        // The inner future has registered the waker.
         let mut is_woken = false;
         poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }
 
 thread_local! {
-    /// Since when lines are counted, and how many there were.
+    /// The start of the rate limit window, and the lines logged in it.
     static LINES: Cell<(Option<Instant>, u32)> = const { Cell::new((None, 0)) };
 }
 
-/// Says who was refused, and why. The first words and the names are etcd's.
+/// Logs a rejected connection. The message and the field names are etcd's.
 fn refuse(client: &Client, known: &Known, error: &str) {
     let (since, lines) = LINES.get();
     let since = since.filter(|since| since.elapsed() < Duration::from_secs(1));

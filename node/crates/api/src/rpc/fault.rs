@@ -1,7 +1,7 @@
-//! What goes wrong between a client and a handler, and the status that the client gets for it.
+//! Errors of a gRPC call, and the status that the client gets for each.
 //!
-//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). What a handler refuses is put into words by
-//! [`crate::service::status`].
+//! The texts are those of grpc-go, since clients match on them (seen on etcd 3.7.3). [`crate::service::status`] has the texts
+//! for the handlers' refusals.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -40,9 +40,9 @@ pub enum Fault {
     Truncated,
     /// A unary call without its message.
     NoMessage,
-    /// The one message of a call is not what the method takes.
+    /// A unary request does not decode as the method's type.
     UndecodableRequest,
-    /// A message of a stream is not what the method takes.
+    /// A stream message does not decode as the method's type.
     UndecodableMessage,
     InvalidClientVersion,
     DeadlineExceeded,
@@ -68,7 +68,7 @@ impl Fault {
         Status::new(code, text)
     }
 
-    /// The status of a call with a stream. grpc-go has another code there for a message that is cut short.
+    /// The status for a streaming call. grpc-go uses another code there for a truncated message.
     pub(crate) fn stream_status(&self) -> Status {
         let (code, text) = self.describe();
         Status::new(if matches!(self, Fault::Truncated) { Code::Internal } else { code }, text)

@@ -1,12 +1,11 @@
-//! Messages out of a request body: gRPC's length-prefixed framing.
+//! Decodes gRPC's length-prefixed messages from a request body.
 //!
-//! Hand-written rather than tonic's, since clients match on grpc-go's texts and code for a message that is too large,
-//! and since the framing of an empty call costs a microsecond this way. A message that came in one DATA frame is handed
-//! on without a copy. Holds at most the size limit and one DATA frame; a length above the limit is refused when its
-//! header is read, before the bytes are.
+//! tonic's decoder is not used, since clients match on grpc-go's code and text for an oversized message. This way, framing an
+//! empty call costs a microsecond. A message within one DATA frame is not copied. The buffer holds at most the size limit plus
+//! one DATA frame, and an oversized message is refused by its header alone.
 //!
-//! A message that has begun is counted until its end has come ([`super::unfinished`]). What a compressed message grows to is
-//! found out beside the shard, unless it is little.
+//! A partial message is counted until it is complete ([`super::unfinished`]). A compressed message is inflated in a thread
+//! pool, unless the result is small.
 
 use std::future::poll_fn;
 use std::io::Read as _;
@@ -26,7 +25,7 @@ use crate::service::lanes::Lane;
 
 /// A flag byte and a length.
 const HEADER_BYTES: usize = 5;
-/// Bytes inflated on a shard, which takes a tenth of a millisecond.
+/// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
 const INFLATED_HERE_MAX: usize = 32 << 10;
 
 /// The framed messages that a client sends in one call.
@@ -65,11 +64,11 @@ pub struct Messages<B> {
     body: B,
     encoding: Encoding,
     message_bytes_max: usize,
-    /// Received bytes that are not handed out yet: one slice as it arrived, or joined from several. Never both.
+    /// Buffered input: either one frame as it arrived (`slice`), or several joined (`joined`). Never both.
     slice: Bytes,
     joined: BytesMut,
     unfinished: Unfinished,
-    /// There while a message has come in part.
+    /// Set while a message is incomplete.
     part: Option<Part>,
 }
 
@@ -82,8 +81,7 @@ where
         Messages { body, encoding, message_bytes_max, slice, joined, unfinished, part: None }
     }
 
-    /// The next message, or nothing when the client has sent its last. May be dropped while it waits; what was received
-    /// stays.
+    /// The next message, or `None` at the end of the body. Cancellation safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         if self.held().is_empty() && !self.receive().await? {
             return Ok(None);
@@ -94,7 +92,7 @@ where
         self.take().await.map(Some)
     }
 
-    /// Receives what is missing of the message of which a part is here.
+    /// Receives the rest of a partial message.
     async fn receive_rest(&mut self) -> Result<(), Fault> {
         loop {
             let (bytes, length) = (self.held().len(), self.length()?);
@@ -115,7 +113,7 @@ where
         loop {
             match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
                 Some(Ok(frame)) => {
-                    // Trailers from a client mean nothing in gRPC. Empty frames don't either: many clients end a stream with one.
+                    // gRPC ignores client trailers. Empty frames are skipped too: many clients end a stream with one.
                     if let Ok(data) = frame.into_data()
                         && !data.is_empty()
                     {
@@ -145,7 +143,7 @@ where
         self.joined.extend_from_slice(&data);
     }
 
-    /// The length of the message that is coming, once its header is here.
+    /// The length of the next message, once its header has arrived.
     fn length(&self) -> Result<Option<usize>, Fault> {
         let Some([_, length @ ..]) = self.held().first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(*length) as usize;
@@ -155,7 +153,7 @@ where
         Ok(Some(length))
     }
 
-    /// The next message, if all of it came with the one before and is as it was.
+    /// The next message, if it is already buffered in full and is not compressed.
     pub fn received(&mut self) -> Result<Option<Bytes>, Fault> {
         let is_here = self.length()?.is_some_and(|length| self.held().len() >= HEADER_BYTES + length);
         if !is_here || self.held()[0] != 0 {
@@ -166,7 +164,7 @@ where
         Ok(Some(message))
     }
 
-    /// The first message, all of which is here, with its flag. It stays here.
+    /// Peeks at the first message and its compression flag. The message must be complete.
     fn first(&mut self) -> Result<(u8, Bytes), Fault> {
         if !self.joined.is_empty() {
             self.slice = std::mem::take(&mut self.joined).freeze();
@@ -175,8 +173,7 @@ where
         Ok((self.slice[0], self.slice.slice(HEADER_BYTES..HEADER_BYTES + length)))
     }
 
-    /// Hands out the first message, all of which is here, as it was before it was compressed. Only then is it gone from here: this
-    /// may be dropped while it waits.
+    /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for cancellation safety.
     async fn take(&mut self) -> Result<Bytes, Fault> {
         let (flag, message) = self.first()?;
         let bytes = HEADER_BYTES + message.len();
@@ -193,7 +190,7 @@ where
     fn pass(&mut self, bytes: usize) {
         self.slice.advance(bytes);
         if self.slice.is_empty() {
-            // An empty slice would hold on to the whole message for as long as the call lasts.
+            // An empty slice would keep the whole buffer alive until the call ends.
             self.slice = Bytes::new();
         }
     }
@@ -219,7 +216,7 @@ impl Inflater {
 
 fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, Fault> {
     let mut inflated = Vec::new();
-    // One byte more than allowed tells "just fits" from "too large" without inflating a bomb.
+    // Reading one byte past the limit detects an oversized message without inflating a zip bomb.
     GzDecoder::new(message).take(bytes_max as u64 + 1).read_to_end(&mut inflated).map_err(Fault::Inflate)?;
     if inflated.len() > bytes_max {
         return Err(Fault::InflatedTooLarge { bytes_max });
@@ -333,7 +330,7 @@ mod tests {
         assert!(check(&packed(b"x"), 99, Encoding::Identity).unwrap_err().contains("compressed flag set"));
     }
 
-    /// A body of which a part comes, and then nothing.
+    /// A body that yields one frame and then stalls.
     struct Stuck(Option<Bytes>);
 
     impl Body for Stuck {
@@ -368,7 +365,7 @@ mod tests {
         encoder.write_all(&[7; BYTES_MAX]).unwrap();
         let stream = Bytes::from(framed(1, &encoder.finish().unwrap()));
         let mut messages = Messages::new(Frames([stream].into()), gzip(), BYTES_MAX, unfinished());
-        // Whether the lane was quicker or not.
+        // The thread pool may or may not have finished by then.
         let first = messages.next().now_or_never();
         let message = match first {
             Some(message) => message,

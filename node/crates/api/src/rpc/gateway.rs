@@ -1,10 +1,10 @@
-//! Calls from clients that speak JSON. They go the way of every gRPC call, with the same checks, budgets and counts.
+//! Serves the JSON gateway. Its calls take the same path as gRPC calls, with the same checks, budgets and metrics.
 //!
 //! ```text
 //!  JSON -> [`asked`]: framed messages -> grpc::begin -> framed messages, status -> [`given`]: JSON
 //! ```
 //!
-//! What the JSON means is known to [`crate::http::gateway`].
+//! The JSON mapping itself is in [`crate::http::gateway`].
 
 mod asked;
 mod given;
@@ -37,10 +37,10 @@ use super::{Options, grpc};
 use crate::http::gateway::{self, Problem};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// The prefix of HTTP headers that are meant for the call.
+/// The prefix of HTTP headers that become gRPC metadata.
 const FOR_CALL: &str = "grpc-metadata-";
 
-/// The paths of the gateway; none when it is switched off.
+/// The routes of the gateway. Empty when it is disabled.
 pub(super) fn pages(front: &Arc<Front>) -> Router {
     if !front.options.has_gateway {
         return Router::new();
@@ -50,7 +50,7 @@ pub(super) fn pages(front: &Arc<Front>) -> Router {
     pages.with_state(Arc::clone(front))
 }
 
-/// Places for as many calls as one gRPC client may have open. etcd's gateway is such a client, so all who speak JSON share them.
+/// Permits for as many calls as one gRPC connection may have. etcd's gateway is one such connection, which all its clients share.
 pub(super) fn places(options: &Options) -> Arc<Semaphore> {
     let places = usize::try_from(options.concurrent_streams_max).unwrap_or(usize::MAX);
     Arc::new(Semaphore::new(places.min(Semaphore::MAX_PERMITS)))
@@ -117,7 +117,7 @@ async fn call(front: Arc<Front>, method: Method, request: Request) -> Result<Res
     };
     let place = places.acquire_owned().await.map_err(|_| Fault::from(Refusal::Stopped).status())?;
     let (head, reply) = grpc::begin(call, Asked::Json(messages)).await.into_parts();
-    // A call that is refused before its first message has its status in the headers.
+    // A trailers-only response has its status in the headers.
     let refused = Status::from_header_map(&head.headers).filter(|status| status.code() != tonic::Code::Ok);
     let given = Given::new(reply, gives, budget, place);
     match (method.kind(), refused) {
@@ -128,7 +128,7 @@ async fn call(front: Arc<Front>, method: Method, request: Request) -> Result<Res
     }
 }
 
-/// The headers of the call, which clients may set by those of HTTP.
+/// Derives the gRPC metadata from the HTTP headers.
 fn call_headers(headers: &HeaderMap) -> HeaderMap {
     let mut of_call = HeaderMap::new();
     for (name, value) in headers {

@@ -1,7 +1,7 @@
 //! gRPC: from an HTTP/2 request to a handler and back.
 //!
-//! Finds the method, reads and decodes its message, keeps the deadline, counts, and turns what comes back into a
-//! response or a status. What a method does is in the services.
+//! Finds the method, decodes the request, enforces the deadline, records metrics, and turns the handler's result into a
+//! response or a status. The handlers are in [`crate::service`].
 
 mod keep_alive;
 mod streams;
@@ -37,12 +37,12 @@ use crate::service::plugin::{Following, Loading};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota};
 
-/// A response on its way. Boxed, since a shard holds one for every open stream and they differ much in size.
+/// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
 pub(super) type Answer = Pin<Box<dyn Future<Output = Response<Reply>> + Send>>;
 
 type Body = Messages<Asked>;
 
-/// Answers one request.
+/// Serves one gRPC request.
 pub(super) fn answer(front: Arc<Front>, client: Arc<Client>, request: Request<inflow::Body>) -> Answer {
     let (head, body) = request.into_parts();
     if let Err((code, fault)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
@@ -57,7 +57,7 @@ pub(super) fn answer(front: Arc<Front>, client: Arc<Client>, request: Request<in
     }
 }
 
-/// Does what a call asks for, whichever way it came in.
+/// Starts a call, from gRPC or from the gateway.
 pub(super) fn begin(call: Call, body: Asked) -> Answer {
     let Front { options, unfinished, .. } = &*call.front;
     let messages = Messages::new(body, call.encoding.clone(), options.message_bytes_max, unfinished.clone());
@@ -150,10 +150,10 @@ fn dispatch(call: Call, messages: Body) -> Answer {
     }
 }
 
-/// How long a call that waits for others may go on when the node stops.
+/// The grace period at shutdown for a call that waits for a lock or an election.
 const LAST_STEPS: Duration = Duration::from_millis(300);
 
-/// Counts the end of a stream that failed, and says how.
+/// Records the failure of a stream, and returns its status.
 fn close(tally: &mut Tally, fault: &Fault) -> Status {
     let status = fault.stream_status();
     tally.end(status.code());
@@ -171,7 +171,7 @@ where
     unary_decoded(call, messages, decode, handler)
 }
 
-/// A call that may wait for others without end. It gives its place up when the node stops, since nobody else would.
+/// A unary call that may wait indefinitely. It is canceled at shutdown, which deletes its key from the wait queue.
 fn unary_until_stop<Q, A, F, W>(call: Call, messages: Body, handler: F) -> Answer
 where
     Q: Message + Name + Default + 'static,
@@ -185,14 +185,14 @@ where
             answer = handler(node, caller, request) => answer,
             () = async {
                 becomes_true(stopping).await;
-                // Enough to take a place. Only then can it be given up.
+                // Long enough to finish creating the key, which can be deleted only then.
                 tokio::time::sleep(LAST_STEPS).await;
             } => Err(Refusal::Stopped),
         }
     })
 }
 
-/// A call of one message each way. What can't be read or decoded is not counted as a call, in etcd as here.
+/// Serves a unary call. As in etcd, a request that cannot be read or decoded is not counted as a call.
 fn unary_decoded<Q, A, F, W>(
     call: Call,
     messages: Body,
@@ -250,7 +250,7 @@ where
     if let (Some(noted), Some(message)) = (tally.noted(), &shown) {
         noted.asked(message);
     }
-    // The call may wait for long.
+    // Frees the encoded request, since the call may wait for long.
     drop(shown);
     call.check().await?;
     call.guard().await?;
@@ -260,7 +260,7 @@ where
     Ok(response)
 }
 
-/// Encodes an answer, on the shard if that takes no time.
+/// Encodes a response: on the I/O worker if it is small, else in a thread pool.
 async fn encoded<A: reply::UnaryAnswer + Send + 'static>(call: &Call, answer: A) -> Result<Encoded, Refusal> {
     let node = &call.front.node;
     let is_full = !A::HAS_ROOM && node.budget.is_full(Use::SmallAnswer);
@@ -271,11 +271,11 @@ async fn encoded<A: reply::UnaryAnswer + Send + 'static>(call: &Call, answer: A)
         }
         false => answer.encoded(&node.budget),
     };
-    // Not a refusal, for which one might take it: what was asked for may be done.
+    // A timeout, because the request may have taken effect. Another error would suggest that it has not.
     if is_full && answer.is_counted { Err(Refusal::Timeout) } else { Ok(answer) }
 }
 
-/// Gives up at the deadline, dropping the work that waits.
+/// Cancels the work at the deadline.
 async fn within<T>(deadline: Option<Instant>, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     match deadline {
         None => work.await,

@@ -1,9 +1,9 @@
-//! What a client sends, on its way from the socket to HTTP/2.
+//! Rewrites a client's input between the socket and h2.
 //!
-//! A stream of small messages comes as one DATA frame each. h2 counts such frames until the call that they are for has taken
-//! them, and ends the connection with all its calls when some eight thousand wait: a client that renews ten thousand leases,
-//! or one that the server kept waiting, is no attack. So frames of one stream that arrive together are joined here, and after
-//! some bytes the calls get their turn before more is read. Blocks of headers go through [`HeaderBlock`].
+//! Each small stream message arrives as its own DATA frame. h2 counts the frames that calls have not consumed, and closes the
+//! connection at about eight thousand. But a client that renews ten thousand leases, or that the server kept waiting, is no
+//! attacker. So adjacent DATA frames of one stream are coalesced here, and reading yields regularly so that calls can consume
+//! them. Header blocks go through [`HeaderBlock`].
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -25,42 +25,42 @@ use super::authority::HeaderBlock;
 use super::client::Client;
 use super::shards::{Front, becomes_true};
 
-/// Bytes that are read before the calls of the connection, and other connections, get their turn. The smallest frames that fit
-/// into them, six thousand, are fewer than h2 lets wait.
+/// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames fit
+/// into them, which is below h2's limit.
 const TURN_BYTES: usize = 64 << 10;
-/// The same in frames. A client may begin hundreds of calls with so many bytes, which takes milliseconds.
+/// The same limit in frames. [`TURN_BYTES`] alone could start hundreds of calls, which takes milliseconds.
 const TURN_FRAMES: usize = 64;
-/// The first bytes of HTTP/2.
+/// The HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Length, kind, flags and stream of a frame.
+/// The frame header: length, type, flags and stream id.
 const HEAD_BYTES: usize = 9;
-/// The kind of frames that carry messages.
+/// The frame type that carries messages.
 const DATA: u8 = 0;
-/// The kinds that carry a block of headers: its begin, and the rest of a long one.
+/// The frame types that carry a header block.
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const SETTINGS: u8 = 4;
-/// How long the rest of a request is read after its answer.
+/// How long a request body is drained after its response.
 const REST_PATIENCE: Duration = Duration::from_secs(1);
-/// How often a client may change its settings. Each change looks at all its streams, and usual clients make a dozen.
+/// SETTINGS frames that one connection may send. Each visits all its streams, and ordinary clients send a dozen.
 const SETTINGS_MAX: usize = 500;
-/// The longest payload that a server takes unless it says otherwise, and ours does not (RFC 9113, 4.2).
+/// The default maximum frame size, which this server does not raise (RFC 9113, 4.2).
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
-/// Counts the turns of a connection. HTTP/2 asks for more after each call that it takes on, so that it alone can't tell.
+/// Counts the polls of a connection's task. h2 reads again after each accepted stream, so reads alone do not mark a new poll.
 #[derive(Clone, Default)]
 pub(super) struct Turns(Arc<AtomicU64>);
 
 impl Turns {
-    /// To be called each time before the connection is polled.
+    /// Must be called before each poll of the connection.
     pub(super) fn next(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The body of a request, which tells the client's account what of it is taken.
+/// A request body that reports consumed bytes to its [`Client`].
 pub struct Body {
-    /// `None` once the end has come.
+    /// `None` after the end of the body.
     body: Option<Incoming>,
     client: Arc<Client>,
     front: Arc<Front>,
@@ -73,8 +73,8 @@ impl Body {
 }
 
 impl Drop for Body {
-    /// Reads what still comes, for a moment. Some clients say only after the answer that their request has ended, and h2 closes their
-    /// connection once it has cut off a thousand such calls. What is passed over here is not counted as waiting for a call.
+    /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection once it has
+    /// reset a thousand such streams. Drained bytes count as consumed.
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
         let (Some(passing), Ok(runtime)) = (self.client.passes_over(), Handle::try_current()) else { return };
@@ -125,7 +125,7 @@ impl hyper::body::Body for Body {
     }
 }
 
-/// A socket whose small DATA frames are joined.
+/// A socket that coalesces small inbound DATA frames.
 pub(super) struct Inflow<S> {
     socket: S,
     client: Arc<Client>,
@@ -133,10 +133,10 @@ pub(super) struct Inflow<S> {
     headers: HeaderBlock,
     turns: Turns,
     turn: u64,
-    /// Read since the calls last had their turn.
+    /// Read since the last yield.
     read_bytes: usize,
     read_frames: usize,
-    /// Changes of the client's settings so far.
+    /// SETTINGS frames so far.
     settings: usize,
     has_written: bool,
 }
@@ -162,7 +162,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflow<S> {
         }
         if self.read_bytes >= TURN_BYTES || self.read_frames >= TURN_FRAMES {
             if matches!(self.frames, Frames::Foreign) {
-                // It asks once in a turn, and a websocket has none.
+                // HTTP/1.1 reads once per poll, and a WebSocket does not count polls.
                 (self.read_bytes, self.read_frames) = (0, 0);
             }
             context.waker().wake_by_ref();
@@ -207,9 +207,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
         Pin::new(&mut self.socket).poll_write_vectored(context, slices)
     }
 
-    /// Returns false until something was written, which makes small answers share a write. h2 asks before it writes anything. After
-    /// a yes it writes each message of 256 bytes or more by itself, and after a no only those of 1,024 or more (`CHAIN_THRESHOLD`).
-    /// Later it asks only how to write them.
+    /// Returns false before the first write, so that small responses share a write. h2 asks once before it writes. After true it
+    /// writes each message of 256 bytes or more separately, and after false only those of 1,024 or more (`CHAIN_THRESHOLD`). Later
+    /// calls only decide how it writes.
     fn is_write_vectored(&self) -> bool {
         self.has_written && self.socket.is_write_vectored()
     }
@@ -223,38 +223,38 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
     }
 }
 
-/// Where the client's next byte stands.
+/// The parser state in the client's byte stream.
 #[derive(Clone, Copy)]
 enum Frames {
-    /// Before the first frame, this far.
+    /// In the preface, after `seen` bytes.
     Preface { seen: usize },
-    /// In the head of a frame, of which these bytes came before.
+    /// In a frame header, after `seen` bytes.
     Head { bytes: [u8; HEAD_BYTES], seen: usize },
     /// In a payload.
     Payload { left: usize, kind: u8 },
-    /// In something that is no HTTP/2.
+    /// The connection is not HTTP/2.
     Foreign,
 }
 
 /// The outcome of [`Frames::join`].
 struct Joined {
-    /// How many are left of them.
+    /// Bytes that remain after coalescing.
     kept: usize,
-    /// How many frames begin there.
+    /// Frames that begin in those bytes.
     frames: usize,
-    /// How many belong to calls.
+    /// Payload bytes of DATA frames.
     data_bytes: usize,
-    /// How many frames change the client's settings.
+    /// SETTINGS frames.
     settings: usize,
 }
 
 const NEXT_FRAME: Frames = Frames::Head { bytes: [0; HEAD_BYTES], seen: 0 };
 
 impl Frames {
-    /// Joins DATA frames of one stream that stand whole behind each other in `bytes`. Shows `headers` its blocks.
+    /// Coalesces complete, adjacent DATA frames of one stream in place. Passes header blocks to `headers`.
     fn join(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> Joined {
         let (mut from, mut to, mut frames, mut data_bytes, mut settings) = (0, 0, 0, 0, 0);
-        // Where the head of the last frame stands, if the next may be joined to it.
+        // The offset of the previous frame's header, if the next frame may be appended to it.
         let mut last: Option<usize> = None;
         while from < bytes.len() {
             let whole = match self {
@@ -290,7 +290,7 @@ impl Frames {
         Joined { kept: to, frames, data_bytes, settings }
     }
 
-    /// Goes on by some bytes that stay where they are. Returns how many.
+    /// Advances over bytes that are not coalesced, and returns their number.
     fn pass(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
         match self {
             Frames::Foreign => bytes.len(),
@@ -336,7 +336,7 @@ fn payload_bytes([a, b, c, ..]: &[u8; HEAD_BYTES]) -> usize {
     usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c)
 }
 
-/// The length of the payload if `bytes` begin with a whole DATA frame that ends no stream and has no padding.
+/// The payload length, if `bytes` begin with a complete, non-empty DATA frame without flags.
 fn data_frame(bytes: &[u8]) -> Option<usize> {
     let head = bytes.first_chunk::<HEAD_BYTES>()?;
     let payload_bytes = payload_bytes(head);
@@ -344,7 +344,7 @@ fn data_frame(bytes: &[u8]) -> Option<usize> {
     (is_plain && bytes.len() >= HEAD_BYTES + payload_bytes).then_some(payload_bytes)
 }
 
-/// Lengthens the frame whose head stands at `last` by the payload of the frame at `next`, if both are of one stream.
+/// Adds the payload length of the frame at `next` to the header at `last`, if both belong to one stream and the sum fits.
 fn join_heads(bytes: &mut [u8], last: usize, next: usize, more_bytes: usize) -> Option<()> {
     let stream = 5..HEAD_BYTES;
     let is_same = bytes[last..][stream.clone()] == bytes[next..][stream];
@@ -389,7 +389,7 @@ mod tests {
         (frames, streams)
     }
 
-    /// The rest of `sent` when it is read in pieces of `step` bytes.
+    /// What remains of `sent` when it is read in pieces of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
         let (mut frames, mut headers) = (Frames::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();

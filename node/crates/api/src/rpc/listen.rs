@@ -16,44 +16,44 @@ use super::listener::Listener;
 
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
-/// How often a port that is in use is asked for, and the pause in between: a second in all. A process that ends holds its ports for
-/// a moment, and whoever replaces it may be faster.
+/// Attempts to bind a port that is in use, and the pause between them: a second in all. An exiting process holds its ports for
+/// a moment, and its replacement may start sooner.
 const BIND_ATTEMPTS_MAX: usize = 21;
 const BIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// gRPC and pages on one port, told apart by the protocol.
+    /// gRPC and HTTP endpoints on one port, told apart by the protocol.
     Client,
-    /// gRPC alone, when pages have their own port.
+    /// Only gRPC, when the HTTP endpoints have their own port.
     Grpc,
-    /// Pages for clients alone.
+    /// Only the HTTP endpoints for clients.
     ClientPages,
-    /// Metrics and health, alone.
+    /// Only metrics and health.
     Metrics,
-    /// Pages for other members.
+    /// The peer transport, and the HTTP endpoints for peers.
     Peer,
 }
 
-/// The way in by one listener.
+/// The role and TLS settings of one listener.
 #[derive(Clone)]
 pub(super) struct Entrance {
     pub(super) role: Role,
-    /// Connections without TLS are let in.
+    /// Plaintext connections are accepted.
     pub(super) is_open: bool,
-    /// The credentials for connections with TLS. `None` where TLS is not spoken.
+    /// The TLS credentials. `None` if the listener is plaintext only.
     pub(super) credentials: Option<Credentials>,
 }
 
-/// Listeners that hold their ports and accept nobody yet.
+/// Listeners that are bound but do not accept yet.
 pub struct Bound {
     /// The runtime that the listeners are registered with; it accepts for all of them.
     pub(super) runtime: Runtime,
     pub(super) listeners: Vec<(Listener, Entrance)>,
 }
 
-/// Why a listener can't be had; in the words that Go uses, which operators search for.
+/// A failure to bind. It uses Go's wording, which operators search for.
 #[derive(Debug)]
 pub struct BindError {
     url: String,
@@ -77,13 +77,13 @@ impl fmt::Display for BindError {
     }
 }
 
-// The reason is a part of the sentence, so it is no source to be told again.
+// The message includes the cause, so `source` does not repeat it.
 impl std::error::Error for BindError {}
 
 /// Binds every listener.
 ///
 /// # Errors
-/// The first that can't be bound; those bound before are let go.
+/// The first bind failure. Listeners that were already bound are closed.
 pub fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindError> {
     let no_runtime = |source| BindError { url: "anywhere".into(), address: None, source };
     let runtime = Builder::new_current_thread().enable_all().thread_name("accept").build().map_err(no_runtime)?;
@@ -102,7 +102,7 @@ pub fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindErr
     let is_of_6 = |url: &Url| matches!(url.socket_address(), Some(SocketAddr::V6(_)));
     let ports_of_6: Vec<u16> = wanted.iter().filter(|(url, _)| is_of_6(url)).map(|(url, _)| url.port()).collect();
     for (url, role) in wanted {
-        // A port that listens on an address of IPv6 too can't take all of them.
+        // A dual-stack wildcard would collide with an IPv6 listener on the same port.
         let is_only_4 = ports_of_6.contains(&url.port());
         let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
         let credentials = if role == Role::Peer { &security.peers } else { &security.clients };
@@ -125,7 +125,7 @@ pub fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindErr
     Ok(Bound { runtime, listeners })
 }
 
-/// Gives the last owner of a port time to end.
+/// Retries while the port's previous owner exits.
 fn bind_when_free(url: &Url, is_only_4: bool) -> Result<Listener, BindError> {
     for _ in 1..BIND_ATTEMPTS_MAX {
         match bind_one(url, is_only_4) {
@@ -149,7 +149,7 @@ fn bind_one(url: &Url, is_only_4: bool) -> Result<Listener, BindError> {
     let error = |source| BindError { url: url.text().to_owned(), address: Some(address), source };
     let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
     let listener = match address.ip() {
-        // As in Go, 0.0.0.0 means all addresses, also those of IPv6. Some machines have none.
+        // As in Go, 0.0.0.0 means all addresses, including IPv6. Some machines have no IPv6.
         IpAddr::V4(ip) if ip.is_unspecified() && !is_only_4 => {
             listen_on(everywhere).or_else(|failed| match failed.kind() {
                 ErrorKind::AddrInUse => Err(failed),
@@ -166,12 +166,12 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(address) => {
             let socket = TcpSocket::new_v6()?;
-            // Whatever the system's settings are.
+            // Set explicitly, since the OS default varies.
             set_ipv6_v6only(&socket, !address.ip().is_unspecified())?;
             socket
         }
     };
-    // A port whose last owner has just died is not in use.
+    // Allows a restart while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)

@@ -1,5 +1,5 @@
-//! A listener on a port or on a unix socket. Both give out connections of one type: reading and writing are the same system
-//! calls on both, so that nobody behind needs to know.
+//! A listener on a TCP port or a unix socket. Both yield a `TcpStream`: reads and writes are the same system calls, so the code
+//! behind it needs no second type.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use rustix::fs::{FileType, lstat, unlink};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
-/// How long a connection may be silent before the system asks whether the client is still there, as Go does for etcd.
+/// The idle time and interval of TCP keepalive, as Go sets them for etcd.
 const ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) enum Listener {
@@ -20,17 +20,17 @@ pub(super) enum Listener {
     Unix(UnixListener, SocketFile),
 }
 
-/// The file of a unix socket, which goes with its listener.
+/// The file of a unix socket, which is removed on drop.
 pub(super) struct SocketFile(PathBuf);
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // Somebody may have removed it.
+        // It may be gone already.
         unlink(&self.0).ok();
     }
 }
 
-/// Has the system ask whether a silent client is still there.
+/// Enables TCP keepalive.
 fn watch_over(socket: &TcpStream) -> rustix::io::Result<()> {
     set_tcp_keepidle(socket, ALIVE_INTERVAL)?;
     set_tcp_keepintvl(socket, ALIVE_INTERVAL)?;
@@ -38,10 +38,10 @@ fn watch_over(socket: &TcpStream) -> rustix::io::Result<()> {
 }
 
 impl Listener {
-    /// Listens on a unix socket. The file of a process that was killed is replaced.
+    /// Listens on a unix socket. A stale socket file is replaced.
     ///
     /// # Errors
-    /// When a process listens there, or something else is there.
+    /// When a process listens there, or the path is not a socket.
     pub(super) fn on_file(path: &Path) -> io::Result<Listener> {
         if lstat(path).is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Socket) {
             if UnixStream::connect(path).is_ok() {
@@ -58,24 +58,24 @@ impl Listener {
         match self {
             Listener::Tcp(listener) => {
                 let (socket, address) = listener.accept().await?;
-                // One that its client has closed already ends with the first read.
+                // Fails only if the client has closed the connection, which the first read detects.
                 socket.set_nodelay(true).ok();
-                // A client whose machine is gone says nothing of it.
+                // Detects a client whose machine has died.
                 watch_over(&socket).ok();
-                // A caller by IPv4 may have an address of IPv6 here.
+                // On a dual-stack socket, an IPv4 client has an IPv4-mapped address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((socket.into_std()?, address))
             }
             Listener::Unix(listener, _) => {
                 let socket = OwnedFd::from(listener.accept().await?.0.into_std()?);
-                // Clients on this machine have no address. This one tells them apart.
+                // Unix socket clients have no address. The descriptor number serves as a port to tell them apart.
                 let number = u16::try_from(socket.as_raw_fd()).unwrap_or(u16::MAX);
                 Ok((socket.into(), SocketAddr::from(([0, 0, 0, 0], number))))
             }
         }
     }
 
-    /// Where it listens, for people.
+    /// The listening address, for log lines.
     pub(super) fn address(&self) -> io::Result<String> {
         match self {
             Listener::Tcp(listener) => listener.local_addr().map(|address| address.to_string()),

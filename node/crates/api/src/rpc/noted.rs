@@ -1,4 +1,4 @@
-//! The part of a call that the audit log is told of.
+//! Collects what the audit log needs to know about a call.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,24 +14,24 @@ use crate::audit::{Audit, Entry};
 use crate::service::caller::Caller;
 use crate::service::users::name_of;
 
-/// Bytes of a long call's request that are kept until its end.
+/// Bytes of a long-running call's request that are kept until it ends.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// A call under way that will be noted.
+/// The audit state of a call in flight.
 pub(super) struct Noted {
     audit: Audit,
     front: Arc<Front>,
     caller: Arc<Caller>,
     method: Method,
     begun: Instant,
-    /// Known before the call is served, since it may end the login.
+    /// Resolved before the call is served, since the call may invalidate its token.
     user: Option<String>,
-    /// The request, and whether only its beginning is kept.
+    /// The request, and whether it is truncated.
     request: OnceLock<(Bytes, bool)>,
 }
 
 impl Noted {
-    /// `None` while calls are not noted.
+    /// `None` when the audit log is off.
     pub(super) fn begin(call: &Call) -> Option<Box<Noted>> {
         let audit = call.front.options.audit.clone()?;
         Some(Box::new(Noted {
@@ -45,11 +45,11 @@ impl Noted {
         }))
     }
 
-    /// Keeps the first message that the client sends, or its beginning.
+    /// Keeps the client's first message, truncated for a long-running call.
     pub(super) fn asked(&self, message: &Bytes) {
-        // Each range of a watch has been noted.
+        // Watches are logged one by one as they are created.
         if self.method != Method::Watch {
-            // These may wait without end, and what they have to say is short.
+            // These calls may last indefinitely, and their logged fields are short.
             let is_long = self.method.kind() != Kind::Unary || matches!(self.method, Method::Lock | Method::Campaign);
             self.request.get_or_init(|| match message.get(..KEPT_BYTES_MAX).filter(|_| is_long) {
                 Some(beginning) => (Bytes::copy_from_slice(beginning), true),
@@ -69,7 +69,7 @@ impl Noted {
     }
 
     fn note(&self, (request, is_cut): (&[u8], bool), code: Code, is_over: bool) {
-        // Another member may have let the user in, which this one has heard of by now.
+        // The token may come from another member, and be known here only by now.
         let user = self.user.clone().or_else(|| name_of(&self.front.node, &self.caller));
         self.audit.note(&Entry {
             method: self.method,

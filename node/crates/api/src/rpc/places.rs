@@ -1,7 +1,7 @@
-//! Places for connections: so many for each kind of port. Clients can't take those of members and monitors.
+//! Connection slots, with a separate limit for each kind of listener. Clients cannot use up those of peers and monitoring.
 //!
-//! A connection that has asked for nothing yet is quiet. When all places are taken, the one that has been quiet for longest
-//! makes room for whoever comes. Otherwise clients that open connections and say nothing would keep all others out.
+//! A connection that has sent no request yet is idle. When all slots are taken, the oldest idle connection is evicted for a new
+//! one. Otherwise clients that connect and send nothing could lock all others out.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -12,29 +12,29 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// How long a connection that was told to go may take.
+/// How long to wait for an evicted connection to close before evicting the next.
 const GIVE_WAY_PATIENCE: Duration = Duration::from_millis(100);
 
-/// The places of one kind of port. Cheap to clone.
+/// The slots of one kind of listener. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Places(Arc<Inner>);
 
 struct Inner {
     free: Arc<Semaphore>,
-    // A lock: connections live on all shards. Taken when one opens and when it is quiet no more.
+    // A lock, since all I/O workers use it. Taken when a connection opens and when it stops being idle.
     quiet: Mutex<Quiet>,
-    /// Told when another connection is quiet, for whoever waits for a place.
+    /// Wakes a waiting acceptor when a connection becomes idle.
     became_quiet: Notify,
 }
 
-/// Quiet connections in the order in which they came, and how to tell each that it has to go.
+/// The idle connections, oldest first, each with its eviction signal.
 #[derive(Default)]
 struct Quiet {
     next: u64,
     connections: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
-/// One taken place, free again when dropped.
+/// One slot, released on drop.
 pub(super) struct Place {
     places: Places,
     _permit: OwnedSemaphorePermit,
@@ -46,7 +46,7 @@ impl Places {
         Places(Arc::new(Inner { free, quiet: Mutex::default(), became_quiet: Notify::new() }))
     }
 
-    /// Takes a place for a connection that is there. Waits if none is free and no connection is quiet.
+    /// Takes a slot for an accepted connection. Waits if none is free and no connection is idle.
     pub(super) async fn take(&self) -> Place {
         let free = || Arc::clone(&self.0.free);
         let permit = match free().try_acquire_owned() {
@@ -57,7 +57,7 @@ impl Places {
                     tokio::select! {
                         biased;
                         permit = &mut freed => break permit,
-                        // One that has just asked for something stays. Then it is the next one's turn.
+                        // A connection that has just sent a request ignores its eviction, so this loops.
                         () = async {
                             self.end_quietest().await;
                             tokio::time::sleep(GIVE_WAY_PATIENCE).await;
@@ -70,8 +70,7 @@ impl Places {
         Place { places: self.clone(), _permit: permit }
     }
 
-    /// Tells the connection that has been quiet for longest that it has to go. Those that hold all places may have come a
-    /// moment ago: then it waits until one of them is quiet.
+    /// Evicts the oldest idle connection. If there is none, waits for one: the slots' holders may have only just arrived.
     async fn end_quietest(&self) {
         loop {
             let became_quiet = self.0.became_quiet.notified();
@@ -80,7 +79,7 @@ impl Places {
                 became_quiet.await;
                 continue;
             };
-            // One that is ending already gives its place to somebody who came before.
+            // A connection that is already closing frees its slot for an earlier waiter.
             if end.send(()).is_ok() {
                 return;
             }
@@ -89,7 +88,7 @@ impl Places {
 }
 
 impl Place {
-    /// Counts the connection as quiet from now on.
+    /// Marks the connection as idle.
     pub(super) fn quiet(&self) -> GivesWay {
         let (end, ended) = oneshot::channel();
         let mut quiet = self.places.0.quiet.lock();
@@ -102,7 +101,7 @@ impl Place {
     }
 }
 
-/// Resolves when a quiet connection has to make room. Dropped, or told so, the connection is quiet no more.
+/// Resolves when an idle connection is evicted. Dropping or disarming it ends the idle state.
 pub(super) struct GivesWay {
     places: Places,
     number: u64,
@@ -166,7 +165,7 @@ mod tests {
         drop((is_quiet, second));
         let newcomer = newcomer.now_or_never().unwrap();
 
-        // Where nobody is quiet whoever comes waits, and that ends no connection that opens afterwards.
+        // Without idle connections a newcomer waits, and that evicts no connection that opens later.
         later.no_more();
         let mut last = Box::pin(places.take());
         assert!(last.as_mut().now_or_never().is_none());

@@ -1,7 +1,7 @@
 //! Response bodies: framed messages and the trailers that carry the status.
 //!
-//! An answer comes encoded ([`Encoded`]), and is not copied on its way. Where it is not small, its client is watched for whether it
-//! takes it (see [`super::client`]).
+//! A response arrives encoded ([`Encoded`]) and is not copied again. Unless it is small, the client's progress in reading it is
+//! tracked (see [`super::client`]).
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -29,29 +29,29 @@ const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 
 /// A flag byte and a length.
 pub(super) const HEADER_BYTES: usize = 5;
-/// Messages up to this size are encoded on the shard: a tenth of a millisecond, or some more if they have many parts.
+/// Messages up to this size are encoded on the I/O worker: a tenth of a millisecond, or more if they have many fields.
 const ENCODED_HERE_MAX: usize = 128 << 10;
-/// Parts of a message up to this size are copied to what stands before them, rather than sent as pieces of their own.
+/// Message parts up to this size are copied into the preceding piece instead of becoming a separate one.
 const JOINED_BYTES_MAX: usize = 1 << 10;
 
-/// The answer to one request, on either protocol.
+/// The response body of one request, for gRPC or HTTP.
 pub enum Reply {
     /// The one message of a unary call, perhaps in several pieces, then the trailers of success.
     Unary { first: Option<Chunk>, rest: std::vec::IntoIter<Bytes> },
     /// Messages or parts of them as they come; the first error, or the end, becomes the trailers.
     Stream(BoxStream<'static, Result<Chunk, Status>>),
-    /// All has been said.
+    /// The body has ended.
     Done,
-    /// A page, for a client.
+    /// The body of an HTTP endpoint.
     Page(axum::body::Body, Arc<Client>),
 }
 
-/// An answer to a unary call.
+/// The response to a unary call.
 pub trait UnaryAnswer {
-    /// Whether whoever made it has seen to it that there is room.
+    /// Whether the handler has already waited for capacity in the budget.
     const HAS_ROOM: bool;
 
-    /// Whether encoding it takes longer than others on a shard should wait.
+    /// Whether encoding it would block the I/O worker for too long.
     fn is_long(&self) -> bool;
 
     fn encoded(self, budget: &Budget) -> Encoded;
@@ -90,7 +90,7 @@ impl UnaryAnswer for Encoded {
     }
 }
 
-/// Watches whether a client takes these bytes, unless they are few.
+/// Tracks when the client has read these bytes, unless they are few.
 pub(crate) fn awaited(bytes: Bytes, client: &Arc<Client>) -> Bytes {
     if bytes.len() < COUNTED_BYTES_MIN { bytes } else { always_awaited(bytes, client) }
 }
@@ -100,7 +100,7 @@ fn always_awaited(bytes: Bytes, client: &Arc<Client>) -> Bytes {
     Bytes::from_owner(Awaited { bytes, client: Arc::clone(client) })
 }
 
-/// A piece of a counted answer on its way to a client.
+/// Response bytes that count as unread until they are dropped.
 struct Awaited {
     bytes: Bytes,
     client: Arc<Client>,
@@ -112,7 +112,7 @@ impl AsRef<[u8]> for Awaited {
     }
 }
 
-/// A small piece of a stream on its way to a client.
+/// A small piece of a stream, which shares its reservation with others.
 struct SmallPiece(Awaited);
 
 impl AsRef<[u8]> for SmallPiece {
@@ -133,7 +133,7 @@ impl Drop for Awaited {
     }
 }
 
-/// Answers with one message. Returns how long it is, too.
+/// Responds with one message. Also returns its length.
 pub(super) fn unary(answer: Encoded, client: &Arc<Client>) -> (Response<Reply>, usize) {
     let Encoded { bytes, mut first, mut rest, is_counted, later } = answer;
     if is_counted {
@@ -156,12 +156,12 @@ pub(super) fn unary(answer: Encoded, client: &Arc<Client>) -> (Response<Reply>, 
     (with_headers(reply), bytes)
 }
 
-/// Answers with a stream of messages, or of parts of one.
+/// Responds with a stream of messages, or of parts of one.
 pub fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
     with_headers(Reply::Stream(chunks))
 }
 
-/// Refuses before the first message: the status goes in the headers and nothing follows.
+/// A trailers-only response: the status is in the headers, and there is no body.
 pub fn refused(status: &Status) -> Response<Reply> {
     let mut response = with_headers(Reply::Done);
     put_status(status, response.headers_mut());
@@ -182,7 +182,7 @@ fn with_headers(reply: Reply) -> Response<Reply> {
 }
 
 fn put_status(status: &Status, headers: &mut HeaderMap) {
-    // A text that can't be a header even in percent encoding is impossible; tonic answers with a status of its own then.
+    // Percent encoding makes any text a valid header. If it failed, tonic would return a substitute status.
     if let Err(substitute) = status.add_header(headers) {
         headers.insert(STATUS, HeaderValue::from(i32::from(substitute.code())));
     }
@@ -251,7 +251,7 @@ impl Body for Reply {
     }
 }
 
-/// An answer that counts as a call under way until it is sent or given up.
+/// A response body that keeps its call counted until it is sent or dropped.
 pub(super) struct Open {
     pub(super) reply: Reply,
     pub(super) _call: Option<OpenCall>,
@@ -277,8 +277,8 @@ impl Body for Open {
     }
 }
 
-/// Bytes to write: a piece of a message, a header before a message or its first piece, or several messages with parts that others
-/// share.
+/// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share parts with
+/// other streams.
 pub enum Chunk {
     Whole(Bytes),
     Framed {
@@ -296,8 +296,7 @@ impl Chunk {
     }
 }
 
-/// Where the bytes of a stream are counted until its client has them. HTTP/2 keeps some for each of its streams, however small they
-/// are.
+/// Counts a stream's bytes until its client has read them. Small chunks count too, since h2 buffers some for every stream.
 pub(super) struct Account {
     client: Arc<Client>,
 }
@@ -307,7 +306,7 @@ impl Account {
         Account { client: Arc::clone(&call.client) }
     }
 
-    /// A chunk that nobody else has.
+    /// Counts a chunk that no other stream shares.
     pub(super) fn own(&self, chunk: Chunk) -> Chunk {
         match chunk {
             Chunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => Chunk::Whole(self.own_bytes(bytes)),
@@ -323,7 +322,7 @@ impl Account {
         }
     }
 
-    /// Messages with parts that other streams share, and that are counted for all of them together.
+    /// Counts messages with shared parts. Those parts already count against the budget, once for all streams.
     pub(super) fn messages(&self, messages: Messages) -> Chunk {
         match messages.into_chunk() {
             Chunk::Pieces(pieces) => {
@@ -349,13 +348,13 @@ impl Account {
         Bytes::from_owner(SmallPiece(Awaited { bytes, client: Arc::clone(&self.client) }))
     }
 
-    /// So that it shows how far a slow client has come.
+    /// Splits bytes into pieces, which show a slow client's progress.
     fn in_pieces(&self, bytes: Bytes) -> impl Iterator<Item = Bytes> {
         cut(bytes).map(|piece| always_awaited(piece, &self.client))
     }
 }
 
-/// Messages on their way into one chunk. Small parts are copied into one piece; large ones stay where they are.
+/// Batches messages into one chunk. Small parts are copied into one piece, and large ones are referenced.
 #[derive(Default)]
 pub struct Messages {
     pieces: VecDeque<Bytes>,
@@ -389,7 +388,7 @@ impl Messages {
         self.bytes
     }
 
-    /// Own bytes stand at the even places of the pieces, and shared ones between them.
+    /// Pieces at even indexes belong to this stream, and those at odd indexes are shared.
     pub(crate) fn into_chunk(mut self) -> Chunk {
         if self.pieces.is_empty() {
             return Chunk::Whole(self.last.into());

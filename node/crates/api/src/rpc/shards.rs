@@ -1,12 +1,10 @@
-//! Shards: one single-threaded runtime a core. A connection lives on the shard it was given; nothing moves between
-//! them.
+//! The I/O workers: one single-threaded tokio runtime per core. A connection stays on the worker that it was given to.
 //!
-//! The acceptor hands accepted sockets round-robin to the shards. (A runtime of several workers was measured and
-//! rejected: its p99 was seven times that of single-threaded ones.) The first shard also does the little that is to be
-//! done for all: watching for a lost leader and folding histogram samples.
+//! The acceptor distributes sockets round-robin. A multi-threaded runtime has seven times the p99 latency in this workload. The
+//! first worker also runs the few global tasks, such as detecting a lost leader and folding histogram samples.
 //!
-//! Stops in the reverse order of starting: no more connections, open streams end, calls under way get a moment, and
-//! then the runtimes are dropped.
+//! Shutdown is in reverse order: the listeners close, open streams end, calls in flight get a grace period, and then the
+//! runtimes are dropped.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,20 +32,20 @@ use super::{connection, gateway};
 use crate::audit::Audit;
 use crate::service::{self, Node};
 
-/// Accepted sockets that may wait for one shard; past it the acceptor waits.
+/// Accepted sockets that may be queued for one I/O worker. Beyond that the acceptor waits.
 const SOCKETS_WAITING_MAX: usize = 1024;
-/// How long calls under way may take once the node stops. etcd waits for up to seven seconds, but a member that hands
-/// its work over should be gone within a second and a half.
+/// The grace period for calls in flight at shutdown. etcd waits up to seven seconds, but a member should exit within a second
+/// and a half, including its leadership transfer.
 const STOP_GRACE: Duration = Duration::from_secs(1);
-/// Pause after a failed accept, which is nearly always for want of open files.
+/// Pause after a failed accept, which nearly always means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Looks without a leader after which streams that require one are ended (etcd: maxNoLeaderCnt).
+/// Consecutive checks without a leader after which streams that require one are ended (etcd: maxNoLeaderCnt).
 const LEADERLESS_LOOKS_MAX: u32 = 3;
 /// How often histogram samples are folded: samples that nobody scrapes must not pile up.
 const FOLD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The things that every call uses. Each shard has its own copy: calls count their references to it, and cores that change the same
-/// count wait for each other.
+/// The state that every call uses. Each I/O worker has its own copy in its own `Arc`, so that cores do not contend on one
+/// reference count.
 #[derive(Clone)]
 pub(super) struct Front {
     pub(super) node: Arc<Node>,
@@ -56,13 +54,13 @@ pub(super) struct Front {
     pub(super) stopping: watch::Receiver<bool>,
     /// True while there has been no leader for some time.
     pub(super) leaderless: watch::Receiver<bool>,
-    /// Places for calls in JSON.
+    /// Permits for calls through the JSON gateway.
     pub(super) gateway_places: Arc<Semaphore>,
     pub(super) unfinished: Unfinished,
     pub(super) calls: Arc<Calls>,
 }
 
-/// A socket on its way to a shard.
+/// An accepted socket, queued for an I/O worker.
 struct Accepted {
     socket: std::net::TcpStream,
     address: SocketAddr,
@@ -70,13 +68,13 @@ struct Accepted {
     place: Place,
 }
 
-/// How many shards there are: one a core.
+/// The number of I/O workers: one per core.
 pub fn shards() -> u16 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     u16::try_from(cores).unwrap_or(u16::MAX)
 }
 
-/// The front door while it serves.
+/// A handle to the running acceptor and I/O workers.
 pub struct Serving {
     stopping: watch::Sender<bool>,
     acceptor: JoinHandle<()>,
@@ -84,10 +82,10 @@ pub struct Serving {
     audit: Option<Audit>,
 }
 
-/// Serves other members and metrics on the bound listeners, and after [`Opener::open`] clients too. `office` must have been made for [`shards`] shards.
+/// Serves peers and metrics, and clients after [`Opener::open`]. `office` must be sized for [`shards`] I/O workers.
 ///
 /// # Errors
-/// When the system gives no thread or runtime.
+/// When the OS cannot provide a thread or a runtime.
 pub fn serve(node: Arc<Node>, bound: Bound, office: PostOffice, options: &Options) -> io::Result<(Serving, Opener)> {
     let (stopping, stop) = watch::channel(false);
     let (open, opened) = watch::channel(false);
@@ -106,7 +104,7 @@ pub fn serve(node: Arc<Node>, bound: Bound, office: PostOffice, options: &Option
         let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(shards().into()).build()?;
         let front = Arc::new(front.clone());
         let shard = Shard { number, front, office: office.clone(), for_all: leaderless_sender.take() };
-        let thread = std::thread::Builder::new().name(format!("shard-{number}")).stack_size(TXN_STACK_BYTES);
+        let thread = std::thread::Builder::new().name(format!("io-{number}")).stack_size(TXN_STACK_BYTES);
         threads.push(thread.spawn(move || shard.run(runtime, sockets))?);
     }
     let for_clients = bound.listeners.iter().filter(|(_, it)| matches!(it.role, Role::Client | Role::Grpc));
@@ -117,10 +115,10 @@ pub fn serve(node: Arc<Node>, bound: Bound, office: PostOffice, options: &Option
     Ok((Serving { stopping, acceptor, shards: threads, audit }, opener))
 }
 
-/// Lets clients in.
+/// Starts accepting client connections.
 pub struct Opener {
     open: watch::Sender<bool>,
-    /// Where gRPC clients are served, and whether they have to speak TLS there.
+    /// The gRPC addresses, and whether each requires TLS.
     addresses: Vec<(String, bool)>,
 }
 
@@ -139,11 +137,11 @@ impl Opener {
 }
 
 impl Serving {
-    /// Ends open streams, gives calls under way a moment, and closes every connection.
+    /// Ends open streams, gives calls in flight a grace period, and closes every connection.
     pub fn stop(self) {
         self.stopping.send_replace(true);
         for thread in std::iter::once(self.acceptor).chain(self.shards) {
-            thread.join().expect("a thread of the front door ends the process rather than panic");
+            thread.join().expect("a panic on an API thread ends the process");
         }
         self.audit.iter().for_each(Audit::finish);
     }
@@ -170,7 +168,7 @@ fn accept_all(
             let accepts = accept(listener, entrance, doors.clone(), places.clone());
             let opened = opened.clone();
             accepting.spawn(async move {
-                // Clients wait in the listener's queue until this member knows the cluster.
+                // Clients wait in the listen backlog until this member knows the cluster.
                 if !matches!(role, Role::Peer | Role::Metrics) {
                     becomes_true(opened).await;
                 }
@@ -204,14 +202,14 @@ struct Shard {
     number: u16,
     front: Arc<Front>,
     office: PostOffice,
-    /// On the shard that does what is to be done for all.
+    /// Set on the I/O worker that runs the global tasks.
     for_all: Option<watch::Sender<bool>>,
 }
 
 impl Shard {
     fn run(self, runtime: Runtime, sockets: mpsc::Receiver<Accepted>) {
         runtime.block_on(self.serve(sockets));
-        // Reads that still run elsewhere have nobody to answer to.
+        // Blocking tasks that still run have no caller left.
         runtime.shutdown_background();
     }
 
@@ -229,7 +227,7 @@ impl Shard {
         tokio::pin!(stopping);
         let mut connections = Connections::default();
         let mut looks = tokio::time::interval(LOOK_EVERY);
-        // After a pause of the whole process clients get time to read.
+        // After a pause of the whole process, clients get time to read.
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut tasks = JoinSet::new();
         loop {
@@ -243,8 +241,8 @@ impl Shard {
                     let client = Arc::new(Client::new(accepted.address, accepted.entrance.role, self.front.node.budget.clone()));
                     let served = serve_one(Arc::clone(&self.front), pages.clone(), Arc::clone(&client), accepted);
                     connections.opened(client, tasks.spawn(served));
-                    // One at a time: a client that opens one connection after the other, with a thousand calls each, would
-                    // make all others wait for them together.
+                    // Yields after each connection. Otherwise a client that opens many, with a thousand calls each, would make
+                    // all others wait for the whole burst.
                     tokio::task::yield_now().await;
                 }
                 _ = looks.tick() => connections.look(&self.front.node.budget),
@@ -254,7 +252,7 @@ impl Shard {
             while tasks.join_next().await.is_some() {}
             service::all_have_left().await;
         };
-        // What is left after the grace is dropped with the set.
+        // Tasks that outlast the grace period are aborted with the set.
         drop(tokio::time::timeout(STOP_GRACE, drained).await);
     }
 }
@@ -266,7 +264,7 @@ async fn serve_one(front: Arc<Front>, pages: connection::Pages, client: Arc<Clie
     }
 }
 
-/// Resolves once the value is true, or nobody is left who could make it so.
+/// Resolves once the value is true or its sender is dropped.
 pub(super) async fn becomes_true(mut value: watch::Receiver<bool>) {
     drop(value.wait_for(|value| *value).await);
 }

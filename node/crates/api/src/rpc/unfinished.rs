@@ -1,7 +1,7 @@
-//! Requests of which only a part is here. Clients decide when the rest comes, so all parts together have a bound.
+//! Partially received requests. Clients decide when the rest arrives, so the total size of these requests is bounded.
 //!
-//! Past the bound, the request ends that has made no progress for the longest time. So a slow client that keeps sending is
-//! served, however much others hold back. A request without any progress ends after a while even if there is room.
+//! At the bound, the request that has been stalled longest is evicted. So a slow client that keeps sending is served, however
+//! many others stall. A request without progress also times out when there is free capacity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,32 +15,32 @@ use tokio::time::{Instant, timeout_at};
 
 use super::fault::Fault;
 
-/// The share of the budget that unfinished requests may take, as a divisor.
+/// The share of the budget that partial requests may take, as a divisor.
 const SHARE: usize = 8;
 /// However small the budget is, this many of the largest messages fit.
 const MESSAGES_MIN: usize = 16;
-/// Parts below this size are not counted. The streams that they are on take as much.
+/// Smaller partial requests are not counted: their HTTP/2 stream takes as much memory.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
 /// Bytes that count as progress: one frame of HTTP/2.
 const PROGRESS_BYTES: usize = 16 << 10;
-/// How long a request may go without progress. Clients on the slowest lines take a few seconds for a frame.
+/// How long a request may go without progress. On the slowest links a frame takes a few seconds.
 const QUIET_MAX: Duration = Duration::from_secs(20);
-/// How long a message may take to come: a minute, and as long as a slow line needs for it.
+/// The timeout for a whole message: a minute, plus its transfer time on a slow link.
 const MESSAGE_TIME: Duration = Duration::from_secs(60);
 const SLOW_LINE_BYTES_PER_SECOND: usize = 16 << 10;
 
-/// All unfinished requests. Cheap to clone.
+/// All partial requests. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Unfinished(Arc<Inner>);
 
 struct Inner {
     budget: Budget,
     bytes_max: usize,
-    // A lock, since clients are on all shards. Held for a few steps in a map.
+    // A lock, since all I/O workers use it. Held for a few map operations.
     parts: Mutex<Parts>,
 }
 
-/// The time of the last progress, and a number.
+/// The time of the last progress, and a sequence number.
 type Key = (Instant, u64);
 
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl Parts {
     fn add(&mut self, key: Key, counted: Counted, bytes_max: usize) {
         self.bytes += counted.bytes;
         self.counted.insert(key, counted);
-        // A request that is alone may take what it needs.
+        // A single request is never evicted for its own size.
         while self.bytes > bytes_max
             && self.counted.len() > 1
             && let Some((_, quietest)) = self.counted.pop_first()
@@ -88,7 +88,7 @@ impl Parts {
     }
 }
 
-/// The part of a request that is here.
+/// One partially received request.
 pub(super) struct Part {
     unfinished: Unfinished,
     begun: Instant,
@@ -105,7 +105,7 @@ struct Place {
 }
 
 impl Part {
-    /// Notes how much of the request is here. Others end if that is too much.
+    /// Updates the received size. Evicts the most stalled requests if the total exceeds the bound.
     pub(super) fn grow(&mut self, bytes: usize) {
         if bytes < COUNTED_BYTES_MIN {
             return;
@@ -122,7 +122,7 @@ impl Part {
                 let has_progress = bytes >= progress_bytes + PROGRESS_BYTES;
                 let (time, progress_bytes) = if has_progress { (now, bytes) } else { (key.0, progress_bytes) };
                 if parts.remove(&key).is_none() {
-                    // It has to end, and is not counted any more.
+                    // It was evicted, and is no longer counted.
                     self.place = Some(Place { key, progress_bytes, has_to_end, _room: room });
                     return;
                 }
@@ -133,7 +133,7 @@ impl Part {
         self.place = Some(Place { key, progress_bytes, has_to_end, _room: room });
     }
 
-    /// How long to wait for more of the request, whose length may be known.
+    /// The deadline for more of the request, whose total length may be known.
     pub(super) fn patience(&self, length: Option<usize>) -> Patience {
         let deadline = self.begun + time_for(length);
         match &self.place {
@@ -145,7 +145,7 @@ impl Part {
         }
     }
 
-    /// Whether the request, of which so much is here, has to end. For whoever looks now and then.
+    /// Whether the request has timed out or was evicted. For callers that poll.
     pub(super) fn has_to_end(&self, bytes: usize) -> bool {
         let is_counted = |place: &Place| self.unfinished.0.parts.lock().counted.contains_key(&place.key);
         self.patience(Some(bytes)).deadline <= Instant::now()
@@ -161,12 +161,12 @@ impl Drop for Part {
     }
 }
 
-/// How long a message of this length may take to come.
+/// The timeout for a message of this length.
 fn time_for(length: Option<usize>) -> Duration {
     MESSAGE_TIME + Duration::from_secs((length.unwrap_or(0) / SLOW_LINE_BYTES_PER_SECOND) as u64)
 }
 
-/// The time that a client has for the next piece of a request.
+/// The deadline and eviction signal for the next piece of a request.
 pub(super) struct Patience {
     deadline: Instant,
     has_to_end: Option<Arc<Notify>>,
@@ -195,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether a request has to end.
+    /// Whether a request was evicted.
     fn ends(part: &Part) -> bool {
         let waited = part.patience(None).wait(std::future::pending::<()>()).now_or_never();
         matches!(waited, Some(Err(Fault::Refused(Refusal::NoRoom))))
@@ -209,7 +209,7 @@ mod tests {
         slow.grow(10_000);
         let mut held_back: Vec<Part> = (0..9).map(|_| unfinished.begin()).collect();
         held_back.iter_mut().for_each(|part| part.grow(100_000));
-        // Dripping is no progress.
+        // A trickle does not count as progress.
         held_back[0].grow(100_001);
         slow.grow(30_000);
         let mut large = unfinished.begin();
@@ -217,7 +217,7 @@ mod tests {
         let ended: Vec<bool> = held_back.iter().map(ends).collect();
         assert_eq!(ended, [true, true, true, false, false, false, false, false, false]);
         assert!(!ends(&slow) && !ends(&large));
-        // What has to end counts no more among the others, and not at all when it is gone.
+        // An evicted request leaves the total at once, and the budget when it is dropped.
         held_back[0].grow(200_000);
         assert_eq!(unfinished.0.parts.lock().bytes, 6 * 100_000 + 30_000 + 400_000);
         drop((slow, held_back, large));

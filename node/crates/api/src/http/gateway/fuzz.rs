@@ -36,7 +36,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 pub fn check(input: &[u8]) -> bool {
     let Some((route, body)) = input.split_first() else { return false };
     let (request, response) = messages_of(ROUTES[usize::from(*route) % ROUTES.len()].1);
-    // As the bytes of an answer, the body must not make the writer panic.
+    // Taken as an encoded response, the body must not make the writer panic.
     written(&response, body, 3);
     let Ok(encoded) = read::encode(&request, body) else { return false };
     if let Err(error) = DynamicMessage::decode(request.clone(), &encoded[..]) {

@@ -1,8 +1,8 @@
 //! JSON to protobuf, as etcd's gateway reads it.
 //!
-//! Fields have two spellings, numbers may stand in quotes, bytes are in base64 of either alphabet. Unknown fields and unknown names
-//! of enum values are passed over. Texts of refusals are those of Go's `protojson`, and name the place. The syntax itself is
-//! serde_json's matter, which also bounds the depth.
+//! Field names may be in snake case or camel case, numbers may be quoted, and bytes may use either base64 alphabet. Unknown
+//! fields and enum names are ignored. Error texts are those of Go's `protojson`, with line and column. serde_json parses the
+//! syntax and limits the depth.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -16,10 +16,10 @@ use serde::Deserialize as _;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// Digits of the longest whole number that is read.
+/// Digits of the longest accepted integer.
 const DIGITS_MAX: i64 = 20;
 
-/// Readers of the usual alphabet and of that for URLs, each without padding and with it. Bits behind the last byte may be set.
+/// Decoders for the standard and the URL-safe alphabet, each without and with padding. Trailing bits may be set.
 static BASE64: [[GeneralPurpose; 2]; 2] = {
     const fn reader(alphabet: &Alphabet, padding: DecodePaddingMode) -> GeneralPurpose {
         let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
@@ -31,18 +31,18 @@ static BASE64: [[GeneralPurpose; 2]; 2] = {
     [readers(&alphabet::STANDARD), readers(&alphabet::URL_SAFE)]
 };
 
-/// Bytes from base64 of either alphabet, as Go reads it: line breaks have no meaning, and there is padding where the length is a
-/// multiple of four, else none.
+/// Decodes base64 of either alphabet, as Go does. Line breaks are ignored. Padding is expected only if the length is a multiple
+/// of four.
 fn from_base64(encoded: &str) -> Option<Vec<u8>> {
     let readers = &BASE64[usize::from(encoded.contains(['-', '_']))];
     let reader = &readers[usize::from(encoded.len().is_multiple_of(4))];
     reader.decode(encoded.replace(['\r', '\n'], "")).ok()
 }
 
-/// Encodes the message that the first JSON value of `body` describes. Without one the message is empty.
+/// Encodes the first JSON value of `body` as protobuf. A body without a value gives an empty message.
 ///
 /// # Errors
-/// The sentence for the client, when the text is no JSON or does not fit the message.
+/// The error text for the client, when the body is not JSON or does not fit the message.
 pub fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, String> {
     let first = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>().next();
     let text = match first {
@@ -61,22 +61,22 @@ pub fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, Strin
     }
 }
 
-/// The text that is read.
+/// The JSON input and the position in it.
 struct Text<'a> {
     all: &'a str,
-    /// Where the last token ended that was looked at.
+    /// The end offset of the last token.
     at: Cell<usize>,
-    /// Why reading ended. serde's own errors can not hold it without adding to it.
+    /// The error text. A serde error would append its own position to it.
     refusal: RefCell<Option<String>>,
 }
 
 impl<'a> Text<'a> {
-    /// The text from the next value on. What lies between it and the last token closes or separates other values.
+    /// The input from the next value on. Skips whitespace, separators and closing brackets.
     fn rest(&self) -> &'a str {
         self.all[self.at.get()..].trim_start_matches([' ', '\t', '\r', '\n', ',', ':', '}', ']'])
     }
 
-    /// Whether the next value begins with this letter. If so, it is entered.
+    /// Consumes this opening bracket if the next value begins with it.
     fn enters(&self, letter: char) -> bool {
         let rest = self.rest();
         let enters = rest.starts_with(letter);
@@ -86,7 +86,7 @@ impl<'a> Text<'a> {
         enters
     }
 
-    /// Takes the next value as it is written.
+    /// Takes the next value as raw text.
     fn take<'de, D: Deserializer<'de>>(&self, json: D) -> Result<Token<'de>, D::Error> {
         let start = self.all.len() - self.rest().len();
         let text = <&RawValue>::deserialize(json)?.get();
@@ -102,7 +102,7 @@ impl<'a> Text<'a> {
         Err(E::custom("refused"))
     }
 
-    /// Refuses a value that has to be an object or a list and is not.
+    /// Refuses the next value, where an object or an array was expected.
     fn refuse_next<'de, T, D: Deserializer<'de>>(&self, json: D) -> Result<T, D::Error> {
         let token = self.take(json)?;
         self.refuse("syntax error ", &token, &format!("unexpected token {}", token.shown()))
@@ -115,7 +115,7 @@ struct Token<'a> {
 }
 
 impl Token<'_> {
-    /// The token for a refusal. Of an object or a list, that is its beginning.
+    /// The token as an error shows it. For an object or an array, that is the opening bracket.
     fn shown(&self) -> &str {
         if self.text.starts_with(['{', '[']) { &self.text[..1] } else { self.text }
     }
@@ -174,7 +174,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     }
 }
 
-/// Takes a name or a value as it is written.
+/// Takes a name or a value as raw text.
 struct Taken<'a>(&'a Text<'a>);
 
 impl<'de> DeserializeSeed<'de> for Taken<'_> {
@@ -251,7 +251,7 @@ fn put_delimited(field: &FieldDescriptor, bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Appends a value that is no message. `None` when the text does not fit the field.
+/// Appends a scalar value. `None` when the text does not fit the field.
 fn put_scalar(field: &FieldDescriptor, text: &str, out: &mut Vec<u8>) -> Option<()> {
     let number = match field.kind() {
         Kind::String => {
@@ -272,7 +272,7 @@ fn put_scalar(field: &FieldDescriptor, text: &str, out: &mut Vec<u8>) -> Option<
         Kind::Int64 => within(number(text)?, i64::MIN, i64::MAX)?,
         Kind::Uint32 => within(number(text)?, u32::MIN, u32::MAX)?,
         Kind::Uint64 => within(number(text)?, u64::MIN, u64::MAX)?,
-        // etcd's messages have no others, and a test sees to it.
+        // etcd's messages use no other kinds, which a test checks.
         _ => return None,
     };
     encode_key(field.number(), WireType::Varint, out);
@@ -289,15 +289,15 @@ fn within<T: Into<i128>>(number: i128, least: T, greatest: T) -> Option<i128> {
     (least.into()..=greatest.into()).contains(&number).then_some(number)
 }
 
-/// A whole number, with quotes or without.
+/// Parses an integer, quoted or not.
 fn number(text: &str) -> Option<i128> {
     if text.starts_with('"') { whole(&string(text)?) } else { whole(text) }
 }
 
-/// A number of JSON that is whole, however it is written: `1.50e1` is 15.
+/// Parses a JSON number with an integer value, in any notation: `1.50e1` is 15.
 fn whole(text: &str) -> Option<i128> {
     let digits = text.strip_prefix('-').unwrap_or(text);
-    // What stood in quotes may be anything.
+    // Quoted text is not validated yet.
     if !digits.starts_with(|letter: char| letter.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
         return None;
     }
@@ -319,7 +319,7 @@ fn whole(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -number } else { number })
 }
 
-/// The name of a kind in texts for clients.
+/// The name of a kind in error texts.
 fn kind_name(kind: &Kind) -> &'static str {
     match kind {
         Kind::Bool => "bool",

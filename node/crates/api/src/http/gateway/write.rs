@@ -1,10 +1,10 @@
-//! Protobuf to JSON, while the bytes come.
+//! Streaming conversion of protobuf to JSON.
 //!
-//! An answer may be larger than memory, so no tree is built of it. Each value is written as soon as all of it is there, and a message
-//! within is entered without waiting for its end. This holds no more than one value, which is no longer than a request may be.
+//! A response may be larger than memory, so no tree is built. Each scalar is written as soon as it is complete, and a nested
+//! message is opened without waiting for its end. At most one value is buffered, and the request size limit bounds it.
 //!
-//! The input is this node's own answers: values of one field stand together, and those at their default are left out. Both hold
-//! for everything that prost encodes.
+//! The input is this node's own responses. It relies on two properties of prost's encoding: the values of a repeated field are
+//! adjacent, and default values are omitted.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,25 +14,25 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 /// Bytes of the longest varint.
 const VARINT_BYTES_MAX: usize = 10;
 
-/// The bytes are no message of the described kind. This is a fault of the node.
+/// The bytes do not match the descriptor. This is a bug in the node.
 #[derive(Debug)]
 pub struct Unreadable;
 
 /// Writes one message.
 pub struct Writer {
-    /// The message and those within that are open.
+    /// The stack of open messages.
     levels: Vec<Level>,
     /// How many bytes of the message were read.
     at: usize,
-    /// Bytes that came and were not read yet.
+    /// Input that is buffered but not parsed yet.
     left: Vec<u8>,
 }
 
 struct Level {
     message: MessageDescriptor,
-    /// Where it ends, counted from the start of the outermost.
+    /// Its end offset in the outermost message.
     end: usize,
-    /// The field whose list is open.
+    /// The repeated field whose array is open.
     list: Option<u32>,
     is_empty: bool,
 }
@@ -61,12 +61,12 @@ impl Writer {
         self.levels.first().map_or(0, |outermost| outermost.end - self.at - self.left.len())
     }
 
-    /// How many bytes wait for the rest of their value.
+    /// The buffered bytes of an incomplete value.
     pub(crate) fn held_bytes(&self) -> usize {
         self.left.len()
     }
 
-    /// Takes bytes of the message, and writes what they complete.
+    /// Accepts more of the message, and writes the values that are complete.
     pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
         let mut left = std::mem::take(&mut self.left);
         left.extend_from_slice(bytes);
@@ -104,7 +104,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the next field, or the beginning of the message in it. False when a part of it is missing.
+    /// Writes the next field, or opens its nested message. Returns false if more input is needed.
     fn write_field(&mut self, rest: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, Unreadable> {
         let (mut ahead, level) = (*rest, self.levels.last_mut().ok_or(Unreadable)?);
         let Some(key) = varint(&mut ahead)? else { return Ok(false) };
@@ -137,7 +137,7 @@ impl Writer {
 }
 
 impl Level {
-    /// Writes what stands before a value: its name, or a comma within a list.
+    /// Writes what precedes a value: its name, or a comma within an array.
     fn begin(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) {
         if self.list == Some(field.number()) {
             return out.push(b',');
@@ -158,7 +158,7 @@ impl Level {
     }
 }
 
-/// `None` when a part of it is missing.
+/// `None` if more input is needed.
 fn varint(bytes: &mut &[u8]) -> Result<Option<u64>, Unreadable> {
     let is_whole = bytes.iter().take(VARINT_BYTES_MAX).any(|byte| byte & 0x80 == 0);
     if !is_whole {
@@ -167,7 +167,7 @@ fn varint(bytes: &mut &[u8]) -> Result<Option<u64>, Unreadable> {
     decode_varint(bytes).map(Some).map_err(|_| Unreadable)
 }
 
-/// Numbers of 64 bits stand in quotes, since many readers of JSON hold them as floats.
+/// 64-bit integers are quoted, since many JSON parsers read numbers as floats.
 #[expect(clippy::cast_possible_truncation, reason = "protobuf sends small numbers in 64 bits")]
 fn put_number(kind: &Kind, value: u64, out: &mut Vec<u8>) {
     let text = match kind {

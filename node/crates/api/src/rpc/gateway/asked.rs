@@ -1,6 +1,6 @@
-//! What a client asks in JSON, turned into framed messages.
+//! Converts a JSON request body to framed gRPC messages.
 //!
-//! Bounds: the bytes of a text, and what those that have begun take together ([`crate::rpc::unfinished`]).
+//! The size of each JSON object is bounded, and so is the total of all partial ones ([`crate::rpc::unfinished`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +19,16 @@ use crate::rpc::unfinished::{Part, Unfinished};
 use crate::service::caller::Caller;
 use crate::service::lanes::Lane;
 
-/// How much longer than a message its JSON may be. Base64 takes a third more, and names take some.
+/// JSON may be this many times the message size limit. Base64 adds a third, and field names add more.
 pub(super) const TEXT_PER_MESSAGE: usize = 2;
-/// Texts up to this size are read on the shard, which takes a tenth of a millisecond.
+/// JSON up to this size is parsed on the I/O worker, which takes a tenth of a millisecond.
 const READ_HERE_BYTES_MAX: usize = 32 << 10;
 
-/// How much of a request is read that nobody needs, and for how long.
+/// The size and time limits for draining the unused rest of a request body.
 const REST_BYTES_MAX: usize = 64 << 20;
 const REST_WITHIN: Duration = Duration::from_secs(5);
 
-/// The texts of one request, each an object for one message.
+/// Splits a request body into JSON objects, one per message.
 pub(super) struct Texts {
     data: BodyDataStream,
     message: MessageDescriptor,
@@ -36,9 +36,9 @@ pub(super) struct Texts {
     unfinished: Unfinished,
     lane: Lane,
     caller: Arc<Caller>,
-    /// Bytes that came and were not read yet.
+    /// Input that is buffered but not parsed yet.
     received: BytesMut,
-    /// There while a text has come in part.
+    /// Set while an object is incomplete.
     part: Option<Part>,
 }
 
@@ -57,7 +57,7 @@ impl Texts {
         }
     }
 
-    /// The one message of a request. What follows its text is passed over, as in etcd.
+    /// The single message of a request. As in etcd, anything after its JSON is ignored.
     pub(super) async fn only(mut self, has_end: bool) -> Result<Bytes, Status> {
         let text = self.next().await;
         if has_end {
@@ -67,12 +67,12 @@ impl Texts {
             self.pass_over_rest().await;
         }
         let text = text.map_err(|fault| fault.status())?;
-        // No text stands for an empty object.
+        // An empty body means an empty object.
         self.framed(text.unwrap_or_default()).await
     }
 
-    /// Reads what is left of a request. Some clients look for an answer only once they have sent everything, and hyper closes
-    /// the connection if a request is answered before its end has come.
+    /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the connection if it
+    /// responds before the body has ended.
     async fn pass_over_rest(&mut self) {
         let mut left = REST_BYTES_MAX;
         let pass_over = async {
@@ -82,11 +82,11 @@ impl Texts {
                 left -= data.len();
             }
         };
-        // Whoever takes longer finds the connection closed.
+        // A slower client finds its connection closed.
         tokio::time::timeout(REST_WITHIN, pass_over).await.ok();
     }
 
-    /// The messages of a request, as they come. The first text that can not be read ends them, as in etcd.
+    /// Streams the messages of a request. As in etcd, the first invalid object ends the stream.
     pub(super) fn messages(self) -> BoxStream<'static, Bytes> {
         let next = |mut texts: Texts| async move {
             let text = texts.next().await.ok().flatten()?;
@@ -96,7 +96,7 @@ impl Texts {
         stream::unfold(self, next).boxed()
     }
 
-    /// The text of the next object, or what stands in its place. `None` at the end.
+    /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         let (mut end, mut looked_at) = (End::default(), 0);
         loop {
@@ -111,7 +111,7 @@ impl Texts {
                 }
             }
             if end == End::default() {
-                // Spaces alone begin no text.
+                // Whitespace does not start an object.
                 self.received.clear();
                 looked_at = 0;
             }
@@ -142,7 +142,7 @@ impl Texts {
         Ok(true)
     }
 
-    /// The message that a text describes, beside the shard if that takes long.
+    /// Converts a JSON object to a framed message. A large one is converted in a thread pool.
     async fn framed(&mut self, text: Bytes) -> Result<Bytes, Status> {
         let message = self.message.clone();
         let read = if text.len() <= READ_HERE_BYTES_MAX {
@@ -156,13 +156,13 @@ impl Texts {
     }
 }
 
-/// Looks for the end of an object. Whether its text is right is seen later.
+/// Scans for the end of a JSON object, without validating it.
 #[derive(PartialEq, Default)]
 struct End {
     depth: usize,
     in_string: bool,
     is_escaped: bool,
-    /// Something else begins here, which ends with the request.
+    /// The input is not an object, so it extends to the end of the body.
     is_other: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What a call gives, turned into JSON while its client takes it.
+//! Converts a gRPC response to JSON, at the client's pace.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,27 +21,27 @@ use crate::http::gateway::write::{Unreadable, Writer};
 use crate::rpc::reply::{Chunk, HEADER_BYTES, Reply};
 use crate::service::encoded::counted;
 
-/// An answer up to this size is sent with its length. A larger one begins to be sent before its end is known.
+/// A response up to this size is sent with a Content-Length. A larger one is streamed.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
-/// Values below this size are not counted while a part of them is missing.
+/// An incomplete value below this size does not count against the budget.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 const METADATA_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// The messages of one answer.
+/// The messages of one response.
 pub(super) struct Given {
     reply: Reply,
     message: MessageDescriptor,
     budget: Budget,
-    /// Whether each message stands in a line of its own.
+    /// Whether each message is a separate line.
     in_lines: bool,
     /// Bytes of the next message's header.
     header: Vec<u8>,
-    /// Writes the message that came in part.
+    /// Converts the current, incomplete message.
     writer: Option<Writer>,
-    /// Room for the value that came in part.
+    /// The reservation for the incomplete value.
     room: Option<Held>,
-    /// Kept until the client has taken the answer.
+    /// Held until the client has read the response.
     _place: OwnedSemaphorePermit,
 }
 
@@ -51,7 +51,7 @@ impl Given {
         Given { reply, message, budget, in_lines: false, header, writer: None, room: None, _place: place }
     }
 
-    /// Answers with one message.
+    /// Responds with a single message.
     pub(super) async fn whole(mut self) -> Result<Response<Body>, Status> {
         let mut begun = Vec::new();
         while begun.len() < WHOLE_BYTES_MAX {
@@ -61,14 +61,14 @@ impl Given {
             }
         }
         let rest = stream::unfold(self, |mut given| async move {
-            // There is no other way to tell a client of HTTP/1.1 than to close the connection.
+            // Once the body has begun, HTTP/1.1 can signal an error only by closing the connection.
             let next = given.next().await.map_err(|status| io::Error::other(status.to_string()));
             Some((next.transpose()?, given))
         });
         Ok(succeeded(Body::from_stream(stream::iter([Ok(begun.into())]).chain(rest))))
     }
 
-    /// Answers with a line for each message. Waits for the first of them, since its absence decides on the status.
+    /// Responds with one line per message. Waits for the first, since an error before it sets the HTTP status.
     pub(super) async fn lines(mut self) -> Response<Body> {
         self.in_lines = true;
         let first = match self.next().await {
@@ -137,7 +137,7 @@ impl Given {
         Ok(())
     }
 
-    /// Begins a message once its header is there.
+    /// Starts a message once its header is complete.
     fn begin_message(&mut self, out: &mut Vec<u8>) -> Result<(), Unreadable> {
         let Some([_, length @ ..]) = self.header.first_chunk::<HEADER_BYTES>() else { return Ok(()) };
         let length = u32::from_be_bytes(*length) as usize;
@@ -163,7 +163,7 @@ pub(super) fn refused(status: &Status) -> Response<Body> {
     gateway::answer(problem.status(), problem.line())
 }
 
-/// Cuts a text behind each line. Some clients read a chunk of HTTP as one message.
+/// Splits text after each newline. Some clients parse each HTTP chunk as one message.
 fn cut_behind_lines(mut text: Bytes) -> Vec<Bytes> {
     let mut pieces = Vec::new();
     while let Some(end) = text.iter().position(|letter| *letter == b'\n') {

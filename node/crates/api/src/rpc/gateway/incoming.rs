@@ -1,4 +1,4 @@
-//! What comes over a websocket. A message of which only a part has come is counted, like every unfinished request.
+//! Counts the inbound bytes of a WebSocket, so that a partial message is bounded like any partial request.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,17 +12,17 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::rpc::unfinished::{Part, Unfinished};
 
-/// The connection below a websocket.
+/// The connection underneath a WebSocket.
 pub(super) struct Incoming {
     connection: TokioIo<Upgraded>,
     message: Message,
 }
 
-/// The message that is coming. Cheap to clone.
+/// The message that is being received. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Message {
     unfinished: Unfinished,
-    // A lock, since the websocket owns the connection. Both are on one shard, so nobody waits for it.
+    // A lock, since the WebSocket owns the connection. It is uncontended: both are on one I/O worker.
     come: Arc<Mutex<Option<(Part, usize)>>>,
 }
 
@@ -37,12 +37,12 @@ impl Incoming {
 }
 
 impl Message {
-    /// Notes that the message is whole.
+    /// Stops counting, because the message is complete.
     pub(super) fn is_here(&self) {
         *self.come.lock() = None;
     }
 
-    /// Notes bytes that were no part of the message: a ping may come between its frames.
+    /// Subtracts the bytes of a control frame, which may arrive between the frames of a message.
     pub(super) fn is_passed_by(&self, bytes: usize) {
         let mut come = self.come.lock();
         if let Some((_, held)) = &mut *come {
@@ -53,7 +53,7 @@ impl Message {
         }
     }
 
-    /// Whether the rest of the message has to be waited for no more.
+    /// Whether the partial message has timed out or was evicted.
     pub(super) fn has_to_end(&self) -> bool {
         self.come.lock().as_ref().is_some_and(|(part, bytes)| part.has_to_end(*bytes))
     }

@@ -1,7 +1,7 @@
-//! Calls of the gateway over websocket, for pages in a browser. Each message is a text of the request, and each line of the answer is
-//! a message.
+//! The JSON gateway over WebSocket, for browsers. Each inbound message is one JSON request, and each response line is sent as one
+//! message.
 //!
-//! The connection serves this when HTTP on it has ended. So it keeps its place there, and ends with the node.
+//! The connection's own task serves the WebSocket after the upgrade. So it keeps its connection slot, and ends at shutdown.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,38 +37,38 @@ use crate::rpc::client::Client;
 use crate::rpc::reply;
 use crate::rpc::shards::Front;
 
-/// Text that every server adds to the key of a request (RFC 6455).
+/// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// Stands before the token in the list of protocols, since browsers let pages set no other header.
+/// Precedes the token in `Sec-WebSocket-Protocol`, the only header that browsers let a script set.
 const BEARER: &str = "Bearer";
 
-/// How often it is looked whether a message has to be waited for no more.
+/// How often a partial message is checked for timeout or eviction.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Bytes that are read at a time. Each websocket has memory for them.
+/// The read buffer of each WebSocket.
 const READ_BYTES: usize = 16 << 10;
-/// How long a client may take for the answer to its farewell.
+/// The timeout of the closing handshake.
 const CLOSED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The longest frame that is sent. Longer lines go in several.
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// Bytes that may wait to be written. One frame waits at a time, and with it the answers to pings of a client that does not read.
+/// The limit of the write buffer. It holds one frame, plus the pongs for a client that does not read.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
 
-/// Bytes of a client's ping before what it says: a head of two, and the mask.
+/// The header of a client's control frame: two bytes and the mask.
 const CONTROL_HEAD_BYTES: usize = 6;
 
 const BEGUN: OpCode = OpCode::Data(Data::Text);
 const CONTINUED: OpCode = OpCode::Data(Data::Continue);
 
-/// The work of a connection after HTTP. Cheap to clone.
+/// The future that serves a connection after its HTTP upgrade. Cheap to clone.
 #[derive(Clone, Default)]
 pub(in crate::rpc) struct Later(
-    // A lock, since the request that decides on it may be answered on any thread for all that hyper knows.
+    // A lock, since hyper requires the request handler that sets it to be `Send`.
     Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
 );
 
 impl Later {
-    /// Does it, if a request asked for something.
+    /// Serves the upgraded connection, if a request asked for an upgrade.
     pub(in crate::rpc) async fn go_on(self) {
         let asked = self.0.lock().take();
         if let Some(asked) = asked {
@@ -79,7 +79,7 @@ impl Later {
 
 type Socket = WebSocketStream<Incoming>;
 
-/// Whether a request asks for a websocket.
+/// Whether a request asks for a WebSocket upgrade.
 pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     let names = |header, word: &str| {
         let values = headers.get_all(header).iter().filter_map(|value| value.to_str().ok());
@@ -88,7 +88,7 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
     names(CONNECTION, "upgrade") && names(UPGRADE, "websocket") && headers.contains_key(SEC_WEBSOCKET_KEY)
 }
 
-/// Accepts a websocket. The call begins when the connection is free for it.
+/// Accepts a WebSocket upgrade. The call begins once hyper has released the connection.
 pub(super) fn accept(front: &Arc<Front>, mut request: Request) -> Response<Body> {
     let upgrade = hyper::upgrade::on(&mut request);
     let client = super::client_of(&request);
@@ -115,8 +115,8 @@ pub(super) fn accept(front: &Arc<Front>, mut request: Request) -> Response<Body>
             .chain(cookie(headers).or(protocol).map(|token| (AUTHORIZATION, token)))
             .collect(),
     };
-    // HTTP/2 has no such requests: its library refuses the header `upgrade`.
-    let later: &Later = request.extensions().get().expect("a connection of HTTP/1.1 says where it goes on");
+    // Only HTTP/1.1 gets here: h2 rejects the `upgrade` header.
+    let later: &Later = request.extensions().get().expect("every HTTP/1.1 request has this extension");
     *later.0.lock() = Some(Box::pin(call.serve(upgrade)));
     response
 }
@@ -128,7 +128,7 @@ fn bearer(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("{BEARER} {}", token.trim())).ok()
 }
 
-/// The token in the cookie `token`. It goes before all others, as in etcd.
+/// The token in the cookie `token`. It takes precedence over all others, as in etcd.
 fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     let token = cookies.flat_map(|value| value.split(';')).find_map(|cookie| cookie.trim().strip_prefix("token="))?;
@@ -154,8 +154,8 @@ impl Call {
         let incoming = Incoming::new(TokioIo::new(upgraded), &self.front.unfinished);
         let socket = WebSocketStream::from_raw_socket(incoming, Role::Server, Some(config)).await;
         if let Err(error) = self.exchange(socket).await {
-            // A client that goes away is no fault of this process.
-            debug!("a websocket ended in disorder", error = error.to_string());
+            // A client that disconnects is no fault of this process.
+            debug!("a WebSocket ended with an error", error = error.to_string());
         }
     }
 
@@ -183,7 +183,7 @@ impl Call {
                     };
                     for frame in frames {
                         let mut sent = sink.send(Message::Frame(frame));
-                        // What the client has begun to send may have to end while it reads nothing.
+                        // A partial inbound message can time out while this send is blocked.
                         loop {
                             tokio::select! {
                                 sent = &mut sent => break sent?,
@@ -196,17 +196,17 @@ impl Call {
                         }
                     }
                 }
-                // One text waits. Until the call takes it, the client waits with the next.
+                // Backpressure: nothing more is read until the call has taken the pending message.
                 place = texts.reserve(), if waiting.is_some() => {
                     let text = waiting.take().map(Ok);
-                    // A call that has what it wants takes no more.
+                    // A call that has all its input has closed the channel.
                     place.ok().zip(text).into_iter().for_each(|(place, text)| place.send(text));
                 }
                 message = stream.next(), if waiting.is_none() => {
                     match message.transpose()? {
                         None => return Ok(()),
                         Some(Message::Close(_)) => {
-                            // The answer to it waits for this. A client that has gone needs none.
+                            // This sends the reply to the Close frame. A disconnected client needs none.
                             tokio::time::timeout(CLOSED_WITHIN, sink.close()).await.ok();
                             return Ok(());
                         }
@@ -231,7 +231,7 @@ impl Call {
     }
 }
 
-/// The lines of an answer, each of which becomes a message. A long one is sent in several frames as it comes.
+/// Turns each response line into a message. A long line is streamed as several frames.
 struct Lines {
     data: BodyDataStream,
     client: Arc<Client>,
@@ -253,7 +253,7 @@ impl Lines {
                 let (now, later) = rest.split_at(rest.len().min(FRAME_BYTES_MAX));
                 let ends = is_last && later.is_empty();
                 let kind = if std::mem::replace(&mut self.is_open, !ends) { CONTINUED } else { BEGUN };
-                // Each by itself, which shows how far a slow client has come.
+                // Each frame is counted separately, which shows a slow client's progress.
                 frames.push(Frame::message(reply::awaited(piece.slice_ref(now), &self.client), kind, ends));
                 if later.is_empty() {
                     break;

@@ -1,12 +1,12 @@
-//! Renewals of leases. One client may keep a hundred thousand alive on one stream.
+//! The LeaseKeepAlive stream. One client may keep a hundred thousand leases alive on one stream.
 //!
 //! ```text
-//!  client -> waiting, in order -> a round: all without an answer, behind one proof that the leader leads
-//!         <- answers, from the front on <- what became of them
+//!  client -> queue, in order -> a round: all unanswered renewals, behind one read barrier on the leader
+//!         <- responses, from the front of the queue <- their TTLs
 //! ```
 //!
-//! While a round is under way the next renewals are read, and form the next round. A lease that has run out is asked about
-//! again until its keys are deleted. Only its own answer comes later than its turn.
+//! While a round is in flight, the next renewals are read and form the next round. An expired lease is retried until its keys
+//! are deleted. Only its own response is sent out of order.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,12 +28,12 @@ use crate::service::Node;
 use crate::service::caller::Caller;
 use crate::service::lease::{RAN_OUT, keep_alive};
 
-/// Renewals of one stream that wait for the leader, or for the client to read their answers. Past it no more are read, and
-/// the window of HTTP/2 makes the client wait.
+/// Renewals of one stream that wait for the leader, or for the client to read their responses. At this limit reading stops, and
+/// HTTP/2 flow control makes the client wait.
 const WAITING_MAX: usize = 32_768;
-/// Answers that are handed over at a time, some 20 KiB.
+/// Responses per chunk, about 20 KiB.
 const ANSWERS_MAX: usize = 512;
-/// Pause before leases that have run out are asked about again. A revocation takes a moment.
+/// Pause before expired leases are retried, since their revocation takes a moment.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) async fn answer(call: Call, messages: Body) -> Response<Reply> {
@@ -59,7 +59,7 @@ pub(super) async fn answer(call: Call, messages: Body) -> Response<Reply> {
 /// A renewal that the client asked for.
 struct Renewal {
     id: i64,
-    /// In seconds; [`RAN_OUT`] until there is an answer.
+    /// In seconds. [`RAN_OUT`] while the renewal is unanswered.
     ttl: i64,
     /// The store's revision before the lease was renewed: no client may see a renewal at a later revision than a revocation.
     revision: i64,
@@ -69,11 +69,11 @@ type Round = Pin<Box<dyn Future<Output = Result<Told, Refusal>> + Send>>;
 
 /// The outcome of a round.
 struct Told {
-    /// The store's revision before.
+    /// The store's revision before the round.
     revision: i64,
-    /// How many leases were asked about.
+    /// The number of leases in the round.
     asked: usize,
-    /// The TTLs of the first of them, in order. Others are asked about again.
+    /// The TTLs of the leading leases, in order. The others are retried.
     ttls: Vec<i64>,
 }
 
@@ -82,14 +82,14 @@ struct KeepAliveSteps {
     caller: Arc<Caller>,
     account: Account,
     messages: Body,
-    /// How the client's half of the stream ended. Told once everything before is answered.
+    /// How the client's half of the stream ended. Reported after all earlier renewals are answered.
     end: Option<Result<(), Fault>>,
     waiting: VecDeque<Renewal>,
-    /// How many of them have no answer.
+    /// The number of unanswered renewals in `waiting`.
     unanswered: usize,
-    /// Asks about those that had no answer when it began.
+    /// The round in flight. It covers the renewals that were unanswered when it began.
     round: Option<Round>,
-    /// The last round left nothing but leases that have run out, and nothing came since.
+    /// The last round left only expired leases, and no renewal has arrived since.
     asks_again: bool,
     cut_short: CutShort,
 }
@@ -122,7 +122,7 @@ impl Steps for KeepAliveSteps {
 }
 
 impl KeepAliveSteps {
-    /// Takes in a message, and all that came with it.
+    /// Queues a message, and all that are buffered behind it.
     fn read(&mut self, first: Result<Option<Bytes>, Fault>, tally: &Tally) {
         let mut message = first;
         while let Ok(Some(bytes)) = message {
@@ -157,21 +157,21 @@ impl KeepAliveSteps {
     }
 
     fn note(&mut self, Told { revision, asked: asked_about, ttls }: &Told) {
-        // What was read since stands behind those that were asked about.
+        // Renewals that were read since are queued behind those of this round.
         let asked = self.waiting.iter_mut().filter(|renewal| renewal.ttl == RAN_OUT);
         for (renewal, ttl) in asked.zip(ttls) {
             (renewal.revision, renewal.ttl) = (*revision, *ttl);
         }
         let ran_out = ttls.iter().filter(|ttl| **ttl == RAN_OUT).count();
         if ran_out > 0 {
-            // The others may have little time left.
+            // Expired leases move to the back, since the others may have little time left.
             self.waiting.make_contiguous().sort_by_key(|renewal| renewal.ttl == RAN_OUT);
         }
         self.asks_again = self.unanswered == *asked_about && ran_out > 0;
         self.unanswered -= ttls.len() - ran_out;
     }
 
-    /// Takes the answers that are there from the front on.
+    /// Encodes the answered renewals at the front of the queue.
     fn answers(&mut self, tally: &Tally) -> Option<Bytes> {
         let mut answers = BytesMut::new();
         for _ in 0..ANSWERS_MAX {

@@ -1,5 +1,5 @@
-//! Calls of more than one message. Each is a state that is asked for the next message when the client has room for it,
-//! so a client that does not read makes nothing pile up here.
+//! Streaming calls. Each is a state machine that is polled for its next message only when flow control allows it. So a client
+//! that does not read causes no buffering here.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -34,16 +34,16 @@ use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
 use crate::service::{self, Node};
 
-/// Bytes of watch responses that are sent together. A client takes frames of 16 KiB unless it says otherwise.
+/// Bytes of watch responses that are batched into one frame. The default HTTP/2 frame size is 16 KiB.
 const FRAME_BYTES: usize = 15 << 10;
 
-/// Resolves when a stream has to end though neither side wants it to.
+/// Resolves when a stream must be aborted.
 pub(super) type CutShort = Pin<Box<dyn Future<Output = Fault> + Send>>;
 
-/// The result of one step of a stream: one message or several, counted, or the end of the call.
+/// The result of one step of a stream: one or more messages, already counted, or the end of the call.
 pub(super) type Step = Result<Option<Chunk>, Fault>;
 
-/// A stream that can be asked for what comes next.
+/// A response stream that is advanced step by step.
 pub(super) trait Steps: Send + 'static {
     fn step(&mut self, tally: &Tally) -> impl Future<Output = Step> + Send;
 }
@@ -57,7 +57,7 @@ fn encoded(message: Bytes, tally: &Tally) -> Chunk {
     Chunk::framed(message)
 }
 
-/// Sends what the stream gives, and ends with its fault, if it has one.
+/// Responds with the stream's messages. An error becomes the status in the trailers.
 pub(super) fn respond<S: Steps>(steps: S, tally: Tally) -> Response<Reply> {
     let messages = stream::unfold(Some((steps, tally)), |state: Option<(S, Tally)>| async move {
         let (mut steps, mut tally) = state?;
@@ -86,11 +86,11 @@ pub(super) fn cut_short(call: &Call) -> CutShort {
 /// The next message of a stream, decoded; `None` when the client has sent its last.
 async fn next<Q: Message + Name + Default>(messages: &mut Body, tally: &Tally) -> Result<Option<Q>, Fault> {
     let Some(message) = messages.next().await? else { return Ok(None) };
-    // Copied, since what a watch keeps would otherwise hold on to the connection's buffers.
+    // Copied, since a long-lived watch would otherwise keep the connection's buffers alive.
     decoded(Bytes::copy_from_slice(&message), tally).map(Some)
 }
 
-/// A message of a stream, counted and decoded.
+/// Counts and decodes a stream message.
 pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, tally: &Tally) -> Result<Q, Fault> {
     metrics::get().client.received_bytes.increment(message.len() as u64);
     tally.received();
@@ -100,7 +100,7 @@ pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, tally: &Tally
     kuorum_proto::decode(message).map_err(|_| Fault::UndecodableMessage)
 }
 
-/// The one message that a stream of answers is asked with.
+/// The single request of a server-streaming call.
 async fn first<Q: Message + Name + Default>(messages: &mut Body, tally: &Tally) -> Result<Q, Fault> {
     next(messages, tally).await?.ok_or(Fault::NoMessage)
 }
@@ -133,7 +133,7 @@ impl Steps for RangeSteps {
     }
 }
 
-/// A service that answers message by message.
+/// The handler of a server-streaming call.
 pub(super) trait Source: Send + 'static {
     fn message(&mut self, tally: &Tally) -> impl Future<Output = Result<Option<Chunk>, Refusal>> + Send;
 }
@@ -174,7 +174,7 @@ impl Source for Recording {
     }
 }
 
-/// A source of Kuorum's own services. It ends when its caller's rights end.
+/// A stream of Kuorum's own services. It ends when its caller is no longer root.
 struct ForRoot<S> {
     source: S,
     rights: StreamRights,
@@ -189,7 +189,7 @@ impl<S: Source> Source for ForRoot<S> {
     }
 }
 
-/// Does the same as [`answers`], as long as the caller is root.
+/// Like [`answers`], but only as long as the caller is root.
 pub(super) async fn answers_for_root<Q, S, W>(
     call: Call,
     messages: Body,
@@ -207,7 +207,7 @@ where
     answers(call, messages, open).await
 }
 
-/// One request, and then what the source that it opens gives.
+/// Serves a server-streaming call. `open` turns the request into the source of the responses.
 pub(super) async fn answers<Q, S, W>(
     call: Call,
     mut messages: Body,
@@ -269,7 +269,7 @@ struct WatchSteps {
     requests: WatchRequests,
     responses: WatchResponses,
     messages: Body,
-    /// The client has asked its last; it still wants to hear.
+    /// The client has closed its half of the stream, but still reads responses.
     half_closed: bool,
     cut_short: CutShort,
 }
@@ -281,7 +281,7 @@ impl WatchSteps {
         tally: &Tally,
     ) -> Result<Option<WatchRequest>, Fault> {
         requests.wait_ready().await;
-        // A client that asks without end must not keep its shard from others.
+        // A client that sends endlessly must not starve the I/O worker's other tasks.
         tokio::task::coop::consume_budget().await;
         next(messages, tally).await
     }
@@ -295,7 +295,7 @@ impl WatchSteps {
         }
     }
 
-    /// A response with those behind it, as far as one frame of HTTP/2 holds them.
+    /// Batches a response with the queued ones that fit into one HTTP/2 frame.
     fn with_others(&mut self, first: &watch::Response, tally: &Tally) -> Chunk {
         let mut messages = Messages::default();
         messages.add(first.head(), first.rest());
@@ -335,7 +335,7 @@ impl Steps for WatchSteps {
     }
 }
 
-/// Many messages, one answer.
+/// Serves the client-streaming plugin upload.
 pub(super) async fn upload(call: Call, mut messages: Body) -> Response<Reply> {
     let mut tally = Tally::start(&call);
     let received = async {
@@ -357,8 +357,8 @@ pub(super) async fn upload(call: Call, mut messages: Body) -> Response<Reply> {
     }
 }
 
-/// How long an upload may be waited for, once and in all, since there is room for few at a time. Each second of a slow line
-/// that has come adds one.
+/// The limit on one pause of an upload and on the sum of all pauses, since upload slots are few. The sum may grow by one second
+/// for each [`SLOW_LINE_BYTES_PER_SECOND`] received.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(60);
 const SLOW_LINE_BYTES_PER_SECOND: u64 = 16 << 10;
 
@@ -380,7 +380,7 @@ async fn receive(call: &Call, messages: &mut Body, tally: &Tally) -> Result<Plug
             lost = upload.lost() => return Err(lost.into()),
             refusal = rights.lost() => return Err(refusal.into()),
         };
-        // Each piece is a use of the token, so that a slow upload keeps it alive.
+        // Each chunk counts as a use of the token, so that it does not expire during a slow upload.
         call.guard().await?;
         rights.check()?;
         let Some(request) = came.map_err(|_| Refusal::Timeout)?? else { break };
@@ -390,7 +390,7 @@ async fn receive(call: &Call, messages: &mut Body, tally: &Tally) -> Result<Plug
     Ok(upload.end().await?)
 }
 
-/// How long to wait for more of an upload of which so much has come, and for which others have waited so long already.
+/// The timeout for the next chunk of an upload, given the bytes received and the time waited so far.
 fn upload_patience(received_bytes: u64, waited: Duration) -> Duration {
     let earned = Duration::from_secs(received_bytes / SLOW_LINE_BYTES_PER_SECOND);
     (UPLOAD_PAUSE_MAX + earned).saturating_sub(waited).min(UPLOAD_PAUSE_MAX)

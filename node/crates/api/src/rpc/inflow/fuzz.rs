@@ -8,7 +8,7 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    // An indexed field, an authority, and a field with a name of its own.
+    // An indexed field, an authority, and a field with a literal name.
     let block = b"\x83\x41\x09#[a:2379]\x40\x02te\x08trailers";
     let (front, back) = block.split_at(6);
     let data = [frame(DATA, 0, 1, b"one"), frame(DATA, 0, 1, b"two"), frame(DATA, 0, 3, b"x"), frame(DATA, 1, 3, b"")];
@@ -17,7 +17,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     [1, 30, 255].into_iter().flat_map(|step| [[&[step], &whole[..]].concat(), [&[step], &split[..]].concat()]).collect()
 }
 
-/// The size of the reads makes no difference to what HTTP/2 understands. Nothing changes but bytes of header blocks.
+/// The size of the reads does not change the meaning of the stream. Only bytes of header blocks may change.
 pub fn check(input: &[u8]) -> bool {
     let Some((step, frames)) = input.split_first() else { return false };
     let sent = [PREFACE, frames].concat();
@@ -43,7 +43,7 @@ fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
     out
 }
 
-/// A frame's head without the length, and its payload.
+/// A frame's header without the length, and its payload.
 type Part = (Vec<u8>, Vec<u8>);
 
 /// The whole frames, with each run of one stream's plain DATA frames as one, and whether nothing follows them.

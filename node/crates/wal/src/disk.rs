@@ -1,8 +1,7 @@
-//! Access to the disk for the log, as named files in one directory. The simulation puts its own disk here.
+//! The WAL's file system interface: named files in one directory.
 //!
-//! [`FileDisk`] is the real disk. `MemDisk` (in `mem_disk`) loses, tears and flips bytes on demand. The log touches
-//! `std::fs` only through this trait, and nothing here knows about records. Every call blocks, and the log's own
-//! thread makes them all.
+//! [`FileDisk`] is the real disk. The simulation uses `MemDisk`, which loses, tears and flips bytes on demand. The WAL reaches
+//! its segments only through these traits, and nothing here knows about records. Every call blocks.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
@@ -23,11 +22,11 @@ pub trait Disk: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     fn sync_dir(&self) -> io::Result<()>;
-    /// The free bytes that writes do not need.
+    /// The free disk space beyond the reserve for writes, in bytes.
     fn left_bytes(&self) -> u64;
 }
 
-/// One open file. A new name does not change which file this is.
+/// One open file. It stays the same file after a rename.
 pub trait DiskFile: Send + Sync {
     fn size(&self) -> io::Result<u64>;
     /// Reads `buffer.len()` bytes, or fewer at the end of the file.
@@ -39,16 +38,16 @@ pub trait DiskFile: Send + Sync {
     fn truncate(&self, size: u64) -> io::Result<()>;
     /// Reserves space up to `size` and makes the file at least that long. New bytes read as zeros.
     fn preallocate(&self, size: u64) -> io::Result<()>;
-    /// Writes zeros to a reserved part, which reads as zeros already. Syncs of later writes there take half as long, since the file
-    /// system has nothing more to note.
+    /// Writes zeros to a preallocated range. Syncs of later writes there take half as long, since the file system has no
+    /// metadata left to update.
     fn fill(&self, _: Range<u64>) -> io::Result<()> {
         Ok(())
     }
-    /// Lets go of a file that was removed.
+    /// Closes an unlinked file, and frees its space gradually.
     fn let_go(self: Arc<Self>) {}
 }
 
-/// A directory of the file system. Its exclusive lock stops two processes from writing one log.
+/// A directory of the file system. Its exclusive lock stops two processes from writing one WAL.
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
@@ -71,7 +70,7 @@ impl FileDisk {
         }
     }
 
-    /// Opens a directory whose files are only read. It may belong to somebody else, or lie on a disk that takes no writes.
+    /// Opens a directory read-only. It may belong to another user, or be on a read-only file system.
     pub fn open_to_read(path: &Path) -> io::Result<Self> {
         Ok(Self { path: path.to_owned(), directory: File::open(path)?, is_only_read: true })
     }
@@ -105,7 +104,7 @@ impl Disk for FileDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        // etcd uses mode 0600 too (fileutil.PrivateFileMode). The log holds every secret that clients put.
+        // etcd uses mode 0600 too (fileutil.PrivateFileMode). The WAL holds every secret that clients put.
         let file = OpenOptions::new()
             .read(true)
             .write(true)

@@ -1,21 +1,20 @@
-//! Errors of the log, in words that help an operator.
+//! Errors of the WAL, with messages for operators.
 
 use std::fmt;
 use std::io;
 
 use kuorum_base::files;
 
-/// The reason why the log refused a call or failed.
+/// Why the WAL refused a call or failed.
 #[derive(Debug)]
 pub enum LogError {
-    /// The disk refused an operation. After a failed write the caller may use the log again (see `Log::append`).
-    /// After a failed sync it may not.
+    /// An I/O operation failed. The WAL stays usable after a failed write (see `Log::append`), but not after a failed sync.
     Io { op: &'static str, file: String, offset: u64, source: io::Error },
-    /// A record is damaged, and later records are intact. A torn write does not look like that.
+    /// A record is corrupt, and later records are intact. A torn write does not look like that.
     Corrupt { file: String, offset: u64, damage: &'static str, evidence: String },
-    /// An intact record that does not fit in its place.
+    /// An intact record contradicts the records before it.
     Inconsistent { file: String, offset: u64, reason: String },
-    /// The segments have a hole in their sequence, or start behind the snapshot mark.
+    /// The segments have a gap in their sequence, or start after the snapshot mark.
     Gap { reason: String },
     /// The directory has no segment.
     Missing,
@@ -23,7 +22,7 @@ pub enum LogError {
     Exists { file: String },
     /// `release_to` unlinked the segment before the read.
     Released { segment: u64 },
-    /// An earlier sync failed. Nobody knows what is on disk until the log is opened again.
+    /// An earlier sync failed. The state on disk is unknown until the WAL is reopened.
     Stopped,
 }
 
@@ -32,12 +31,12 @@ impl LogError {
         Self::Io { op, file: file.to_owned(), offset, source }
     }
 
-    /// Whether the log has lost something, so that trying again does not help.
+    /// Whether the WAL is corrupt, so that a retry does not help.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt { .. } | Self::Inconsistent { .. } | Self::Gap { .. })
     }
 
-    /// Whether the disk can't read what was written. It may pass.
+    /// Whether the disk failed to read. The error may be transient.
     pub fn is_unreadable(&self) -> bool {
         matches!(self, Self::Io { op: "read", source, .. } if files::is_unreadable(source))
     }
@@ -62,21 +61,21 @@ impl LogError {
 impl fmt::Display for LogError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Io { op, file, offset, source } => write!(f, "log: {op} of {file} at offset {offset}: {source}"),
+            Self::Io { op, file, offset, source } => write!(f, "WAL: {op} of {file} at offset {offset}: {source}"),
             Self::Corrupt { file, offset, damage, evidence } => write!(
                 f,
-                "log segment {file} is damaged at offset {offset} ({damage}) and {evidence}, so this is no torn write and records that were \
-                 acknowledged are lost here"
+                "WAL segment {file} is corrupt at offset {offset} ({damage}) and {evidence}, so this is not a torn write, and \
+                 acknowledged records are lost here"
             ),
-            Self::Inconsistent { file, offset, reason } => write!(f, "log segment {file} at offset {offset}: {reason}"),
+            Self::Inconsistent { file, offset, reason } => write!(f, "WAL segment {file} at offset {offset}: {reason}"),
             Self::Gap { reason } => {
-                write!(f, "log: {reason}; put the missing segment back if you have it")
+                write!(f, "WAL: {reason}; put the missing segment back if you have it")
             }
-            Self::Missing => write!(f, "log: the directory holds no segment"),
-            Self::Exists { file } => write!(f, "log: cannot create a log where {file} exists"),
-            Self::Released { segment } => write!(f, "log segment {segment} was released"),
+            Self::Missing => write!(f, "WAL: the directory holds no segment"),
+            Self::Exists { file } => write!(f, "WAL: cannot create a WAL where {file} exists"),
+            Self::Released { segment } => write!(f, "WAL segment {segment} was released"),
             Self::Stopped => {
-                write!(f, "log: an earlier sync failed; what is on disk is unknown until the member restarts")
+                write!(f, "WAL: an earlier sync failed; the state on disk is unknown until the member restarts")
             }
         }
     }

@@ -31,7 +31,7 @@ pub fn check(input: &[u8]) -> bool {
     check_segment(input.to_vec())
 }
 
-/// A refused segment stays as it is. An accepted one has no hole, and reads the same after its tail was cut.
+/// A refused segment stays unchanged. An accepted one has no gap, and reads the same after its tail was truncated.
 fn check_segment(segment: Vec<u8>) -> bool {
     let disk = MemDisk::new();
     disk.replace(SEGMENT, segment.clone());
@@ -50,7 +50,7 @@ fn check_segment(segment: Vec<u8>) -> bool {
     true
 }
 
-/// Writes the well-formed records at the front anew.
+/// Re-encodes the well-formed records at the front, with valid checksums.
 fn with_checksums(mut input: &[u8]) -> Vec<u8> {
     let mut encoder = Encoder::default();
     while let Some(shape) = record::outline(input).filter(|shape| shape.end <= input.len()) {

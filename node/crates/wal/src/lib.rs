@@ -49,15 +49,15 @@ pub use recovery::{Recovered, TornTail};
 pub use refused::{Opening, Refused};
 use segment::SegmentName;
 
-/// etcd's segments have 64 MB too.
+/// The default segment size. etcd's segments have 64 MB too.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// The name of a segment until its head is synced. The next segment overwrites one that a crash left behind.
+/// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
 pub const TMP_NAME: &str = "0.tmp";
-/// Bytes behind the last record that are filled with zeros at a time, for batches up to a certain size. Larger ones take so long to
-/// write that their sync gains little.
+/// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
+/// so long to write that their sync gains little.
 const FILLED_AHEAD_BYTES: u64 = 192 << 10;
 const FILLED_FOR_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a log that is kept for members that lack entries. Each start of this member reads all of it.
+/// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
 const KEPT_BYTES_MAX: u64 = 8 << 30;
 /// Segments that one release removes at most. Each takes a sync of the directory, and appends wait for that.
 const RELEASED_MAX: usize = 32;
@@ -92,8 +92,7 @@ pub struct HardState {
     pub commit: Index,
 }
 
-/// A durable mark in the log. The state machine holds everything up to `index` durably, and these are the members
-/// there.
+/// A snapshot record of the WAL. The state machine durably holds everything up to `index`, and has these members there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMark {
     pub index: Index,
@@ -103,7 +102,7 @@ pub struct SnapshotMark {
 }
 
 impl SnapshotMark {
-    /// Takes in a change of the members that follows. Does nothing where the mark says nothing of them, as those of etcd before 3.5.
+    /// Applies a later conf change to the members. Does nothing if the mark has no conf state, as in etcd before 3.5.
     pub fn follow(&mut self, entry: &LogEntry) {
         let is_known = self.index == Index::new(0) || !self.voters.is_empty();
         if entry.kind != EntryKind::ConfChange || !is_known {
@@ -129,14 +128,14 @@ impl SnapshotMark {
 pub struct Metadata {
     pub node_id: u64,
     pub cluster_id: u64,
-    /// A random number of this data directory, so that a member whose directory was lost is not taken for its
-    /// predecessor. 0 in a log without one, such as etcd's.
+    /// A random id of the data directory. It tells a member that lost its directory from its former self. 0 in a WAL without
+    /// one, such as etcd's.
     pub data_dir: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// The log starts a new segment when the last one has reached this size.
+    /// The WAL starts a new segment when the last one has reached this size.
     pub segment_bytes: u64,
     /// etcd's `--unsafe-no-fsync`. A power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
@@ -157,14 +156,14 @@ pub struct AppendStats {
     pub sync_seconds: f64,
 }
 
-/// The state of the bytes at the end of the log and behind it.
+/// The state of the bytes at and after the end of the WAL.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TailState {
     Synced,
     Unsynced,
-    /// A write failed in the middle, and its bytes are not cut off yet.
+    /// A write failed midway, and its bytes are not truncated yet.
     Dirty,
-    /// A sync failed, so nobody knows what is on disk.
+    /// A sync failed, so the state on disk is unknown.
     Unknown,
 }
 
@@ -177,7 +176,7 @@ pub struct Log {
     file: Arc<dyn DiskFile>,
     /// The offset of the next record in the last segment.
     end: u64,
-    /// The file is filled up to here.
+    /// The file is zero-filled up to this offset.
     filled: u64,
     /// The crc that the next record continues.
     chain: u32,
@@ -187,19 +186,19 @@ pub struct Log {
     mark_index: Index,
     /// The segment that holds the newest mark. Recovery needs it.
     mark_sequence: u64,
-    /// Entries up to here were released. Their segments may still be there.
+    /// Entries up to this index are released. Their segments may still exist.
     released: Index,
     encoder: Encoder,
 }
 
 impl Log {
-    /// Returns true when the directory holds a log, even a damaged one.
+    /// Whether the directory holds a WAL, even a corrupt one.
     pub fn exists(disk: &dyn Disk) -> Result<bool, LogError> {
         let names = disk.list().map_err(|source| LogError::io("list", ".", 0, source))?;
         Ok(names.iter().any(|name| SegmentName::parse(name).is_some()))
     }
 
-    /// Makes a new log, which is durable on return. Fails if the directory holds a log already.
+    /// Creates a WAL, which is durable on return. Fails if the directory already holds one.
     pub fn create(disk: Arc<dyn Disk>, metadata: Metadata, options: LogOptions) -> Result<Self, LogError> {
         let names = disk.list().map_err(|source| LogError::io("list", ".", 0, source))?;
         if let Some(name) = names.iter().find(|name| SegmentName::parse(name).is_some()) {
@@ -233,18 +232,18 @@ impl Log {
         Ok(log)
     }
 
-    /// Reads the content of a log without changing anything.
+    /// Reads the content of a WAL without changing anything.
     pub fn read(disk: &dyn Disk) -> Result<Recovered, LogError> {
         recovery::recover(disk, None).map(|resume| resume.recovered)
     }
 
-    /// Reads a log whose entries are applied up to `applied`, without changing anything. Of those it holds only the newest,
-    /// as many as fit into `bytes_max`.
+    /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
+    /// `bytes_max`.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
         Log::read_passing(disk, applied, bytes_max, &mut |_| {})
     }
 
-    /// Does the same as [`Log::read_behind`], and shows `visit` all that the result leaves out.
+    /// Like [`Log::read_behind`], and calls `visit` with everything that the result leaves out.
     pub fn read_passing(
         disk: &dyn Disk,
         applied: Index,
@@ -254,7 +253,7 @@ impl Log {
         recovery::recover(disk, Some(Recent { applied, bytes_max, visit })).map(|resume| resume.recovered)
     }
 
-    /// Opens the log for appending. Cuts off a torn tail. Refuses a damaged log, and then changes nothing.
+    /// Opens the WAL for appending. Truncates a torn tail. Refuses a corrupt WAL, and then changes nothing.
     pub fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<(Self, Recovered), LogError> {
         let resume = recovery::recover(&*disk, None)?;
         let (_, (name, file)) = resume.segments.last_key_value().ok_or(LogError::Missing)?;
@@ -276,7 +275,7 @@ impl Log {
             reader: Reader::new(files),
             file,
             end: resume.end,
-            // On a full disk what room there is is for records.
+            // On a full disk, the remaining space is for records and not for zero-filling.
             filled: if is_reserved { 0 } else { u64::MAX },
             chain: resume.chain,
             tail: TailState::Synced,
@@ -292,9 +291,9 @@ impl Log {
 
     /// Appends the entries and then the hard state in one write. Syncs if `sync` is set.
     ///
-    /// The first entry replaces the entry of the same index and all behind it. After a failed write (`is_no_space`)
-    /// the log is as before, and the caller may try again. After a failed sync nobody knows what is on disk, so every
-    /// later call returns `Stopped`.
+    /// The first entry replaces the entry of the same index and all later ones. After a failed write (`is_no_space`) the WAL
+    /// is unchanged, and the caller may retry. After a failed sync the state on disk is unknown, so every later call returns
+    /// `Stopped`.
     pub fn append(
         &mut self,
         entries: &[LogEntry],
@@ -341,7 +340,7 @@ impl Log {
 
     /// Records that the state machine holds everything up to the mark. The caller must have made that durable first.
     ///
-    /// A hard state goes with the mark and confirms it. Recovery believes only marks at or below the commit index,
+    /// A hard state goes with the mark and confirms it. Recovery trusts only marks at or below the commit index,
     /// and the commit index on disk may lag behind.
     pub fn mark_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), LogError> {
         assert!(mark.index >= self.mark_index, "snapshot mark {} after {}", mark.index, self.mark_index);
@@ -364,14 +363,13 @@ impl Log {
         self.sync().map(|_| ())
     }
 
-    /// Starts the log anew behind `mark`, for a store that came from another member. The old entries do not lead up
-    /// to what follows the mark. Durable on return.
+    /// Restarts the Raft log after `mark`, when a Raft snapshot has replaced the store. The old entries do not lead up to the
+    /// entries after the mark. Durable on return.
     pub fn restart_at(&mut self, mark: &SnapshotMark, hard_state: Option<&HardState>) -> Result<(), LogError> {
         let uncommitted = self.hard_state.commit.max(self.mark_index).next();
         if self.last_index >= uncommitted {
-            // An entry at the first uncommitted index cuts off everything from there on. A crash before the mark
-            // leaves this entry in the log. The caller then repeats the call with the same mark before it uses the
-            // log.
+            // An entry at the first uncommitted index truncates the Raft log from there. A crash before the mark leaves it
+            // in the WAL. The caller then repeats the call with the same mark before it uses the WAL.
             let cut = LogEntry { term: mark.term, index: uncommitted, kind: EntryKind::Normal, data: Bytes::new() };
             self.append(&[cut], None, false)?;
         }
@@ -382,9 +380,9 @@ impl Log {
         self.mark_snapshot(mark)
     }
 
-    /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the
-    /// last segment and the segment of the newest mark. Removes a few dozen at most, and the next call goes on. Keeps what
-    /// [`Reader::keep_behind`] asks for, unless the log is too long.
+    /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the last segment
+    /// and the segment of the newest mark. Removes a few dozen at most, and the next call continues. Retains the entries that
+    /// [`Reader::keep_behind`] asks for, unless the WAL is too long.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
         let kept = self.reader.kept().filter(|kept| *kept < index && !self.is_too_long());
@@ -397,8 +395,7 @@ impl Log {
         let released = self.names.range(..first_kept).take(RELEASED_MAX);
         let released: Vec<SegmentName> = released.map(|(_, name)| name.clone()).collect();
         for segment in &released {
-            // The oldest segment goes first, and each removal is synced, so that a crash in between leaves no hole in
-            // the sequence.
+            // Removes the oldest segment first and syncs each removal, so that a crash leaves no gap in the sequence.
             let name = segment.to_string();
             self.disk.remove(&name).map_err(|source| LogError::io("remove", &name, 0, source))?;
             self.names.remove(&segment.sequence);
@@ -411,7 +408,7 @@ impl Log {
         Ok(released.len())
     }
 
-    /// Whether the log is longer than [`KEPT_BYTES_MAX`], or takes more than is left on its disk.
+    /// Whether the WAL is larger than [`KEPT_BYTES_MAX`], or than the spare space on its disk.
     pub fn is_too_long(&self) -> bool {
         let bytes = self.names.len() as u64 * self.options.segment_bytes;
         bytes > KEPT_BYTES_MAX.min(self.disk.left_bytes())
@@ -425,8 +422,7 @@ impl Log {
         self.last_index
     }
 
-    /// Cuts off the rest of a failed write, and starts a new segment if the last one is full. Writes only when both
-    /// have worked.
+    /// Truncates the rest of a failed write, and starts a new segment if the last one is full. Both must succeed before a write.
     fn make_ready(&mut self) -> Result<(), LogError> {
         match self.tail {
             TailState::Unknown => return Err(LogError::Stopped),
@@ -442,7 +438,7 @@ impl Log {
         }
         self.encoder.start(self.chain);
         if self.tail == TailState::Synced && !self.options.unsafe_no_fsync {
-            // The sync marker says that all before it is durable. See `tail`.
+            // The sync marker says that everything before it is durable. See `tail`.
             self.encoder.crc();
         }
     }
@@ -453,8 +449,7 @@ impl Log {
             let error = LogError::io("write", &self.name(), self.end, source);
             self.tail = TailState::Dirty;
             if self.take_back().is_err() {
-                // The caller gets the error of the write itself. Later calls try again to cut it off, and fail until
-                // that works.
+                // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
             }
             return Err(error);
         }
@@ -465,32 +460,31 @@ impl Log {
         Ok(bytes)
     }
 
-    /// Fills the file where the next records will stand, unless it is filled there.
+    /// Zero-fills the file ahead of the next records, unless that range is already filled.
     fn fill_ahead(&mut self) {
         let end = self.end + self.encoder.buffer.len() as u64;
         let filled = (end + FILLED_AHEAD_BYTES).min(self.options.segment_bytes);
         if self.encoder.buffer.len() > FILLED_FOR_BYTES_MAX || end <= self.filled || filled <= end {
             return;
         }
-        // Where that fails, syncs take as long as they did before.
+        // A failure only makes syncs slower.
         self.file.fill(end..filled).ok();
         self.filled = filled;
     }
 
-    /// Cuts off the bytes that a failed write may have left. The reserved space behind them goes too, so later writes
-    /// extend the file.
+    /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend the file.
     fn take_back(&mut self) -> Result<(), LogError> {
         self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &self.name(), self.end, source))?;
-        // The disk may be full. What room it has is for records.
+        // The disk may be full. The remaining space is for records and not for zero-filling.
         self.filled = u64::MAX;
-        // Nobody knows here whether the bytes before were synced, so the next append sets no marker. Recovery is more
+        // It is not known here whether the earlier bytes were synced, so the next append writes no sync marker. Recovery is more
         // lenient without one, except that it refuses a hole in the first append of a segment.
         self.tail = TailState::Unsynced;
         Ok(())
     }
 
-    /// Ends the segment and starts the next one in etcd's order. First the old segment loses its spare space and is
-    /// synced, then the new one gets its head, then its name.
+    /// Rotates to the next segment, in etcd's order: truncates and syncs the old segment, writes the new one's header, and then
+    /// renames it.
     fn cut(&mut self) -> Result<(), LogError> {
         let name = self.name();
         self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &name, self.end, source))?;
@@ -515,11 +509,11 @@ impl Log {
     }
 
     fn sequence(&self) -> u64 {
-        *self.names.last_key_value().expect("a log has a segment").0
+        *self.names.last_key_value().expect("a WAL has a segment").0
     }
 
     fn name(&self) -> String {
-        self.names.last_key_value().expect("a log has a segment").1.to_string()
+        self.names.last_key_value().expect("a WAL has a segment").1.to_string()
     }
 
     fn sync_directory(&self, name: &str) -> Result<(), LogError> {
@@ -530,7 +524,7 @@ impl Log {
     }
 }
 
-/// Writes the head of a segment under a temporary name. Renames the file once the head is durable.
+/// Writes the header of a segment under a temporary name. Renames the file once the header is durable.
 fn make_segment(
     disk: &dyn Disk,
     options: &LogOptions,
@@ -557,7 +551,7 @@ fn make_segment(
     Ok(file)
 }
 
-/// Reserves the rest of a segment that recovery has cut. Returns false if the disk is full: the next append will report it.
+/// Preallocates the rest of a segment that recovery has truncated. Returns false on a full disk, which the next append reports.
 fn reserve(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Result<bool, LogError> {
     if end >= options.segment_bytes {
         return Ok(true);

@@ -1,4 +1,4 @@
-//! A [`Disk`] in memory whose power can fail, for tests and for the simulator.
+//! A [`Disk`] in memory with simulated power cuts, for tests and the simulation.
 //!
 //! The journal holds every change until a sync makes it durable. [`MemDisk::crash`] keeps a prefix of the journal,
 //! counted in bytes, so it can tear a write at any byte. All later writes are then lost. [`MemDisk::hang`] makes
@@ -16,8 +16,7 @@ use super::disk::{Disk, DiskFile};
 /// A directory in memory. Clones are cheap and see the same files.
 #[derive(Clone, Default)]
 pub struct MemDisk {
-    // A lock and not an owner, because the log, its readers and the test that injects faults hold the disk at the
-    // same time.
+    // A lock, because the WAL, its readers and the test that injects faults all hold the disk.
     state: Arc<Mutex<State>>,
     /// Locked while the disk hangs.
     hanging: Arc<Mutex<()>>,
@@ -44,7 +43,7 @@ struct State {
 struct Inode {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// Where the last write that was synced began.
+    /// The offset of the last synced write.
     settled: usize,
 }
 
@@ -60,8 +59,8 @@ impl MemDisk {
         Self::default()
     }
 
-    /// Loses power. Keeps all synced changes and the first `unsynced_bytes_kept` bytes of the others. A change that
-    /// is no write counts as one byte.
+    /// Simulates a power cut. Keeps all synced changes and the first `unsynced_bytes_kept` bytes of the others. A change that
+    /// is not a write counts as one byte.
     pub fn crash(&self, unsynced_bytes_kept: usize) {
         let mut state = self.state.lock();
         let mut budget = unsynced_bytes_kept;
@@ -93,7 +92,7 @@ impl MemDisk {
         state.live.get(name).map(|inode| state.inodes[*inode].live.clone())
     }
 
-    /// Replaces a file durably. Tests use it to damage a log.
+    /// Replaces a file durably. Tests use it to corrupt a WAL.
     pub fn replace(&self, name: &str, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         state.inodes.push(Inode { live: bytes.clone(), durable: bytes, settled: 0 });
@@ -112,7 +111,7 @@ impl MemDisk {
         self.state.lock().used() as u64
     }
 
-    /// Each file, and how many of its first bytes were written before the last write that was synced.
+    /// Each file's name, and the offset of its last synced write.
     pub fn settled(&self) -> Vec<(String, usize)> {
         let state = self.state.lock();
         let settled = |(name, inode): (&String, &usize)| (name.clone(), state.inodes[*inode].settled);

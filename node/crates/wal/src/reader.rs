@@ -1,4 +1,4 @@
-//! Reads entries back while the log goes on. A slow follower or a backup may need entries that are no longer in memory.
+//! Reads entries from a WAL that is being written. A slow follower or a backup may need entries that are no longer in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use super::{Index, LogEntry};
 /// Bytes that [`Reader::read_from`] reads at a time, or one larger entry.
 const CHUNK_BYTES: usize = 8 << 20;
 
-/// The segments by their sequence: the first entry that each may hold, and its file.
+/// The segments by sequence number: the first entry that each may hold, and its file.
 pub(super) type Segments = BTreeMap<u64, (Index, Arc<dyn DiskFile>)>;
 
-/// The place of an entry's record, and the crc that it continues.
+/// The position of an entry's WAL record, and the crc that it continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub segment: u64,
@@ -37,11 +37,11 @@ impl Position {
 /// Reads entries on any thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
-    // A lock and not an owner, because readers live on other threads than the log. They hold it for one lookup only.
+    // A lock, because readers and the writer run on different threads. They hold it for one lookup only.
     pub(super) segments: Arc<RwLock<Segments>>,
-    /// The last entry that [`Reader::read_from`] found, and its place.
+    /// The last entry that [`Reader::read_from`] found, and its position.
     last: Option<(Index, Position)>,
-    /// The entry behind which the log is asked to release nothing.
+    /// The WAL is asked to retain all entries after this one.
     kept: Arc<Mutex<Option<Index>>>,
 }
 
@@ -50,7 +50,7 @@ impl Reader {
         Self { segments: Arc::new(RwLock::new(segments)), last: None, kept: Arc::default() }
     }
 
-    /// Asks the log to keep the entries behind this one, in place of those asked for before. `None` asks for none.
+    /// Asks the WAL to retain the entries after this index. Replaces any earlier request. `None` retains nothing.
     pub fn keep_behind(&self, index: Option<Index>) {
         *self.kept.lock() = index;
     }
@@ -60,19 +60,19 @@ impl Reader {
     }
 
     /// Finds the committed entries from `first` to `last`. Of several with one index the last counts, as in recovery. The
-    /// list ends early where the log lacks an entry.
+    /// list ends early where the WAL lacks an entry.
     ///
     /// # Errors
-    /// `Released` when the log no longer has the first entry.
+    /// `Released` when the WAL no longer has the first entry.
     pub fn locate(&self, first: Index, last: Index) -> Result<Vec<Position>, LogError> {
         let mut segment = self.segment_of(first)?;
         let (mut scanner, mut found) = (self.scan(segment, None)?, Vec::new());
         loop {
-            // Asked first: a segment that has a successor is written no more.
+            // Checked before the read: a segment that has a successor is complete.
             let has_next = self.segments.read().contains_key(&(segment + 1));
             let shape = match scanner.look()? {
                 Found::Record(shape) => shape,
-                // A record may be on its way there.
+                // The writer may be appending a record there.
                 Found::End | Found::Damage(_) if !has_next => return Ok(found),
                 Found::End | Found::Damage(_) => {
                     // The scanner may have seen the segment before it was complete.
@@ -120,11 +120,11 @@ impl Reader {
         entry.ok_or_else(|| corrupt(name, offset, "checksum mismatch"))
     }
 
-    /// Reads the entries from `first` to `last` in their order, up to [`CHUNK_BYTES`]. The log may also hold entries that a
-    /// later leader replaced, and `is_valid` refuses those.
+    /// Reads the entries from `first` to `last` in order, up to [`CHUNK_BYTES`]. The WAL may also hold entries that a later
+    /// leader replaced, and `is_valid` must refuse those.
     ///
     /// # Errors
-    /// `Released` when the log no longer has the first entry.
+    /// `Released` when the WAL no longer has the first entry.
     pub fn read_from(
         &mut self,
         first: Index,
@@ -156,7 +156,7 @@ impl Reader {
         Ok(found)
     }
 
-    /// Begins to read where the last entry was found, or at the newest segment that can begin before this entry.
+    /// Positions a scanner at the last entry found, or at the newest segment that starts at or before this index.
     fn start_before(&self, index: Index) -> Result<(u64, Scanner), LogError> {
         let segment = self.segment_of(index)?;
         let resumed = self.last.filter(|(last, place)| *last < index && place.segment >= segment);
@@ -166,7 +166,7 @@ impl Reader {
         Ok((place.segment, scanner))
     }
 
-    /// The newest segment that can begin before this entry.
+    /// The newest segment that starts at or before this index.
     fn segment_of(&self, index: Index) -> Result<u64, LogError> {
         let newest = self.segments.read().iter().rfind(|(_, (first, _))| *first <= index).map(|(segment, _)| *segment);
         newest.ok_or(LogError::Released { segment: 0 })
@@ -183,5 +183,5 @@ impl Reader {
 }
 
 fn corrupt(file: String, offset: u64, damage: &'static str) -> LogError {
-    LogError::Corrupt { file, offset, damage, evidence: "it was whole when it was written".into() }
+    LogError::Corrupt { file, offset, damage, evidence: "it was intact when it was written".into() }
 }

@@ -1,15 +1,14 @@
-//! The bytes of one record in etcd's WAL framing, written and read by hand.
+//! Encodes and decodes one WAL record in etcd's framing, without a protobuf library.
 //!
 //! ```text
 //! frame   length u64 LE (low 56 bits: record bytes; top byte 0x80 | padding when there is padding) | record | zero padding to 8 bytes
-//! record  protobuf { 1: type, 2: crc32c, 3: data }, the crc rolling over the data of every record since the log began
+//! record  protobuf { 1: type, 2: crc32c, 3: data }, the crc rolling over the data of every record since the WAL began
 //! data    by type: metadata, entry, hard state, (crc: none), snapshot mark; all small protobufs
 //! ```
 //!
-//! The crc covers the data only, so the reader is strict about all else. It wants fields in ascending order, the
-//! shortest varints, exact lengths and no unknown field, and etcd writes just that. A flipped bit outside the data
-//! then breaks the form and cannot give another meaning. Nothing here does I/O. The size of the input bounds every
-//! allocation.
+//! The crc covers only the data, so the decoder is strict about all else. It requires fields in ascending order, the shortest
+//! varints, exact lengths and no unknown field, which is what etcd writes. So a flipped bit outside the data makes the record
+//! malformed, and cannot give it another meaning. Nothing here does I/O. The size of the input bounds every allocation.
 
 use bytes::Bytes;
 use crc32c::crc32c_append;
@@ -173,7 +172,7 @@ impl Short {
     }
 }
 
-/// The places of a well-formed frame's parts, counted from its first byte.
+/// The layout of a well-formed frame. Offsets count from its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     pub(super) kind: RecordKind,
@@ -197,7 +196,7 @@ pub(super) fn frame_bytes(field: u64) -> Option<usize> {
     frame_length(field).map(|(length, padding)| LENGTH_BYTES + length + padding)
 }
 
-/// Checks the form of the frame at the start of `bytes`, but not its crc. `bytes` may end within an entry's payload.
+/// Checks the structure of the frame at the start of `bytes`, but not its crc. `bytes` may end within an entry's payload.
 pub(super) fn shape(bytes: &[u8]) -> Option<Shape> {
     let shape = outline(bytes)?;
     let held = &bytes[shape.data_start.min(bytes.len())..shape.data_end.min(bytes.len())];
@@ -211,7 +210,7 @@ pub(super) fn shape(bytes: &[u8]) -> Option<Shape> {
     is_formed.then_some(shape)
 }
 
-/// Checks the form of a frame without its data. The length of the frame and the lengths in the record must agree.
+/// Checks the structure of a frame without its data. The length of the frame and the lengths in the record must agree.
 pub(super) fn outline(bytes: &[u8]) -> Option<Shape> {
     let (length, padding) = frame_length(length_field(bytes)?)?;
     let record_end = LENGTH_BYTES.checked_add(length)?;
@@ -251,7 +250,7 @@ pub(super) struct EntryHead {
     payload_start: usize,
 }
 
-/// Reads the head of an entry of `length` bytes. `data` may end within the payload.
+/// Reads the header of an entry of `length` bytes. `data` may end within the payload.
 pub(super) fn entry_head(data: &[u8], length: usize) -> Option<EntryHead> {
     let mut fields = Cursor { bytes: data, at: 0 };
     let mut head =

@@ -1,7 +1,7 @@
-//! Reads a log back. It reads every segment once, in order, through a window.
+//! WAL recovery. Reads every segment once, in order, through a bounded buffer.
 //!
-//! Keeps the newest valid mark and the entries behind it. Cuts off a torn tail (see `tail`). Refuses all other
-//! damage. It changes the disk only at the end, to clean the tail, so a refused log stays as it was.
+//! Keeps the newest valid snapshot mark and the entries after it. Truncates a torn tail (see `tail`), and refuses all other
+//! corruption. It changes the disk only at the end, to clean the tail, so a refused WAL stays unchanged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,33 +14,33 @@ use super::segment::{Found, Scanner, SegmentName, read};
 use super::tail::{self, Newest, TailDamage};
 use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
 
-/// Zeros read behind the last byte in use. A small record that ends in zeros is then judged as a whole.
+/// Zeros read after the last byte in use. A small record that ends in zeros is then classified as a whole.
 const ZEROS_READ_BYTES: u64 = 4096;
 /// How many marks may lie above the commit index. A snapshot's mark comes before the hard state that confirms it, so
 /// there is usually one, and a few after crashes.
 const PENDING_MARKS_MAX: usize = 64;
-/// Bytes that are written once more at a time.
+/// The chunk size for rewriting the unsynced tail.
 const REWRITTEN_BYTES: usize = 1 << 20;
-/// Memory for an entry beside its payload.
+/// The memory overhead of an entry.
 const ENTRY_BYTES: u64 = 128;
 
-/// The content of a log when it was opened.
+/// The content of a WAL when it was opened.
 #[derive(Debug)]
 pub struct Recovered {
     pub metadata: Metadata,
     pub hard_state: HardState,
     /// The newest mark that the hard state's commit index confirms.
     pub snapshot: SnapshotMark,
-    /// The entries after `snapshot`, without a hole.
+    /// The entries after `snapshot`, without a gap.
     pub entries: Vec<LogEntry>,
-    /// The places of `entries`, in the same order.
+    /// The positions of `entries`, in the same order.
     pub positions: Vec<Position>,
     pub torn_tail: Option<TornTail>,
-    /// Files in the directory that are no part of the log, by name.
+    /// The names of files in the directory that are not part of the WAL.
     pub foreign: Vec<String>,
 }
 
-/// The part cut off the end of the log. No sync covered it, so nobody got an acknowledgement for it.
+/// The bytes truncated from the end of the WAL. No sync covered them, so they were never acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: String,
@@ -49,29 +49,29 @@ pub struct TornTail {
     pub damage: &'static str,
 }
 
-/// The state that the log needs to go on writing.
+/// The state that the WAL needs to resume writing.
 pub(super) struct Resume {
     pub(super) recovered: Recovered,
     pub(super) segments: BTreeMap<u64, (SegmentName, Arc<dyn DiskFile>)>,
     pub(super) end: u64,
-    /// Where the last crc record begins. All before it was synced.
+    /// The offset of the last crc record. Everything before it was synced.
     pub(super) synced: u64,
     pub(super) chain: u32,
     pub(super) last_index: Index,
     pub(super) mark_sequence: u64,
 }
 
-/// How many applied entries are held, for a reader that needs the others.
+/// Limits how many applied entries recovery holds in memory.
 pub(super) struct Recent<'a> {
-    /// Entries up to here are applied.
+    /// Entries up to this index are applied.
     pub(super) applied: Index,
-    /// Memory for the newest of them.
+    /// The memory for the newest applied entries.
     pub(super) bytes_max: u64,
-    /// Sees what is not held.
+    /// Receives everything that is not held.
     pub(super) visit: &'a mut dyn FnMut(Passed<'_>),
 }
 
-/// A part of the log that the reader has passed.
+/// An item that recovery has read and left out of its result.
 #[derive(Clone, Copy)]
 pub enum Passed<'a> {
     /// An entry that [`Recovered`] does not hold. Entries come in their order.
@@ -80,7 +80,7 @@ pub enum Passed<'a> {
     Mark(&'a SnapshotMark),
 }
 
-/// Reads the whole log and changes nothing.
+/// Reads the whole WAL and changes nothing.
 pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent<'_>>) -> Result<Resume, LogError> {
     let (names, foreign) = list(disk)?;
     let mut replay = Replay { recent, ..Replay::default() };
@@ -108,7 +108,7 @@ pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent<'_>>) -> Result<Res
     Ok(Resume { recovered, segments, end, synced, chain, last_index, mark_sequence })
 }
 
-/// Sorts the directory into segments and foreign files. Refuses a hole in the sequence of segments.
+/// Sorts the directory into segments and foreign files. Refuses a gap in the sequence of segments.
 fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
     let (mut segments, mut foreign) = (Vec::new(), Vec::new());
     for name in disk.list().map_err(|source| LogError::io("list", ".", 0, source))? {
@@ -131,8 +131,7 @@ fn corrupt(scanner: &Scanner, damage: &'static str, evidence: String) -> LogErro
     LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage, evidence }
 }
 
-/// Decides whether the bytes behind the last good record of the last segment may be cut. Returns the torn tail, or an
-/// error for corruption.
+/// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for corruption.
 fn judge_tail(
     scanner: &mut Scanner,
     damage: Option<&'static str>,
@@ -143,7 +142,7 @@ fn judge_tail(
         return Err(corrupt(
             scanner,
             damage.unwrap_or("no records"),
-            "its first records were synced before it got its name".to_owned(),
+            "its header was synced before it got its name".to_owned(),
         ));
     }
     if used == scanner.offset {
@@ -168,9 +167,9 @@ fn judge_tail(
     }
 }
 
-/// Leaves only zeros behind the end, and syncs the file. A process that died before its sync may have left records in
-/// the page cache only, and from here on they count as durable. They are written once more: after a sync that failed, the
-/// system may take them for written.
+/// Leaves only zeros after the end, and syncs the file. A process that died before its sync may have left records in the page
+/// cache only, and from here on they count as durable. They are rewritten first, because after a failed sync the OS may treat
+/// their pages as clean.
 pub(super) fn clean_tail(
     file: &dyn DiskFile,
     name: &str,
@@ -196,8 +195,8 @@ pub(super) fn clean_tail(
     Ok(())
 }
 
-/// Whether `entry` may come to stand where a committed one is. A member that goes on alone writes once more what it has not
-/// applied, and empties the changes of the members. The crc covers no record's kind, so a damaged hard state may look like an entry.
+/// Whether `entry` may replace a committed one. With --force-new-cluster, a member rewrites its unapplied entries and empties the
+/// conf changes. Nothing else may: the crc does not cover a record's kind, so a corrupt hard state may look like an entry.
 fn may_replace(entry: &LogEntry, held: &LogEntry) -> bool {
     let is_emptied = entry.kind == EntryKind::Normal && entry.data.is_empty() && held.kind != EntryKind::Normal;
     entry == held || (is_emptied && entry.term == held.term)
@@ -209,9 +208,9 @@ fn bytes_of(entry: &LogEntry) -> u64 {
 
 /// The reason why a record cannot follow the ones before it.
 enum Misfit {
-    /// Its bytes cannot be what was written. The tail rule decides what that means.
+    /// The bytes cannot be what was written. `tail` decides between a torn write and corruption.
     Damage(&'static str),
-    /// The bytes are what was written, but the record does not fit.
+    /// The bytes are intact, but the record contradicts the ones before it.
     Inconsistent(String),
 }
 
@@ -228,18 +227,18 @@ struct Replay<'a> {
     head_is_read: bool,
     /// True after a sync marker in the current segment.
     marker_is_read: bool,
-    /// Where the last crc record of the current segment begins.
+    /// The offset of the last crc record in the current segment.
     synced: u64,
-    /// Which applied entries are held. All of them without it.
+    /// The limit on applied entries in memory. `None` holds all of them.
     recent: Option<Recent<'a>>,
-    /// Index and term of the last entry that was let go of because of that.
+    /// Index and term of the last entry that was evicted by that limit.
     before: (Index, Term),
-    /// Memory for the entries read since entries were let go of.
+    /// The memory of the entries read since the last eviction.
     read_bytes: u64,
 }
 
 impl Replay<'_> {
-    /// Reads a segment to its end or to the first damage. Returns a description of that damage.
+    /// Reads a segment to its end or to the first invalid record. Returns what is wrong with that record.
     fn segment(&mut self, scanner: &mut Scanner, sequence: u64) -> Result<Option<&'static str>, LogError> {
         self.head_is_read = false;
         self.marker_is_read = false;
@@ -272,8 +271,7 @@ impl Replay<'_> {
         let data = scanner.data(shape);
         match shape.kind {
             RecordKind::Crc => {
-                // The scanner has compared this crc with the chain. The crc at the start of a segment is no sync
-                // marker.
+                // The scanner has compared this crc with the chain. The crc at the start of a segment is not a sync marker.
                 self.marker_is_read = self.head_is_read;
                 self.synced = scanner.offset;
                 self.newest.marks_syncs |= self.head_is_read;
@@ -369,16 +367,15 @@ impl Replay<'_> {
             return Ok(());
         }
         let last = self.last_index();
-        // The oldest segment may hold marks whose entries were released. `finish` checks that the newest mark joins.
+        // The oldest segment may hold marks whose entries were released. `finish` checks that entries follow the newest mark.
         let is_start = self.newest.index == Index::new(0);
         let follows_mark = self.pending.iter().any(|(mark, _)| mark.index.next() == entry.index);
         if entry.index > last.next() && !is_start && !follows_mark {
             return Err(Misfit::Inconsistent(format!("entry {} follows {last}", entry.index)));
         }
-        // An entry at or below a pending mark shows that the log went on without that snapshot, so nothing ever
-        // confirms the mark.
+        // An entry at or below a pending mark shows that the Raft log went on without that snapshot. The mark is never confirmed.
         self.pending.retain(|(mark, _)| mark.index < entry.index);
-        // The entry of a new leader replaces the one at its index and all behind it.
+        // The entry of a new leader replaces the one at its index and all later ones.
         let kept = self.entries.partition_point(|held| held.index < entry.index);
         self.entries.truncate(kept);
         self.positions.truncate(kept);
@@ -394,8 +391,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Drops applied entries that are too many to hold. Only those that the log calls committed, since others may still be
-    /// replaced by later records.
+    /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the others.
     fn let_go(&mut self) {
         let Some(Recent { applied, bytes_max, ref mut visit }) = self.recent else { return };
         if self.read_bytes <= bytes_max / 2 {
@@ -421,7 +417,7 @@ impl Replay<'_> {
         }
     }
 
-    /// Checks that the entries follow the mark without a hole.
+    /// Checks that the entries follow the mark without a gap.
     fn finish(
         mut self,
         name: &SegmentName,
@@ -447,8 +443,7 @@ impl Replay<'_> {
                     ),
                 });
             }
-            // The hard state that would confirm the newest mark never reached the disk. So nothing behind that mark
-            // was acknowledged.
+            // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was acknowledged.
             self.entries.truncate(hole);
             self.positions.truncate(hole);
         }

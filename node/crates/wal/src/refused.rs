@@ -1,15 +1,15 @@
-//! The entries of the log that apply refused.
+//! The list of Raft log entries that apply refused.
 //!
-//! The WAL does not say what became of an entry, and a restore can't find out: policies and limits are not in a backup. So
-//! backups can take entries from the WAL only with this list.
+//! The WAL does not record the outcome of an entry, and a restore can't recompute it: policies and limits are not in a backup.
+//! So backups can take entries from the WAL only with this list.
 //!
 //! ```text
 //! 0 u32 | record ...      record: index u64 | crc u32      all little-endian
 //! ```
 //!
-//! The first record names the entry behind which the list is complete. Each further one names a refused entry. Apply syncs
-//! the file before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
-//! A file that can't be written is removed, and is made anew by [`Refused::forget_through`].
+//! The first record is the index after which the list is complete. Each further one is a refused entry. Apply syncs the file
+//! before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
+//! A file that can't be written is removed, and [`Refused::forget_through`] creates it again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -24,13 +24,13 @@ use super::Index;
 
 const HEAD: [u8; 4] = [0; 4];
 const RECORD_BYTES: usize = 12;
-/// Entries in the list. Past that the oldest is forgotten.
+/// The most entries in the list. Past that, the oldest is dropped.
 const ENTRIES_MAX: usize = 1 << 20;
-/// Records of forgotten entries that the file may have before it is written anew.
+/// The most records of dropped entries in the file before it is rewritten.
 const STALE_RECORDS_MAX: usize = 4_096;
 
-/// The list. Cheap to clone. The default one is in memory alone.
-// A lock, since apply adds and the collect thread reads. Apply takes it only for an entry that it refused.
+/// The list. Cheap to clone. The default one has no file.
+// A lock, since the apply thread adds and the backup collector reads. Apply takes it only for an entry that it refused.
 #[derive(Clone, Default)]
 pub struct Refused(Arc<Mutex<List>>);
 
@@ -43,22 +43,22 @@ struct List {
     records: usize,
     /// False under `--unsafe-no-fsync`.
     syncs: bool,
-    /// The list is complete behind this entry.
+    /// The list is complete after this index.
     after: Index,
     indexes: BTreeSet<Index>,
 }
 
-/// The state of a member when it opens the list.
+/// The options for [`Refused::open`].
 #[derive(Clone, Copy)]
 pub struct Opening {
-    /// The last entry in the store.
+    /// The store's applied index.
     pub applied: Index,
     /// False under `--unsafe-no-fsync`.
     pub syncs: bool,
 }
 
 impl Refused {
-    /// Reads the list of the process before. Without one, or with a damaged one, the list begins behind the applied entry.
+    /// Reads the list of the previous process. If it is missing or corrupt, the list starts after the applied index.
     pub fn open(path: PathBuf, Opening { applied, syncs }: Opening) -> Refused {
         let read = fs::read(&path).ok().and_then(|bytes| decode(&bytes));
         let mut list = List { path: Some(path), syncs, after: applied, ..List::default() };
@@ -76,12 +76,12 @@ impl Refused {
         Refused(Arc::new(Mutex::new(list)))
     }
 
-    /// The entry behind which the list is complete.
+    /// The index after which the list is complete.
     pub fn after(&self) -> Index {
         self.0.lock().after
     }
 
-    /// Adds an entry. It outlives the process at once, and a power cut after [`Refused::sync`].
+    /// Adds an entry. It survives a process crash at once, and a power cut after [`Refused::sync`].
     pub fn add(&self, index: Index) {
         let mut list = self.0.lock();
         list.indexes.insert(index);
@@ -102,14 +102,14 @@ impl Refused {
         }
     }
 
-    /// The refused entries behind `after`, up to `through`. `None` if the list does not reach back so far.
+    /// The refused entries in `(after, through]`. `None` if the list does not reach back so far.
     pub fn between(&self, after: Index, through: Index) -> Option<BTreeSet<Index>> {
         let list = self.0.lock();
         let behind = list.indexes.range(after.next()..).take_while(|index| **index <= through);
         (list.after <= after).then(|| behind.copied().collect())
     }
 
-    /// Forgets the entries up to this one. Makes the file if there is none.
+    /// Drops the entries up to this index. Creates the file if there is none.
     pub fn forget_through(&self, index: Index) -> io::Result<()> {
         let mut list = self.0.lock();
         list.indexes = list.indexes.split_off(&index.next());
@@ -120,7 +120,7 @@ impl Refused {
         list.write_anew().inspect_err(|_| list.remove_file())
     }
 
-    /// Forgets everything. To be called when apply adds no more.
+    /// Drops all entries and removes the file. Apply must add no more afterwards.
     pub fn close(&self) {
         let mut list = self.0.lock();
         list.indexes.clear();
@@ -162,7 +162,7 @@ fn record(index: Index) -> Vec<u8> {
     [&number[..], &crc32c::crc32c(&number).to_le_bytes()].concat()
 }
 
-/// Reads a file. `None` if it is damaged. A record that was cut short is of a batch that was never committed.
+/// Decodes the file. `None` if it is corrupt. A truncated last record belongs to a batch that was never committed.
 fn decode(bytes: &[u8]) -> Option<(Index, Vec<Index>)> {
     let mut indexes = bytes.strip_prefix(&HEAD)?.chunks_exact(RECORD_BYTES).map(|found| {
         let index = Index::new(u64::from_le_bytes(*found.first_chunk()?));

@@ -40,7 +40,7 @@ impl std::fmt::Display for SegmentName {
     }
 }
 
-/// The scanner's finding at its offset.
+/// The result of a scan at one offset.
 pub(super) enum Found {
     /// A well-formed record whose crc continues the chain.
     Record(Shape),
@@ -67,7 +67,7 @@ impl Scanner {
         Ok(Self { file, name, size, offset: 0, chain, window: Vec::new(), window_offset: 0 })
     }
 
-    /// Checks the next record without moving past it.
+    /// Checks the next record without advancing.
     pub(super) fn look(&mut self) -> Result<Found, LogError> {
         let left = self.size - self.offset;
         let Some(field) = record::length_field(self.fill(8)?) else {
@@ -115,8 +115,7 @@ impl Scanner {
         self.chain = Some(shape.crc);
     }
 
-    /// Returns the offset behind the last byte that is not zero. Returns the scanner's own offset if only zeros
-    /// follow.
+    /// Returns the offset after the last nonzero byte, or the scanner's own offset if only zeros follow.
     pub(super) fn last_used(&mut self) -> Result<u64, LogError> {
         let (mut at, mut used) = (self.offset, self.offset);
         let mut chunk = vec![0; WINDOW_BYTES];

@@ -1,28 +1,28 @@
-//! Is damage in the last segment a torn write or corruption?
+//! Decides whether an invalid record in the last segment is a torn write or corruption.
 //!
-//! A power cut tears only records that no sync covered, and these are the end of the log. So damage with a later record
-//! behind it is corruption, and damage without one is a torn tail.
+//! A power cut tears only records that no sync covered, and these are the end of the WAL. So an invalid record that is followed
+//! by a later record is corruption. Without one, it is a torn tail.
 //!
-//! A **later record** is a frame with three traits:
-//! - Its form is perfect (length, padding, every inner length, see `record`).
-//! - It starts behind the damaged record, if that record's form still shows its end. The value of a torn put may hold the
-//!   image of a log, and frames inside that value never count. If the form is gone, every aligned offset is tried.
-//! - It is newer than all records before the damage, or it continues the damaged record. Entries compare by (term,
-//!   index), hard states by (term, commit, vote) and marks by index. A stale frame is not newer.
+//! A **later record** is a frame that meets three conditions:
+//! - It is well-formed (length, padding, every inner length, see `record`).
+//! - It starts after the invalid record, if that record's header still shows its end. The value of a torn put may hold the
+//!   image of a WAL, and frames inside that value never count. If the header is malformed, every aligned offset is tried.
+//! - It is newer than all records before the invalid one, or it continues the invalid one. Entries compare by (term, index),
+//!   hard states by (term, commit, vote) and marks by index. A stale frame is not newer.
 //!
-//! A frame continues the damaged record if its crc follows from the crc that the damaged record claims. It also does if
-//! its crc follows from the data itself, because then only the bytes around the data are damaged. So an unchanged hard
-//! state and a bare crc record count too. The chained crc cannot decide alone. If the data and the claimed crc are both
-//! damaged, nobody knows the seed of the next crc.
+//! A frame continues the invalid record if its crc follows from the crc that this record claims. It also does if its crc follows
+//! from the data itself, because then only the bytes around the data are corrupt. So an unchanged hard state and a bare crc
+//! record count too. The chained crc cannot decide alone: if both the data and the claimed crc are corrupt, the seed of the next
+//! crc is unknown.
 //!
-//! One thing looks like corruption and is none. The pages of one unsynced write may reach the disk in any order, and then
-//! a hole of zeros stands before intact records. Every append that follows a sync starts with a crc record, the **sync
-//! marker**, which says that all records before it were durable. So a hole of zeroed sectors is torn if no marker stands
-//! behind it, and corruption if one does. A marker counts when the record behind it continues its crc. This has a price.
-//! If a bit rots in the last append, in a value that itself holds a sector of zeros, it is taken for a torn write.
+//! One case looks like corruption and is not. The pages of one unsynced write may reach the disk in any order, leaving a hole
+//! of zeros before intact records. Every append that follows a sync starts with a crc record, the **sync marker**. It says that
+//! all records before it were durable. So a hole of zeroed sectors is a torn write if no marker follows it, and corruption if one
+//! does. A marker counts when the next record continues its crc. The price: bit rot in the last append, in a value that itself
+//! holds a sector of zeros, is taken for a torn write.
 //!
-//! A missing marker says something only about a writer that sets them. Some segments have entries without markers, such
-//! as etcd's and those written without syncs. There a hole with records behind it is corruption like any other damage.
+//! A missing marker is evidence only if the writer sets markers. etcd's segments and those written without syncs have none. In
+//! them, a hole that is followed by records is corruption.
 
 use crc32c::crc32c_append;
 
@@ -35,31 +35,31 @@ const SECTOR_BYTES: u64 = 512;
 /// The most bytes before a record's data. They are the length field, the type, the crc and the length of the data,
 /// with the longest varints in use.
 const HEAD_BYTES_MAX: usize = 32;
-/// The longest record whose damaged head is searched. etcd's largest request is 1.5 MiB by default.
+/// The longest record whose data is searched for when its header is corrupt. etcd's largest request is 1.5 MiB by default.
 const SEARCHED_BYTES_MAX: usize = 2 << 20;
 
-/// The newest values in the records before the damage.
+/// The newest values in the records before the invalid one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Newest {
     pub(super) term: Term,
     pub(super) index: Index,
     pub(super) state: HardState,
     pub(super) mark_index: Index,
-    /// True when the newest entries stand behind a sync marker of their own segment, so their writer sets markers.
+    /// True when the newest entries follow a sync marker in their own segment, so their writer sets markers.
     pub(super) marks_syncs: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TailDamage {
     Torn,
-    /// The record at this offset, counted from the damage, was written later.
+    /// The record at this offset, counted from the invalid one, was written later.
     Corrupt {
         later: usize,
     },
 }
 
-/// Judges the damage at the start of `rest`. `offset` is its place in the segment, and `chain` is the crc before it.
-/// `rest` reaches behind the last byte in use.
+/// Classifies the invalid record at the start of `rest`. `offset` is its position in the segment, and `chain` is the crc before
+/// it. `rest` extends past the last byte in use.
 pub(super) fn judge(rest: &[u8], offset: u64, chain: u32, newest: &Newest) -> TailDamage {
     let damaged = record::outline(rest);
     let start = damaged.map_or(FRAME_ALIGN, |shape| align(shape.end));
@@ -68,7 +68,7 @@ pub(super) fn judge(rest: &[u8], offset: u64, chain: u32, newest: &Newest) -> Ta
     for at in (start..rest.len()).step_by(FRAME_ALIGN) {
         let frame = &rest[at..];
         let Some(shape) = record::shape(frame) else { continue };
-        // Only the next record can continue the damaged one.
+        // Only the next record can continue the invalid one.
         let is_next = std::mem::replace(&mut is_first, false);
         if is_next && has_whole_data(&rest[..at], damaged.as_ref(), chain, frame, &shape) {
             return TailDamage::Corrupt { later: at };
@@ -91,8 +91,7 @@ fn continues(seed: u32, frame: &[u8], shape: &Shape) -> bool {
     frame.get(shape.data_start..shape.data_end).is_some_and(|data| crc32c_append(seed, data) == shape.crc)
 }
 
-/// Returns true when `frame` continues the data in `gap` as it stands. Then only the head before that data is
-/// damaged, and no sector was lost.
+/// Whether `frame` continues the data in `gap` as it is. Then only the header of that data is corrupt, and no sector is lost.
 fn has_whole_data(gap: &[u8], damaged: Option<&Shape>, chain: u32, frame: &[u8], shape: &Shape) -> bool {
     if let Some(damaged) = damaged {
         let held = gap.get(damaged.data_start..damaged.data_end);

@@ -1,4 +1,4 @@
-//! Tests of the log. Scripts (`testscripts`) show behaviour, properties cover crash points and damage, and a
+//! Tests of the WAL. Golden scripts (`testscripts`) show behaviour, property tests cover crash points and corruption, and a
 //! seeded fuzzer mutates segments.
 
 use std::error::Error;
@@ -56,7 +56,7 @@ fn a_log_begun_anew_behind_a_mark_holds_nothing_from_before() {
             (1..=last).map(|index| entry(if index > 3 { 5 } else { 2 }, index, "old")).collect();
         log.append(&entries, Some(&state(5, 3)), true).unwrap();
         log.restart_at(&mark, Some(&state(6, 9))).unwrap();
-        // A second call follows a crash between the store's change and the log's.
+        // After a crash between replacing the store and restarting the WAL, the call is repeated.
         if last == 6 {
             log.restart_at(&mark, None).unwrap();
         }
@@ -80,7 +80,7 @@ fn frames(bytes: &[u8]) -> Vec<usize> {
     starts
 }
 
-/// Opens a copy of the log whose last segment has these bytes instead.
+/// Opens a copy of the WAL whose last segment has these bytes instead.
 fn open_with(disk: &MemDisk, bytes: Vec<u8>, options: LogOptions) -> (MemDisk, Result<(Log, Recovered), LogError>) {
     let copy = disk.copy();
     copy.replace(segments(&copy).last().unwrap(), bytes);
@@ -88,7 +88,7 @@ fn open_with(disk: &MemDisk, bytes: Vec<u8>, options: LogOptions) -> (MemDisk, R
     (copy, opened)
 }
 
-/// Makes a log whose last append is one record. Returns that record's start and end too.
+/// Makes a WAL whose last append is one record. Returns that record's start and end too.
 fn log_with_last_record(payload: &[u8]) -> (MemDisk, Vec<u8>, usize, usize) {
     let disk = MemDisk::new();
     let options = LogOptions { segment_bytes: 16384, ..SMALL };
@@ -108,7 +108,7 @@ fn check_torn(disk: &MemDisk, bytes: Vec<u8>, what: &str) {
     let (mut log, recovered) = opened.unwrap_or_else(|error| panic!("{what}: {error}"));
     assert!(recovered.entries.len() >= 5, "{what}: entries {:?}", recovered.entries.len());
     assert_eq!(recovered.hard_state, state(1, 4), "{what}");
-    // The log goes on, and no stale byte comes back.
+    // The WAL takes appends again, and no stale byte comes back.
     let next = log.last_index() + 1;
     log.append(&[entry(2, next.get(), "next")], None, true).unwrap();
     let (_, again) = open(&copy, options).unwrap_or_else(|error| panic!("{what}, reopened: {error}"));
@@ -170,7 +170,7 @@ fn any_bit_flipped_before_the_last_record_is_refused_or_harmless() {
     )
     .unwrap();
     log.append(&[entry(1, 5, Bytes::new()), entry(2, 6, "six")], Some(&state(2, 5)), false).unwrap();
-    // The hard state is repeated here, so the last record is newer than nothing.
+    // The hard state is repeated here, so the last record is not newer than the earlier ones.
     log.append(&[entry(2, 7, vec![8; 600])], Some(&state(2, 5)), true).unwrap();
     let expected = open(&disk, options).unwrap().1;
     let bytes = disk.contents(&segments(&disk)[0]).unwrap();
@@ -180,8 +180,7 @@ fn any_bit_flipped_before_the_last_record_is_refused_or_harmless() {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1 << bit;
             match open_with(&disk, flipped, options).1 {
-                // A flipped type may turn an entry into a valid hard state or back. The records behind it then do not
-                // fit.
+                // A flipped type may turn an entry into a valid hard state or back. Later records then contradict it.
                 Err(LogError::Corrupt { .. } | LogError::Inconsistent { .. }) => {}
                 Err(error) => panic!("byte {at} bit {bit}: {error}"),
                 Ok((_, recovered)) => {
@@ -300,7 +299,7 @@ fn a_hole_in_the_first_append_of_a_segment_is_torn() {
         let recovered = open_with(&disk, torn, options).1.unwrap_or_else(|error| panic!("hole at {hole}: {error}")).1;
         assert!(!recovered.entries.is_empty() && recovered.torn_tail.is_some(), "hole at {hole}");
     }
-    // The hole takes the marker itself and the head of the append.
+    // The hole covers the marker itself and the start of the append.
     let mut bytes = disk.contents(&segments(&disk)[1]).unwrap();
     let start = frames(&bytes)[3];
     assert!(start < 512);
@@ -327,7 +326,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..40)
 }
 
-/// The expected content of the log.
+/// The expected content of the WAL.
 #[derive(Clone, Default)]
 struct Model {
     entries: Vec<LogEntry>,
@@ -411,7 +410,7 @@ proptest! {
         for (entry, position) in recovered.entries.iter().zip(&recovered.positions) {
             prop_assert_eq!(&reader.read(*position).unwrap(), entry);
         }
-        // One after the other, the first once more, and all at once.
+        // Reads the entries one by one, then the first again, then all at once.
         let is_valid = |entry: &LogEntry| recovered.entries.contains(entry);
         for entry in recovered.entries.iter().chain(recovered.entries.first()) {
             let read = reader.read_from(entry.index, entry.index, is_valid).unwrap();
@@ -543,7 +542,7 @@ fn a_real_directory_is_held_by_one_process_and_survives_reopening() {
     assert_eq!((recovered.entries.len(), recovered.torn_tail, log.last_index().get()), (1, None, 1));
 }
 
-/// Runs the scripts on one disk. `log` is set while the log is open.
+/// Runs the scripts on one disk. `log` is set while the WAL is open.
 struct Script {
     disk: MemDisk,
     log: Option<Log>,
@@ -599,7 +598,7 @@ impl Script {
         Ok(out)
     }
 
-    /// Damages a segment at an offset from the start of a record. The last record has the number -1.
+    /// Corrupts a segment at an offset from the start of a record. The last record has the number -1.
     fn damage(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
         let segment: usize = number(&mut args, "segment")?.unwrap_or(segments(&self.disk).len() - 1);

@@ -6,13 +6,13 @@
 //!   key b                 put 1             (txn) put 2
 //!   key c                                   (txn) put 1
 //!
-//!   kv rows, in order:  a@6†  a@4  a@2   b@5.0  b@3   c@5.1      († tombstone)
+//!   kv records:         a@6†  a@4  a@2   b@5.0  b@3   c@5.1      († tombstone)
 //!   key index now:      b -> 5.0 created 3 version 2,   c -> 5.1 created 5 version 1
 //! ```
 //!
-//! One writer, the apply thread, owns [`Writer`]; any thread reads through [`Store`]. Readers see whole batches: the
-//! writer keeps what a batch changes beside the key index until the batch is in the engine, and then puts index and
-//! revision in place together. Nothing here awaits, reads a clock or draws a random number.
+//! The apply thread owns the only [`Writer`]. Any thread reads through [`Store`]. Readers see whole batches: the writer keeps
+//! a batch's changes in an overlay until the engine has them, and then publishes the key index and the revision together.
+//! Nothing here awaits, reads a clock or draws a random number.
 
 pub mod compaction;
 mod current;
@@ -73,16 +73,16 @@ use kuorum_base::position::{Index, Term};
 
 use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 
-/// How the store is run.
+/// The settings of the store.
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
-    /// Where the key index is dumped.
+    /// The file of the index checkpoint.
     pub index_dump: PathBuf,
-    /// Rows removed by a compaction between two pauses (etcd: --compaction-batch-limit).
+    /// Records that a compaction removes between two pauses (etcd: --compaction-batch-limit).
     pub compaction_rows_max: usize,
-    /// Memory for current values of hot keys.
+    /// The size of the cache for current values of hot keys.
     pub value_cache_bytes: u64,
-    /// Memory for blocks read from disk, in a store that is made of given rows.
+    /// The size of the engine's block cache, in a store made by [`import`].
     pub block_cache_bytes: u64,
 }
 
@@ -96,13 +96,13 @@ impl MvccOptions {
         }
     }
 
-    /// Where rows are sorted that do not fit into memory.
+    /// The directory for the external sort's temporary files.
     fn sorting_dir(&self) -> &Path {
         self.index_dump.parent().unwrap_or(Path::new("."))
     }
 }
 
-/// The last log entry whose effects the store holds.
+/// The last Raft log entry that is applied to the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppliedMark {
     pub index: Index,
@@ -112,11 +112,11 @@ pub struct AppliedMark {
 /// Why a read was not served.
 #[derive(Debug)]
 pub enum ReadError {
-    /// Any member would refuse alike.
+    /// The revision is compacted or in the future. Every member would refuse it alike.
     Refused(query::BadRevision),
-    /// It may look at more than the caller allowed.
+    /// The read may have to scan more than its [`Meter`] allows.
     Large,
-    /// The answer takes more memory than the caller allowed.
+    /// The result takes more memory than its [`Meter`] allows.
     TooLarge,
     Storage(StorageError),
 }
@@ -134,8 +134,8 @@ impl fmt::Display for ReadError {
             ReadError::Refused(query::BadRevision::Future { current }) => {
                 write!(f, "past the current revision {current}")
             }
-            ReadError::Large => write!(f, "the read is a large one"),
-            ReadError::TooLarge => write!(f, "what was read is too large for one answer"),
+            ReadError::Large => write!(f, "the read exceeds its scan budget"),
+            ReadError::TooLarge => write!(f, "the result is too large for one response"),
             ReadError::Storage(error) => error.fmt(f),
         }
     }

@@ -1,9 +1,8 @@
-//! Sorts rows on disk that do not fit into memory.
+//! An external merge sort, for records that do not fit into memory.
 //!
-//! etcd keeps the history in the order of revisions, and the store here keeps it in the order of keys. Snapshots and hashes
-//! need the other order. A [`Sorter`] takes the rows in one order. It sorts as many as fit into memory, writes them to a
-//! file as one run, and goes on. [`Sorted`] then merges the runs, as often as needed. The file has no name, so nothing is
-//! left behind after a crash.
+//! etcd keeps the history in revision order, and this store keeps it in key order. Snapshots and hashes need the other order.
+//! A [`Sorter`] sorts as many records as fit into memory, writes them to a file as one run, and continues. [`Sorted`] then merges
+//! the runs, as often as needed. The file is unlinked, so a crash leaves nothing behind.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -20,18 +19,18 @@ use kuorum_base::clock::rest;
 use kuorum_base::files::unsynced::Unsynced;
 use kuorum_base::files::{removal, room};
 
-/// Bytes of rows in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
+/// Bytes of records in memory before they become a run. A store of 8 GiB, the largest that etcd advises, makes 512 runs.
 pub const RUN_BYTES_MAX: usize = 16 << 20;
-/// Bytes read from a run at a time. Fewer, down to the second number, where that would make more than the third for all runs.
+/// The read buffer of a run. It shrinks, down to the minimum, so that all buffers together fit [`ALL_READ_BYTES`].
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 16 << 10;
 const ALL_READ_BYTES: usize = 16 << 20;
-/// The size of a row's head in a run. It has the lengths of key and value.
+/// The size of a record's header in a run. It has the lengths of key and value.
 const ROW_HEAD_BYTES: usize = 8;
-/// The start of the file's name, which the file has only for a moment.
+/// The prefix of the temporary file's name, which exists only for a moment.
 pub const FILE_PREFIX: &str = "sorting.";
 
-/// Takes rows in any order. No two rows may have the same key.
+/// Takes records in any order. No two records may have the same key.
 pub struct Sorter {
     dir: PathBuf,
     memory: Memory,
@@ -42,7 +41,7 @@ pub struct Sorter {
     unsynced: Unsynced,
 }
 
-/// Rows one after the other, with their places.
+/// Records in one buffer, with their positions.
 #[derive(Default)]
 struct Memory {
     bytes: Vec<u8>,
@@ -56,7 +55,7 @@ struct Place {
     value_bytes: u32,
 }
 
-/// All rows in the order of their keys.
+/// All records in key order.
 pub struct Sorted(Kept);
 
 enum Kept {
@@ -64,7 +63,7 @@ enum Kept {
     Disk { file: Nameless, runs: Vec<Range<u64>> },
 }
 
-/// A row's key and value.
+/// A record's key and value.
 pub type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl Sorter {
@@ -84,12 +83,12 @@ impl Sorter {
         }
     }
 
-    /// Adds a row. The parts of `value` together are one value.
+    /// Adds a record. Its value is the concatenation of the parts in `value`.
     pub fn push(&mut self, key: &[u8], value: &[&[u8]]) -> io::Result<()> {
         if self.memory.held_bytes() >= self.run_bytes_max {
             self.write_run()?;
         }
-        let length = |bytes: usize| u32::try_from(bytes).map_err(|_| io::Error::other("a row is larger than 4 GiB"));
+        let length = |bytes: usize| u32::try_from(bytes).map_err(|_| io::Error::other("a record exceeds 4 GiB"));
         let start = length(self.memory.bytes.len())?;
         self.memory.bytes.extend_from_slice(key);
         value.iter().for_each(|part| self.memory.bytes.extend_from_slice(part));
@@ -157,7 +156,7 @@ impl Memory {
     }
 }
 
-/// A file without a name. It disappears when nobody has it any more.
+/// An unlinked file. Its space is freed when the last handle is closed.
 struct Nameless(Arc<File>);
 
 impl Deref for Nameless {
@@ -184,7 +183,7 @@ fn nameless(dir: &Path) -> io::Result<Nameless> {
 }
 
 impl Sorted {
-    /// Starts a new walk at the first row.
+    /// Returns a new cursor at the first record.
     pub fn rows(&self) -> io::Result<Rows<'_>> {
         match &self.0 {
             Kept::Memory(memory) => Ok(Rows(Walk::Memory(memory, 0))),
@@ -203,17 +202,17 @@ impl Sorted {
     }
 }
 
-/// A walk through the rows.
+/// A cursor over the sorted records.
 pub struct Rows<'a>(Walk<'a>);
 
 enum Walk<'a> {
-    /// The rows in memory, and the index of the next one.
+    /// The records in memory, and the index of the next one.
     Memory(&'a Memory, usize),
     Disk(Merge<'a>),
 }
 
 impl Rows<'_> {
-    /// Returns the next row. It is valid until the next call.
+    /// Returns the next record. It is valid until the next call.
     pub fn next(&mut self) -> io::Result<Option<Pair<'_>>> {
         match &mut self.0 {
             Walk::Memory(memory, next) => {
@@ -230,7 +229,7 @@ impl Rows<'_> {
 struct Merge<'a> {
     runs: Vec<Run<'a>>,
     heads: BinaryHeap<Head>,
-    /// True when the caller has got the row of the first head.
+    /// True when the record at the top of the heap has been returned.
     shown: bool,
 }
 
@@ -270,15 +269,15 @@ impl Merge<'_> {
     }
 }
 
-/// A walk through one run. Reads ahead.
+/// A buffered reader of one run.
 struct Run<'a> {
     file: &'a File,
     /// The part of the file that is not read yet.
     rest: Range<u64>,
     buffer: Vec<u8>,
-    /// The length of the buffer, unless a row is longer.
+    /// The length of the buffer, unless a record is longer.
     read_bytes: usize,
-    /// The place in the buffer of the current row, behind its head.
+    /// The offset of the current record in the buffer, after its header.
     at: usize,
     key_bytes: usize,
     value_bytes: usize,
@@ -294,7 +293,7 @@ impl<'a> Run<'a> {
         (key, &rest[..self.value_bytes])
     }
 
-    /// Moves to the next row. Returns false at the end.
+    /// Moves to the next record. Returns false at the end.
     fn advance(&mut self) -> io::Result<bool> {
         self.at += self.key_bytes + self.value_bytes;
         (self.key_bytes, self.value_bytes) = (0, 0);
@@ -321,7 +320,7 @@ impl<'a> Run<'a> {
         }
         self.buffer.drain(..self.at);
         self.at = 0;
-        // There may be hundreds of runs, and each may have had one large row.
+        // Shrinks the buffer: there may be hundreds of runs, and each may have had one large record.
         let wanted = self.read_bytes.max(bytes);
         self.buffer.shrink_to(wanted);
         let left = usize::try_from(self.rest.end - self.rest.start).unwrap_or(usize::MAX);
@@ -331,7 +330,7 @@ impl<'a> Run<'a> {
         self.file.read_exact_at(&mut self.buffer[held..], self.rest.start)?;
         self.rest.start += more as u64;
         if held + more < bytes {
-            return Err(io::Error::other("the file in which rows are sorted was cut short"));
+            return Err(io::Error::other("the temporary sort file is truncated"));
         }
         Ok(())
     }

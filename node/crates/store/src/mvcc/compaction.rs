@@ -1,17 +1,17 @@
-//! Carrying a compaction out on disk.
+//! Physical compaction: removes compacted history from disk.
 //!
-//! [`Writer::compact`](crate::mvcc::Writer::compact) moves the compacted revision, and from then on nobody can read
-//! below it. This pass makes the rows go: the hash of what goes is taken first; then keys that were deleted are removed
-//! row by row, oldest row first, so that at no point an older version can show; then the engine is allowed to drop
-//! superseded versions whenever it rewrites tables; and the changes below the compacted revision are dropped by whole
-//! tables.
+//! [`Writer::compact`](crate::mvcc::Writer::compact) only moves the compacted revision, below which nobody can read. This pass:
+//! 1. hashes the history that it is about to remove;
+//! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
+//! 3. lets the engine drop superseded versions whenever it rewrites tables;
+//! 4. drops the changes below the compacted revision, by whole tables.
 //!
-//! A tombstone ends a generation of its key: it and the versions since the key was created go together, and every
-//! tombstone has its turn, so no row is looked for under a later one. That needs each tombstone in its place until it is
-//! removed, which is why the engine may drop nothing up to the revision before the pass is over and durable.
+//! A tombstone ends a generation of its key. It is removed together with the versions since the key was created. The pass visits
+//! every tombstone, so it never looks for a record below a later one. That needs each tombstone to stay until the pass removes
+//! it. So the engine may drop nothing up to the revision until the pass is finished and durable.
 //!
-//! A tombstone exactly at the compacted revision stays until the next compaction, since a watch may start there
-//! (etcd#19179). A pass that a crash cut short is done again from its beginning, which changes nothing it had done.
+//! A tombstone exactly at the compacted revision stays until the next compaction, since a watch may start there (etcd#19179).
+//! The pass is idempotent. After a crash it runs again from the start.
 
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
@@ -25,24 +25,24 @@ use crate::mvcc::store::{KvHash, Sizes, Store, WHOLE};
 use crate::mvcc::{hash, long_scan};
 use crate::storage::{Batch, Space, StorageError, View};
 
-/// Room on the disk to flush what is in memory, with the journal beside it.
+/// Free disk space needed to flush the memtables, including the journal.
 const FLUSH_ROOM_BYTES: u64 = 32 << 20;
-/// Name of the `sys` row that says what has been carried out: the revision, and the bytes ever freed.
+/// The `sys` record with the last physical compaction's revision, and the total bytes freed.
 pub(super) const DONE_ROW: &[u8] = b"compaction-done";
-/// Name of the `sys` row that says from which revision on all changes are kept in `rev`.
+/// The `sys` record with the first revision from which `rev` has all changes.
 pub(super) const KEPT_ROW: &[u8] = b"changes-kept";
 
-/// The work of one pass.
+/// Statistics of one pass.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CompactionDone {
-    /// Versions made superfluous, tombstones among them.
+    /// Versions that became obsolete, including tombstones.
     pub rows_removed: u64,
     pub bytes_freed: u64,
-    /// Rows of versions that were read on the way.
+    /// Version records that the pass read.
     pub rows_read: u64,
 }
 
-/// The `sys` row [`DONE_ROW`].
+/// The content of the record [`DONE_ROW`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Done {
     pub(super) revision: Revision,
@@ -64,8 +64,8 @@ impl Done {
 }
 
 impl Store {
-    /// Carries out the compaction to `to`, which must not be above the compacted revision. Blocks; for the disk thread.
-    /// `pause` is called between batches of rows.
+    /// Compacts up to `to`, which must not be above the compacted revision. Blocks, so only the disk thread calls it.
+    /// Calls `pause` between batches of records.
     pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionDone, StorageError> {
         assert!(
             to <= self.compacted(),
@@ -73,7 +73,7 @@ impl Store {
             self.compacted()
         );
         let before = match self.sys_get(DONE_ROW)? {
-            Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction's row" })?,
+            Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction record" })?,
             None => Done::NONE,
         };
         if to <= before.revision {
@@ -81,19 +81,19 @@ impl Store {
         }
         self.check_room(FLUSH_ROOM_BYTES)?;
         let hash = match hash::hash(&self.0, before.revision, to, hash::Purpose::Compaction) {
-            // The disk had no place to sort in. Compactions make room, so they go on without it.
+            // The disk has no space for sorting. Compaction frees space, so it goes on without a hash.
             Err(StorageError::Io { .. }) => None,
             hashed => Some(hashed?),
         };
         self.0.pins.remove(to);
-        // The compacted revision must outlive a crash that the rows below it do not.
+        // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
         self.0.is_compacting.store(true, Ordering::Release);
         let mut pass =
             Pass { store: self, batch: self.0.storage.batch(), rows: 0, done: CompactionDone::default(), pause };
         pass.run(before.revision, to)?;
         let done = pass.finish(before, to)?;
-        // A pass that goes on where a crash cut it short hashed rows that were partly gone; etcd keeps no hash then either.
+        // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
         if let Some(hash) = hash.filter(|_| before.revision >= self.0.compacted_at_start) {
             let compact_revision = before.revision.0;
             self.keep_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
@@ -102,8 +102,7 @@ impl Store {
         let mut kept = self.0.storage.batch();
         kept.put(Space::Sys, Bytes::from_static(KEPT_ROW), below.main.0.to_be_bytes().to_vec());
         kept.commit()?;
-        // What the filter drops is gone at once, and so are tables: a crash must take back neither this row nor what was
-        // carried out.
+        // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
         self.0.floor.raise(to.0);
         self.0.storage.drop_rev_tables(&row::rev_key(below))?;
@@ -111,21 +110,21 @@ impl Store {
         Ok(done)
     }
 
-    /// Rewrites the store without what is dead in it, while it serves.
+    /// Rewrites all tables without their obsolete records. Reads and writes go on meanwhile.
     pub fn defragment(&self) -> Result<(), StorageError> {
         self.0.storage.rewrite(self.in_use_bytes())?;
-        // Nothing superfluous is left, so the next look tells exactly.
+        // No obsolete record is left, so the next measurement gives the exact compression ratio.
         self.0.taken.store(WHOLE, Ordering::Release);
         let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
         self.0.lasting_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
         Ok(())
     }
 
-    /// About how many bytes [`Store::defragment`] would free.
+    /// Estimates how many bytes [`Store::defragment`] would free.
     pub fn superfluous_bytes(&self) -> u64 {
         let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
         let other_bytes = allocated_bytes.saturating_sub(in_use_bytes);
-        // Some of what lasted goes later, such as the changes of a history that was compacted since.
+        // The overhead can shrink later, such as when a compaction drops the changes of old history.
         let lasting_bytes = self.0.lasting_bytes.fetch_min(other_bytes, Ordering::AcqRel);
         other_bytes.saturating_sub(lasting_bytes)
     }
@@ -134,7 +133,7 @@ impl Store {
 struct Pass<'a> {
     store: &'a Store,
     batch: Batch,
-    /// Rows in the batch.
+    /// Records in the batch.
     rows: usize,
     done: CompactionDone,
     pause: &'a mut dyn FnMut(),
@@ -142,14 +141,14 @@ struct Pass<'a> {
 
 impl Pass<'_> {
     fn run(&mut self, from: Revision, to: Revision) -> Result<(), StorageError> {
-        // From the revision compacted before on: its tombstones were left then.
+        // Starts at the previous compacted revision, whose tombstones were kept.
         let lowest = row::rev_key(ChangeId { main: from.max(Revision(0)), sub: 0 });
         let highest = row::rev_key(ChangeId { main: to, sub: u32::MAX });
         let bounds = (Bound::Included(&lowest[..]), Bound::Included(&highest[..]));
-        // What the pass has removed lies behind the rows that it still looks for: older generations of a key come first.
+        // The pass never needs a record that it has removed, because older generations of a key come first.
         long_scan::visit(&self.store.0.storage, Space::Rev, bounds, &mut |view, row_key, value| {
             let (Some(id), Some(rev_row)) = (row::parse_rev_key(row_key), RevRow::decode(value)) else {
-                return Err(StorageError::Damaged { what: "a change's row can't be read" });
+                return Err(StorageError::Damaged { what: "a change record is malformed" });
             };
             if rev_row.superseded_bytes > 0 && id.main > from {
                 self.done.rows_removed += 1;
@@ -169,7 +168,7 @@ impl Pass<'_> {
         let newest = row::kv_key(key, tombstone);
         self.done.rows_read += 1;
         if view.get(Space::Kv, &newest)?.is_none() {
-            // It goes last: a pass that was cut short came past here.
+            // The tombstone is removed last, so an interrupted pass has finished this generation.
             return Ok(());
         }
         let keeps = is_on(Sabotage::LostTombstone);
@@ -184,10 +183,10 @@ impl Pass<'_> {
         self.remove(newest.into())
     }
 
-    /// Where the generation that ends with this tombstone begins; `None` when all of its versions are gone.
+    /// The first change of the generation that this tombstone ends. `None` when all its versions are gone.
     ///
-    /// The engine drops none of them that is newer than the last compaction, nor the newest that is not; only of a
-    /// tombstone left by that compaction may all be gone, and then whatever is older is gone too.
+    /// The engine keeps every version newer than the last compaction, and the newest one at or below it. So all versions can be
+    /// gone only for a tombstone that this last compaction kept, and then everything older is gone too.
     fn generation_start(
         &mut self,
         view: &View,
@@ -202,7 +201,7 @@ impl Pass<'_> {
         match Version::decode(&found?.1) {
             Some(Version::Value { created, .. }) => Ok(Some(ChangeId { main: created, sub: 0 })),
             Some(Version::Tombstone) => Ok(None),
-            None => Err(StorageError::Damaged { what: "a version's row can't be read" }),
+            None => Err(StorageError::Damaged { what: "a version record is malformed" }),
         }
     }
 
@@ -241,7 +240,7 @@ mod tests {
 
     const CYCLES: i64 = 10_000;
 
-    /// Creates one key, overwrites it now and then, and deletes it, again and again.
+    /// Repeatedly creates one key, sometimes overwrites it, and deletes it.
     fn cycle(writer: &mut Writer) {
         for number in 0..CYCLES {
             for version in 0..=(number % 2) {
@@ -261,7 +260,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let floor = Floor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        // One batch, so that rows removed by it are all still there for whoever looks at them again.
+        // One batch, so that a pass that reads removed records again would still find and count them.
         let options = MvccOptions::new(dir.path().join("index"), usize::MAX);
         let (store, mut writer, _) = crate::mvcc::open(storage, floor, options).unwrap();
         cycle(&mut writer);

@@ -1,4 +1,4 @@
-//! The store in use: another takes its place when this member is given another member's whole state.
+//! The handle to the current store. A Raft snapshot from another member replaces the store.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use parking_lot::RwLock;
 
 use crate::mvcc::Store;
 
-/// Where whoever reads finds the store. A read takes it once and stays with it. Cheap to clone.
-// A lock, since every shard reads and the apply thread replaces; held for the copy of a pointer.
+/// The shared handle. A read gets the store once and uses it to its end. Cheap to clone.
+// A lock, since every I/O worker reads and the apply thread replaces. It is held to copy a pointer.
 #[derive(Clone)]
 pub struct CurrentStore(Arc<RwLock<Store>>);
 
@@ -20,7 +20,7 @@ impl CurrentStore {
         self.0.read().clone()
     }
 
-    /// Puts another store in its place and returns the one before.
+    /// Replaces the store and returns the old one.
     pub fn replace(&self, store: Store) -> Store {
         std::mem::replace(&mut self.0.write(), store)
     }

@@ -1,4 +1,4 @@
-//! The whole store as rows, for another member, and back.
+//! Exports the whole store as raw records for a Raft snapshot, and imports them.
 
 use std::ops::Bound;
 use std::path::Path;
@@ -14,32 +14,33 @@ use crate::storage::{Row, Space, Storage, StorageError, View};
 
 type Rows = Box<dyn Iterator<Item = Result<Row, StorageError>> + Send>;
 
-/// All rows as of one commit, in the order in which [`import`] takes them. What the store drops or writes meanwhile does not
-/// show. To be dropped or read soon: it keeps in memory what is written meanwhile.
+/// All records as of one commit, in the order that [`import`] expects. Later writes and drops are not visible.
+/// Drop or consume it soon: its view keeps later writes in memory.
 pub struct Export {
-    /// The last entry whose effects are in it.
+    /// The last entry that is applied in this export.
     pub applied: AppliedMark,
     pub revision: Revision,
     /// -1 before the first compaction.
     pub compacted: Revision,
     pub(super) view: View,
-    /// All are opened at the beginning: an open one keeps the tables as they were.
+    /// One iterator for each keyspace. All are opened at the start, since an open iterator pins its tables.
     spaces: Vec<(Space, Rows)>,
 }
 
 impl Store {
-    /// The rows as of the last commit.
+    /// Exports the records as of the last commit.
     pub fn export(&self) -> Result<Export, StorageError> {
         let view = self.0.storage.settled_view();
         let spaces = Space::ALL.into_iter().map(|space| (space, view.all(space))).collect();
         let state = match view.get(Space::Sys, STATE_ROW)? {
-            Some(row) => State::decode(&row).ok_or(StorageError::Damaged { what: "the state row" })?,
+            Some(row) => State::decode(&row).ok_or(StorageError::Damaged { what: "the state record" })?,
             None => State::EMPTY,
         };
         let compacted = match view.get(Space::Sys, COMPACTED_ROW)? {
-            Some(row) => {
-                row.as_ref().try_into().map_err(|_| StorageError::Damaged { what: "the compacted revision's row" })?
-            }
+            Some(row) => row
+                .as_ref()
+                .try_into()
+                .map_err(|_| StorageError::Damaged { what: "the compacted revision's record" })?,
             None => (-1_i64).to_be_bytes(),
         };
         let compacted = Revision(i64::from_be_bytes(compacted));
@@ -48,34 +49,33 @@ impl Store {
 }
 
 impl Export {
-    /// A row of the `sys` space.
+    /// Reads a record of the `sys` keyspace.
     pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.view.get(Space::Sys, name)
     }
 
-    /// The rows of the `sys` space whose names begin so.
+    /// The records of the `sys` keyspace whose names have this prefix.
     pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<Row>, StorageError> {
         let rows = self.view.scan(Space::Sys, (Bound::Included(prefix), Bound::Unbounded));
         rows.take_while(|row| row.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
-    /// All rows. Whoever reads them may take as long as he likes: they keep nothing that is written meanwhile.
+    /// All records. The caller may read slowly: the iterators keep no later writes in memory.
     pub fn into_rows(self) -> impl Iterator<Item = Result<(Space, Row), StorageError>> {
         let of_space = |(space, rows): (Space, Rows)| rows.map(move |row| row.map(|row| (space, row)));
         self.spaces.into_iter().flat_map(of_space)
     }
 
-    /// The same of the space `kv` alone.
+    /// Like [`Export::into_rows`], for the keyspace `kv` alone.
     pub(super) fn into_versions(self) -> impl Iterator<Item = Result<Row, StorageError>> {
         self.spaces.into_iter().filter(|(space, _)| *space == Space::Kv).flat_map(|(_, rows)| rows)
     }
 }
 
-/// Makes a store from another member's rows, with one row of the `sys` space being this member's own, and opens it.
-/// Durable when this returns.
+/// Builds a store from another member's records, adds this member's own `sys` record, and opens it. Durable on return.
 ///
 /// # Errors
-/// What the source or the disk reports, and what is wrong with the rows.
+/// Errors of the source or the disk, and `Damaged` for invalid records.
 pub fn import(
     path: &Path,
     own_row: (&'static [u8], Vec<u8>),
@@ -129,7 +129,7 @@ mod tests {
         writer.compact(Revision(700)).unwrap();
         writer.commit(AppliedMark { index: Index::new(9), term: Term::new(3) }).unwrap();
         let export = store.export().unwrap();
-        // What happens later does not show, not even what makes rows go.
+        // The export sees no later change, not even a compaction.
         put(&mut writer, "later".to_owned(), String::new());
         writer.compact(Revision(1_400)).unwrap();
         writer.commit(AppliedMark { index: Index::new(10), term: Term::new(3) }).unwrap();

@@ -1,9 +1,9 @@
-//! Which versions a compaction of the engine may drop: those superseded at or below the floor.
+//! The filter for the engine's LSM compactions. It drops versions that were superseded at or below the floor.
 //!
-//! The engine shows rows of some of its tables, in row order: a key's versions newest first. A version may go when a
-//! newer one of the same key, itself at or below the floor, was shown in the same run. The newest version at or below
-//! the floor always stays, and so do tombstones in that place: with an older version hidden in another table, dropping
-//! the tombstone would bring it back. Keys that are dead for good are removed row by row instead, see `compaction`.
+//! The engine passes in the records of some tables in key order, so a key's versions come newest first. A version is dropped
+//! when the same run has a newer version of its key at or below the floor. The newest version at or below the floor always
+//! stays, even a tombstone: dropping it could resurrect an older version in another table. `compaction` removes deleted keys
+//! record by record instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use crate::mvcc::row;
 use crate::storage::{MakeRowFilter, RowFilter};
 
-/// The main revision at or below which superseded versions may go; raised by compaction once nobody needs them.
+/// The revision at or below which superseded versions may be dropped. Physical compaction raises it.
 #[derive(Clone)]
 pub struct Floor(Arc<AtomicI64>);
 
@@ -24,19 +24,19 @@ impl Floor {
         self.0.fetch_max(to, Ordering::AcqRel);
     }
 
-    /// Makes filters that use the floor as it is when a compaction of the engine begins.
+    /// Returns a factory of filters. Each filter reads the floor once, when its LSM compaction begins.
     pub fn filters(&self) -> MakeRowFilter {
         let floor = Arc::clone(&self.0);
         Arc::new(move || Box::new(Superseded { floor: floor.load(Ordering::Acquire), key: Vec::new(), covered: false }))
     }
 }
 
-/// State over the rows of one run.
+/// The filter of one LSM compaction.
 struct Superseded {
     floor: i64,
-    /// Escaped key of the row before.
+    /// The escaped key of the previous record.
     key: Vec<u8>,
-    /// A version of `key` at or below the floor was shown.
+    /// True after a version of `key` at or below the floor.
     covered: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The keys that a read finds, shown to its caller one by one without a copy.
+//! Passes the KV pairs that a read finds to its caller, one by one and without a copy.
 
 use std::ops::ControlFlow;
 
@@ -8,7 +8,7 @@ use kuorum_proto::mvccpb::KeyValue;
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::revision::Revision;
 
-/// One key as a read found it, borrowed from its source. Fields that the query does not need are empty or zero.
+/// A borrowed KV pair. Fields that the query does not need are empty or zero.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Found<'a> {
     pub key: &'a [u8],
@@ -31,7 +31,7 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// Copies the key and value. A slice would keep a block of the engine in memory as long as the answer lives.
+    /// Copies the key and value. A slice would keep a block of the engine in memory as long as the response lives.
     pub fn to_owned(self) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(self.key),
@@ -56,13 +56,12 @@ impl<'a> Found<'a> {
 
 /// Receives the keys that a read finds, in key order.
 pub trait Sink {
-    /// Forgets all keys so far. The read starts over, because a compaction has overtaken it.
+    /// Discards all keys so far. The read starts over, because a compaction has overtaken it.
     fn restart(&mut self);
     /// Receives a key. Breaks when it wants no more.
     fn push(&mut self, found: Found<'_>) -> ControlFlow<()>;
 
-    /// Returns true when it wants the key. Everything but the value is known then, and the value is read only after a
-    /// true.
+    /// Whether the sink wants this key. All fields but the value are set. The value is read only for a wanted key.
     fn wants(&self, _found: Found<'_>) -> bool {
         true
     }
@@ -79,7 +78,7 @@ impl Sink for Vec<KeyValue> {
     }
 }
 
-/// The end of a read whose keys went to a [`Sink`].
+/// The summary of a read whose keys went to a [`Sink`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RangeEnd {
     /// True when the limit left out keys of the range.

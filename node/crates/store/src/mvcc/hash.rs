@@ -1,13 +1,12 @@
 //! HashKV: one number for the history up to a revision, equal to etcd's for the same history.
 //!
-//! etcd feeds every stored record, in revision order, into one CRC-32C. Rows stand here in key order, so a scan notes
-//! the CRC and the length of each record's piece, and the pieces are then joined in revision order: the CRC of a
-//! concatenation follows from the CRCs and lengths of its parts. The pieces of a large store are sorted on disk.
+//! etcd feeds every stored record, in revision order, into one CRC-32C. Our records are in key order. So a scan computes the CRC
+//! and length of each record, and these are then combined in revision order: the CRC of a concatenation follows from the CRCs
+//! and lengths of its parts. For a large store they are sorted on disk.
 //!
-//! What counts is what etcd keeps (storage/mvcc/hash.go): at or below the compacted revision only the version of each
-//! key that is visible at the revision asked for; and never a tombstone exactly at the compacted revision, which older
-//! versions of etcd removed. When no key at all is visible there, etcd leaves nothing out and so counts what its
-//! compaction left.
+//! The hash covers what etcd's covers (storage/mvcc/hash.go). At or below the compacted revision, that is only the version of
+//! each key that is visible at the requested revision. It never covers a tombstone exactly at the compacted revision, which
+//! older versions of etcd remove. When no key is visible at all, etcd skips nothing, and so hashes all that its compaction kept.
 
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
@@ -22,10 +21,10 @@ use crate::mvcc::{compaction, long_scan};
 use crate::sorted::Sorter;
 use crate::storage::{Space, StorageError};
 
-/// The hash starts with the name of the bucket.
+/// The hash starts with the name of etcd's bucket.
 const SEED: &[u8] = b"key";
 
-/// One record's part of the hash. Sorted by its change.
+/// One record's part of the hash. These are sorted by change id.
 #[derive(Clone, Copy)]
 struct Piece {
     crc: u32,
@@ -52,13 +51,13 @@ impl Piece {
     }
 }
 
-/// How a record at or below the compacted revision counts; others always do.
+/// Why a record may count for the hash. Records above the compacted revision always count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kept {
     Always,
-    /// It is the version visible at the revision asked for.
+    /// The version is visible at the requested revision.
     Visible,
-    /// It is what a compaction leaves of its key, but superseded since.
+    /// A compaction keeps the version, but it is superseded at the requested revision.
     Left,
 }
 
@@ -70,8 +69,7 @@ pub enum Purpose {
     Compaction,
 }
 
-/// The hash of what is stored up to `at`, given the compacted revision. Whoever asks looks afterwards whether a later
-/// compaction came meanwhile.
+/// Hashes the history up to `at`. The caller must check afterwards that no later compaction ran meanwhile.
 pub(super) fn hash(store: &Inner, compacted: Revision, at: Revision, purpose: Purpose) -> Result<u32, StorageError> {
     let sorting = |source| StorageError::Io { path: store.options.sorting_dir().to_owned(), source };
     let mut pieces = Sorter::new(store.options.sorting_dir());
@@ -79,7 +77,7 @@ pub(super) fn hash(store: &Inner, compacted: Revision, at: Revision, purpose: Pu
     let mut scan = KeyScan { key: Vec::new(), visible_found: false, left_found: false };
     let mut record = Vec::new();
     long_scan::visit(&store.storage, Space::Kv, (Bound::Unbounded, Bound::Unbounded), &mut |_, row_key, value| {
-        let damaged = StorageError::Damaged { what: "a version's row can't be read" };
+        let damaged = StorageError::Damaged { what: "a version record is malformed" };
         let Some((prefix, id)) = row::split_kv_key(row_key) else { return Err(damaged) };
         if id.main > at {
             return Ok(());
@@ -117,19 +115,19 @@ pub(super) fn hash(store: &Inner, compacted: Revision, at: Revision, purpose: Pu
 
 /// The CRC of a concatenation from those of its parts.
 fn combine(first: u32, second: u32, second_length: u32) -> u32 {
-    // The second part carries the first CRC on as zeros would.
+    // The second part advances the first CRC as the same number of zero bytes would.
     let bits = (0..u32::BITS).filter(|bit| second_length & (1 << bit) != 0);
     bits.fold(first, |crc, bit| ZEROS[bit as usize].carry(crc)) ^ second
 }
 
-/// Carries a CRC over zeros. Entry `n` is for `2^n` bytes.
+/// Tables that advance a CRC over zero bytes. Entry `n` is for `2^n` bytes.
 static ZEROS: LazyLock<Vec<Zeros>> = LazyLock::new(|| {
     let one = Zeros::of(|crc| crc32c::crc32c_append(crc, &[0]) ^ crc32c::crc32c(&[0]));
     let twice = |zeros: &Zeros| Some(Zeros::of(|crc| zeros.carry(zeros.carry(crc))));
     std::iter::successors(Some(one), twice).take(u32::BITS as usize).collect()
 });
 
-/// The results for each byte of a CRC. The whole follows from them, since it is linear.
+/// A lookup table for each byte of a CRC. The function is linear, so the four results are XORed.
 struct Zeros([[u32; 256]; 4]);
 
 impl Zeros {
@@ -148,7 +146,7 @@ impl Zeros {
     }
 }
 
-/// The versions seen so far of the key under the scan.
+/// The scan's state for the current key.
 struct KeyScan {
     key: Vec<u8>,
     visible_found: bool,
@@ -156,7 +154,7 @@ struct KeyScan {
 }
 
 impl KeyScan {
-    /// Whether this version is visible at the revision asked for, and whether a compaction leaves it.
+    /// Whether this version is visible at the requested revision, and whether a compaction keeps it.
     fn look(&mut self, prefix: &[u8], id: ChangeId, tombstone: bool, compacted: Revision) -> (bool, bool) {
         if self.key != prefix {
             self.key.clear();
@@ -164,7 +162,7 @@ impl KeyScan {
             self.visible_found = false;
             self.left_found = false;
         }
-        // Newest first: the first version shown is the one in force at the revision asked for.
+        // Versions come newest first, so the first one is current at the requested revision.
         let newest = !std::mem::replace(&mut self.visible_found, true);
         let left = id.main <= compacted && !std::mem::replace(&mut self.left_found, id.main <= compacted);
         (newest && !tombstone, left && !tombstone)
@@ -189,11 +187,11 @@ fn encode(out: &mut Vec<u8>, key: Bytes, id: ChangeId, version: Version) {
     kv.encode_raw(out);
 }
 
-/// Rows of `sys` that say how far this member has come with upkeep that each does in its own time.
+/// The `sys` records that track this member's physical compaction. Each member compacts at its own pace.
 const UPKEEP_ROWS: [&[u8]; 2] = [compaction::DONE_ROW, compaction::KEPT_ROW];
 
-/// A hash over what members of equal history have in common, for tests that compare them at rest (etcd: Hash). What a
-/// compaction has made superfluous and not removed yet is not part of it, nor are the rows of `sys` in `own_rows`.
+/// Hashes everything that members with equal history share, for tests that compare idle members (etcd: Hash).
+/// Skips obsolete records that are not removed yet, and the `sys` records in `own_rows`.
 pub(super) fn hash_all(
     store: &Inner,
     compacted: Revision,

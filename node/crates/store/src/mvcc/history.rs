@@ -1,4 +1,4 @@
-//! The changes of a span of revisions, for watchers that catch up.
+//! Reads the changes in a span of revisions, for watchers that catch up.
 
 use std::ops::Bound;
 
@@ -12,18 +12,18 @@ use crate::mvcc::row::{self, RevRow, Version};
 use crate::mvcc::store::Store;
 use crate::storage::{Space, StorageError, View};
 
-/// Bounds of one read of the history. Whole revisions are read, and one at least.
+/// The limits of one history read. It returns whole revisions, and at least one.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryLimit {
-    /// Revisions with a change that is kept.
+    /// Revisions with a matching change.
     pub revisions_max: usize,
-    /// Bytes of keys and values kept.
+    /// Bytes of matching keys and values.
     pub bytes_max: usize,
-    /// Changes looked at, kept or not.
+    /// Changes scanned, matching or not.
     pub rows_max: usize,
 }
 
-/// Changes in order, and the revision from which to read on.
+/// Changes in order, and the revision at which to continue.
 #[derive(Debug)]
 pub struct History {
     pub changes: Vec<Change>,
@@ -31,8 +31,7 @@ pub struct History {
 }
 
 impl Store {
-    /// The changes with `from <= revision <= through` of the keys that `keep` wants, and none above the current
-    /// revision.
+    /// The changes with `from <= revision <= through` whose keys `keep` accepts. Stops at the current revision.
     ///
     /// # Errors
     /// `Compacted` when `from` is below the compacted revision, before the read or by its end.
@@ -43,7 +42,7 @@ impl Store {
         limit: HistoryLimit,
         keep: &mut dyn FnMut(&[u8]) -> bool,
     ) -> Result<History, ReadError> {
-        // The view may hold rows of a batch that is not published yet.
+        // The view may hold records of a batch that is not published yet.
         let through = through.min(self.revision());
         let history = read(&self.0.storage.view(), from, through, limit, keep)?;
         let compacted = self.compacted();
@@ -68,7 +67,7 @@ fn read(
     let mut last = from;
     for found in view.scan(Space::Rev, (Bound::Included(&lowest), Bound::Included(&highest))) {
         let (row_key, value) = found?;
-        let damaged = StorageError::Damaged { what: "a change's row can't be read" };
+        let damaged = StorageError::Damaged { what: "a change record is malformed" };
         let (Some(id), Some(rev_row)) = (row::parse_rev_key(&row_key), RevRow::decode(&value)) else {
             return Err(damaged);
         };
@@ -86,7 +85,7 @@ fn read(
             }
             revisions += 1;
         }
-        // A row that is gone was compacted away under the read, which is then refused as a whole.
+        // A missing record was compacted during the read. The whole read is then refused.
         let Some(change) = load(view, id, rev_row)? else { continue };
         bytes += change.kv.key.len() + change.kv.value.len();
         changes.push(change);
@@ -104,7 +103,7 @@ fn load(view: &View, id: ChangeId, rev_row: RevRow) -> Result<Option<Change>, St
     }
     let Some(row) = view.get(Space::Kv, &row::kv_key(&key, id))? else { return Ok(None) };
     let Some(Version::Value { created, version, lease, value }) = Version::decode(&row) else {
-        return Err(StorageError::Damaged { what: "a version's row can't be read" });
+        return Err(StorageError::Damaged { what: "a version record is malformed" });
     };
     let value = Bytes::copy_from_slice(&value);
     let kv = KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease };

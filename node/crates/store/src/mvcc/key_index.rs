@@ -1,4 +1,4 @@
-//! The ordered index of the live keys. It holds the facts of each key's current version, all in memory.
+//! The ordered index of the live keys. It holds the metadata of each key's current version, all in memory.
 //!
 //! The index answers existence, versions and counts without a read from storage, and tells a range which keys it has.
 //! The store owns the index and changes it with each applied request. Nothing else writes it. It holds no values, no
@@ -12,10 +12,9 @@
 //!     leaf      leaf      leaf: a packed page of about 4 KiB, keys without their common prefix
 //! ```
 //!
-//! The tree is a B+tree of packed leaves (`leaf`) under inner nodes (`inner`). An inner node knows the number of keys
-//! below each child and the bytes that they take, so a count or a sum takes two walks from the root. Keys may have any length, and one that does not fit a
-//! page gets a page of its own. `bulk` builds an index from keys in order. `dump` writes it to a file and reads it
-//! back.
+//! The tree is a B+tree of packed leaves (`leaf`) under inner nodes (`inner`). An inner node knows the number of keys below each
+//! child and their bytes, so a count or a sum takes two walks from the root. Keys may have any length, and one that does not fit
+//! a page gets a page of its own. `bulk` builds an index from sorted keys. `dump` writes it to a file and reads it back.
 
 mod bulk;
 mod dump;
@@ -99,7 +98,7 @@ impl KeyIndex {
             KeyRange::Span(start, end) => self.root.remove_range(Some(start), Some(end)),
             KeyRange::From(start) => self.root.remove_range(Some(start), None),
         };
-        let removed = usize::try_from(removed.keys).expect("no more keys go than there are");
+        let removed = usize::try_from(removed.keys).expect("no more keys are removed than exist");
         self.len -= removed;
         self.tidy_root();
         removed
@@ -129,8 +128,8 @@ impl KeyIndex {
         Usage { keys: self.count(range) as u64, bytes }
     }
 
-    /// The least and greatest values of the keys in `range`. `None` when there are no keys. A repeated call takes
-    /// time logarithmic in the number of keys, and a look at the leaves that have changed.
+    /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call takes
+    /// time logarithmic in the number of keys, plus a scan of the leaves that have changed.
     pub fn extremes(&self, range: KeyRange<'_>) -> Option<Extremes> {
         match range {
             KeyRange::One(key) => self.get(key).map(Extremes::from),
@@ -161,7 +160,7 @@ impl KeyIndex {
         });
     }
 
-    /// The memory of the index, without the allocator's own share. Looks at every leaf, so it is not for requests.
+    /// The memory of the index, without allocator overhead. Visits every leaf, so it is not for requests.
     #[cfg(test)]
     pub(crate) fn resident_bytes(&self) -> usize {
         size_of::<Self>() + self.root.resident_bytes()

@@ -66,7 +66,7 @@ impl<'a> KeyRange<'a> {
     }
 }
 
-/// The range end behind all keys with this prefix, as on the wire. One zero byte stands for the end of all keys.
+/// The wire `range_end` that covers all keys with this prefix. One zero byte means the end of all keys.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|byte| *byte != u8::MAX);
     match kept {

@@ -1,4 +1,4 @@
-//! A set of keys, kept as ranges. Ranges that meet are joined.
+//! A set of keys, stored as ranges. Ranges that touch or overlap are merged.
 //!
 //! The set serves requests with many ranges. It finds out whether a key is in one of them, and which part of a
 //! further range is in none. Both take time logarithmic in the number of ranges.
@@ -10,9 +10,9 @@ use bytes::Bytes;
 
 use crate::mvcc::key_range::KeyRange;
 
-/// A set of keys that consists of ranges. The ranges may meet or overlap.
+/// A set of keys that consists of ranges. The ranges may touch or overlap.
 pub trait KeySet {
-    /// The exclusive end of a range that a key is in: `None` when it is in none, `Some(None)` when that has no end.
+    /// The exclusive end of a range that contains `key`. `None` when no range does, `Some(None)` when the range is unbounded.
     fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>>;
 
     /// Whether all keys of a range are in the set. An empty range counts as its first key.
@@ -28,7 +28,7 @@ pub trait KeySet {
         false
     }
 
-    /// Whether all of these keys, which stand in order, are in the set. Takes a look for each range, however many keys there are.
+    /// Whether all of these sorted keys are in the set. Takes one lookup for each range, however many keys there are.
     fn contains_all(&self, mut keys: &[Bytes]) -> bool {
         while let Some(key) = keys.first() {
             match self.end_around(key) {
@@ -41,7 +41,7 @@ pub trait KeySet {
     }
 }
 
-/// Ranges by their start, each with its exclusive end. `None` means no end. No two ranges meet.
+/// Ranges by their start, each with its exclusive end. `None` means no end. No two ranges touch.
 #[derive(Default, Debug)]
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 

@@ -1,11 +1,11 @@
-//! Limits on the space below prefixes, and the rule by which they refuse a request.
+//! Limits on the keys and bytes under a prefix, and the rule by which they refuse a request.
 //!
-//! A request is refused if it would leave more below a prefix than the limit allows, and more than there was before. So
-//! deletions pass, and so do values that are no longer than the ones they replace, even where a limit is lower than what
-//! is there already. Limits may overlap. A key counts for each prefix that it begins with.
+//! A request is refused if it would leave more under a prefix than the limit allows, and more than there was before. So deletes
+//! pass, and so do values that are no longer than the ones they replace, even where usage is already above the limit.
+//! Limits may overlap. A key counts for each of its prefixes.
 //!
-//! The key index knows what lies below any prefix as of the last commit. A [`Tally`] holds what the batch under way has
-//! changed since. It is empty after each commit, so no count has to be kept over a restart.
+//! The key index knows the usage of any prefix as of the last commit. A [`Tally`] holds the current batch's changes since then.
+//! It is empty after each commit, so no counter has to survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,7 +18,7 @@ use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::key_ranges::KeyRanges;
 use crate::mvcc::usage::Usage;
 
-/// The most that may lie below a prefix. `None` means no limit.
+/// The limit of one prefix. `None` means unlimited.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PrefixLimit {
     pub prefix: Bytes,
@@ -27,7 +27,7 @@ pub struct PrefixLimit {
     pub bytes_max: Option<u64>,
 }
 
-/// All limits in force, sorted by prefix.
+/// All active limits, sorted by prefix.
 #[derive(Default, Debug)]
 pub struct Limits(Vec<Row>);
 
@@ -36,7 +36,7 @@ struct Row {
     limit: PrefixLimit,
     /// The exclusive end of the prefix, as on the wire.
     end: Vec<u8>,
-    /// The place of the next shorter prefix that this one begins with.
+    /// The index of the longest other prefix that this one starts with.
     outer: Option<usize>,
 }
 
@@ -45,14 +45,14 @@ impl Row {
         KeyRange::from_wire(&self.limit.prefix, &self.end)
     }
 
-    /// Whether a request may change the usage so.
+    /// Whether a request may change the usage from `now` to `then`.
     fn allows(&self, now: Usage, then: Usage) -> bool {
         let is_within = |max: Option<u64>, now, then| then <= now || max.is_none_or(|max| then <= max);
         is_within(self.limit.keys_max, now.keys, then.keys) && is_within(self.limit.bytes_max, now.bytes, then.bytes)
     }
 }
 
-/// The keys that a request puts and deletes, as far as limits are concerned. It puts no key twice.
+/// The keys that a request puts and deletes, for the limit check. It puts no key twice.
 #[derive(Default)]
 pub struct Outline<'a> {
     /// Keys that are put, with the bytes of their values.
@@ -62,14 +62,14 @@ pub struct Outline<'a> {
 }
 
 impl Outline<'_> {
-    /// Leaves out what the request deletes again: a transaction may delete what one nested in it has put.
+    /// Drops the puts that the request deletes again: a transaction may delete what a nested one has put.
     pub fn leave_out_deleted(&mut self) {
         let Outline { puts, deleted_keys, deleted_ranges } = self;
         puts.retain(|(key, _)| !deleted_keys.contains(key) && !deleted_ranges.contains(key));
     }
 }
 
-/// A request that would go beyond a limit.
+/// The error for a request that would exceed a limit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OverLimit {
     limit: PrefixLimit,
@@ -104,7 +104,7 @@ impl fmt::Display for OverLimit {
     }
 }
 
-/// A change of what lies below a prefix.
+/// A change in the usage of a prefix.
 #[derive(Clone, Copy, Default, Debug)]
 struct Change {
     keys: i64,
@@ -121,7 +121,7 @@ impl Change {
     }
 
     fn after(self, before: Usage) -> Usage {
-        let changed = |before: u64, by: i64| before.checked_add_signed(by).expect("no more goes than there is");
+        let changed = |before: u64, by: i64| before.checked_add_signed(by).expect("usage is never negative");
         Usage { keys: changed(before.keys, self.keys), bytes: changed(before.bytes, self.bytes) }
     }
 }
@@ -146,15 +146,15 @@ impl Limits {
         self.0.is_empty()
     }
 
-    /// The places of the limits that a key counts for.
+    /// The indexes of the limits that a key counts for.
     fn around(&self, key: &[u8]) -> impl Iterator<Item = usize> {
-        // All prefixes of the key sort before it, and whatever sorts between one of them and the key begins with it.
+        // All prefixes of the key sort before it, and everything between such a prefix and the key starts with that prefix.
         let last = self.0.partition_point(|row| row.limit.prefix[..] <= *key).checked_sub(1);
         std::iter::successors(last, move |place| self.0[*place].outer)
             .filter(move |place| key.starts_with(&self.0[*place].limit.prefix))
     }
 
-    /// Refuses a request that would go beyond a limit.
+    /// Refuses a request that would exceed a limit.
     pub(super) fn check(&self, outline: &Outline<'_>, now: &impl Now) -> Result<(), Box<OverLimit>> {
         let mut changes: BTreeMap<usize, Change> = BTreeMap::new();
         for (key, value_bytes) in &outline.puts {
@@ -200,20 +200,19 @@ fn common_part<'a>(one: KeyRange<'a>, other: KeyRange<'a>) -> KeyRange<'a> {
     }
 }
 
-/// The keys as they are before a request.
+/// The usage before a request.
 pub(super) trait Now {
     /// The bytes of a key and its value. `None` if there is no such key.
     fn pair_bytes(&self, key: &[u8]) -> Option<u64>;
 
-    /// The usage below the prefix of the limit at a place.
+    /// The usage of the prefix of the limit with this index.
     fn below(&self, place: usize, range: KeyRange<'_>) -> Usage;
 
-    /// The usage of any range. Only for a request that begins with a settled batch.
+    /// The usage of any range. The request must start with an empty overlay, see [`super::Writer::settle`].
     fn in_settled(&self, range: KeyRange<'_>) -> Usage;
 }
 
-/// The usage below each prefix with a limit as of the last commit. The key index is asked once for all puts until the next one,
-/// since it has to count.
+/// Caches the usage of each limited prefix as of the last commit. So the key index counts once a commit, not once a put.
 #[derive(Default)]
 pub(super) struct Counted(Vec<OnceLock<Usage>>);
 
@@ -222,13 +221,13 @@ impl Counted {
         Counted(limits.0.iter().map(|_| OnceLock::new()).collect())
     }
 
-    /// The usage below the prefix at a place. `count` asks the key index.
+    /// The usage of the prefix with this index. `count` queries the key index.
     pub(super) fn below(&self, place: usize, count: impl FnOnce() -> Usage) -> Usage {
         *self.0[place].get_or_init(count)
     }
 }
 
-/// The changes of the batch under way below each prefix with a limit. The key index does not know it yet.
+/// The current batch's change in the usage of each limited prefix. The key index does not include it yet.
 #[derive(Default)]
 pub(super) struct Tally(Vec<Change>);
 
@@ -238,19 +237,19 @@ impl Tally {
         Tally(vec![Change::default(); limits.0.len()])
     }
 
-    /// Notes the change of a key. Each side is the bytes of the key with its value.
+    /// Adds the change of a key. Each side is the bytes of the key with its value.
     pub(super) fn note(&mut self, limits: &Limits, key: &[u8], before: Option<u64>, now: Option<u64>) {
         for place in limits.around(key) {
             self.0[place].note(before, now);
         }
     }
 
-    /// Forgets everything, since the key index knows it now.
+    /// Resets all changes to zero, once the key index includes them.
     pub(super) fn clear(&mut self) {
         self.0.fill(Change::default());
     }
 
-    /// The usage below the prefix at a place. `committed` is what the key index says.
+    /// The usage of the prefix with this index. `committed` is its usage in the key index.
     pub(super) fn add_to(&self, place: usize, committed: Usage) -> Usage {
         self.0[place].after(committed)
     }
@@ -264,7 +263,7 @@ mod tests {
         PrefixLimit { prefix: prefix.into(), keys_max, bytes_max }
     }
 
-    /// A store of pairs, by key the length of the value.
+    /// A fake store: the length of each key's value.
     struct Pairs(BTreeMap<&'static str, u64>);
 
     impl Now for Pairs {
@@ -323,11 +322,11 @@ mod tests {
         check(&limits, &swap, Some("the limit below \"\" is 0 keys: there are 4, and this request would make it 5"));
         swap.deleted_keys.extend([&b"a/1"[..], b"x"]);
         check(&limits, &swap, None);
-        // Emptied and then deleted, it is gone once.
+        // A key that is emptied and then deleted counts once.
         swap.puts.extend([(&b"a/1"[..], 0), (b"a/4", 7)]);
         swap.leave_out_deleted();
         check(&limits, &swap, Some("the limit below \"\" is 0 keys: there are 4, and this request would make it 5"));
-        // Deleted by its name and by a range, it is gone once.
+        // A key that is deleted by name and by a range counts once.
         let mut twice = puts([("a/3", 7), ("a/4", 7)]);
         twice.deleted_keys.insert(b"a/1");
         twice.deleted_ranges.insert(KeyRange::Span(b"a/", b"a/2"));

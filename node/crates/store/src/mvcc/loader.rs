@@ -1,9 +1,8 @@
-//! Values of keys found in the index, in key order: from the value cache where it has them, else from the engine.
+//! Loads the values of keys from the key index, in key order: from the value cache if possible, else from the engine.
 //!
-//! What the cache lacks is read point by point first, and once several keys in a row were not cached, by walking the
-//! engine's rows beside the list: reading a row in passing costs half a microsecond, looking one up five to eighteen. A
-//! walk that meets many superseded versions of one key gives up and looks up, so that keys written often cost no more
-//! than others.
+//! A cache miss is a point lookup. After several misses in a row, the loader opens an iterator and advances it along with the
+//! keys: a step costs half a microsecond, and a lookup five to eighteen. If the iterator meets many superseded versions of one
+//! key, the loader falls back to a lookup. So keys that are written often cost no more than others.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -15,9 +14,9 @@ use crate::mvcc::row;
 use crate::mvcc::store::{Inner, NO_VALUE};
 use crate::storage::{Row, Space, StorageError};
 
-/// Keys in a row that the cache must lack before the engine's rows are walked. Opening a walk costs about two lookups.
+/// Consecutive cache misses before an iterator is opened. Opening one costs about two lookups.
 const MISSES_BEFORE_WALK: u32 = 3;
-/// Rows passed over for one key before the walk is given up.
+/// Records skipped for one key before the iterator is dropped.
 const STEPS_MAX: u32 = 16;
 
 pub(super) struct Loader<'a> {
@@ -33,8 +32,8 @@ impl<'a> Loader<'a> {
         Loader { inner, misses: 0, walk: None }
     }
 
-    /// Calls `visit` with the value of this version. False when the engine no longer has its row, which only a
-    /// compaction past a newer write does. To be called with ascending keys.
+    /// Calls `visit` with the value of this version. Keys must come in ascending order. Returns false when the record is gone,
+    /// which happens only after a compaction past a newer write.
     pub(super) fn load(
         &mut self,
         key: &[u8],
@@ -66,7 +65,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// The row, or nothing when the walk has gone too far for it or would have to go far.
+    /// Advances the iterator to this record. `None` when the iterator is past it, or too far from it.
     fn walk_to(&mut self, wanted: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let walk = self.walk.get_or_insert_with(|| {
             let bounds = (Bound::Included(wanted), Bound::Unbounded);

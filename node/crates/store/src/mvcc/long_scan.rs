@@ -1,8 +1,8 @@
-//! Scans that take seconds, through one view after the other.
+//! Scans that take seconds. They reopen their view at intervals.
 //!
-//! While a view is open, the engine keeps every memtable that writes fill. A scan of a large store beside many writes would
-//! so take as much memory as is written meanwhile. Whoever scans here must not mind rows that come and go between two views:
-//! versions above the revision asked for, and what a compaction removes.
+//! While a view is open, the engine keeps every memtable that writes fill. With one view, a scan of a large store would hold all
+//! concurrent writes in memory. Callers must tolerate records that appear or vanish between two views: versions above the
+//! requested revision, and records that a compaction removes.
 
 use std::ops::Bound;
 
@@ -11,11 +11,11 @@ use kuorum_base::clock::rest;
 
 use crate::storage::{Space, Storage, StorageError, View};
 
-/// Rows read through one view, in bytes and by number. A tenth of a second or so, and half a second for a thread that rests.
+/// The bytes and records read through one view. That takes about 0.1 s, or 0.5 s on a throttled thread.
 const VIEW_BYTES_MAX: usize = 32 << 20;
 const VIEW_ROWS_MAX: usize = 16_384;
 
-/// Shows the rows between the bounds to `visit` in key order, each with the view that it was read through.
+/// Calls `visit` with each record between the bounds, in key order, and with the view that it came from.
 pub(super) fn visit(
     storage: &Storage,
     space: Space,

@@ -1,5 +1,5 @@
-//! Random histories against a model that keeps every version in a map: reads at any revision, counts, the history,
-//! hashes over restarts and compactions, and what is in use.
+//! Compares random histories with a model that keeps every version in a map. Checks reads at any revision, counts, the
+//! history, hashes across restarts and compactions, and the bytes in use.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ impl Model {
             .collect()
     }
 
-    /// The usage below a prefix now, the request under way included.
+    /// The current usage of a prefix, including the running request.
     fn usage(&self, prefix: &str) -> Usage {
         let below = self.range("", "\u{ff}", i64::MAX).into_iter().filter(|kv| kv.key.starts_with(prefix.as_bytes()));
         below.map(|kv| Usage { keys: 1, bytes: (kv.key.len() + kv.value.len()) as u64 }).sum()
@@ -240,7 +240,7 @@ fn check_history(random: &mut StdRng, model: &Model, subject: &Subject) {
     let mut expected: Vec<(i64, u32, String, bool)> = Vec::new();
     for (key, versions) in &model.versions {
         for ((main, sub), stored) in versions.range((from, 0)..) {
-            // At the compacted revision itself only what the compaction left can be asked for.
+            // At the compacted revision itself, only what the compaction kept can be read.
             expected.push((*main, *sub, key.clone(), stored.is_some()));
         }
     }
@@ -248,7 +248,7 @@ fn check_history(random: &mut StdRng, model: &Model, subject: &Subject) {
     assert_eq!(found, expected);
 }
 
-/// Bytes of the rows that are still needed, counted one by one.
+/// Bytes of the live records, counted one by one.
 fn bytes_in_use(model: &Model, subject: &Subject) -> u64 {
     let view = subject.store().0.storage.view();
     let mut bytes = 0;
@@ -317,13 +317,13 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
     }
 }
 
-/// Carries the compaction out up to some batch, as a crash would.
+/// Interrupts the physical compaction after some batches, as a crash would.
 fn cut_compaction(batches: u32, model: &Model, subject: &mut Subject) {
     let store = subject.store().clone();
     let mut left = batches;
     let mut pause = || match left.checked_sub(1) {
         Some(fewer) => left = fewer,
-        // A panic that says nothing.
+        // Unwinds without a panic message.
         None => std::panic::resume_unwind(Box::new(())),
     };
     let pass = std::panic::AssertUnwindSafe(|| store.compact_physically(Revision(model.compacted), &mut pause).is_ok());
@@ -332,7 +332,7 @@ fn cut_compaction(batches: u32, model: &Model, subject: &mut Subject) {
     subject.reopen();
 }
 
-/// The bytes that `sizes` adds for the fixed rows.
+/// The bytes that `sizes` adds for the `sys` records.
 fn subject_fixed(subject: &Subject) -> u64 {
     let inner = &subject.store().0;
     let rows = inner.written_bytes.load(std::sync::atomic::Ordering::Acquire)

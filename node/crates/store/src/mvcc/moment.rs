@@ -1,9 +1,8 @@
-//! The store as it was after a batch of requests, for reads that come later.
+//! A view of the store as of one batch, for deferred reads.
 //!
-//! The apply thread does not read data that only an answer needs. It notes the change as of which the answer reads.
-//! After the commit of the batch, the thread that waits for the answer reads the data. Other requests may write
-//! meanwhile, and a compaction may overtake that change. Then the rows come from a view of the engine that was opened
-//! at the commit.
+//! The apply thread does not read data that only a response needs. It notes the change id at which to read. After the batch
+//! commits, the thread that waits for the response reads the data. Other requests may write meanwhile, and a compaction may
+//! overtake that change. The records then come from a view of the engine that was opened at the commit.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -36,7 +35,7 @@ impl fmt::Debug for Moment {
 }
 
 impl Moment {
-    /// Opens the view. The commit must call this before it tells anybody of compactions in the same batch.
+    /// Opens the view. The commit must call this before it publishes a compaction of the same batch.
     pub(super) fn set(&self, store: &Store) {
         let is_first = self.0.set((store.clone(), store.0.storage.view())).is_ok();
         assert!(is_first, "a batch is committed once");
@@ -46,9 +45,9 @@ impl Moment {
     /// it, and must not have been compacted when the batch was applied.
     ///
     /// # Errors
-    /// Returns `Large` or `TooLarge` when the meter allows no more.
+    /// Returns `Large` or `TooLarge` when the budget is used up.
     pub fn range(&self, query: &RangeQuery, at: ChangeId, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
-        let (store, view) = self.0.get().expect("answers leave the apply thread after the commit");
+        let (store, view) = self.0.get().expect("responses leave the apply thread after the commit");
         let mut selection = Selection::new(query, meter);
         let count = match store.visit_as_of(query, at, meter, &mut selection) {
             Err(ReadError::Refused(BadRevision::Compacted { .. })) => {

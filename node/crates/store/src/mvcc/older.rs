@@ -1,7 +1,7 @@
 //! Reads of a range at an older revision.
 //!
-//! Such a read scans the engine, and passes over all other versions of each key. Most of them are further pages of a list, a moment
-//! after the first one. Few keys have changed since, so a page takes as many as it can from the key index and the value cache.
+//! Such a read scans the engine and skips all other versions of each key. Most such reads are later pages of a list, just after
+//! the first page. Few keys have changed since, so a page takes as many as it can from the key index and the value cache.
 
 use std::ops::{Bound, ControlFlow};
 
@@ -18,19 +18,19 @@ use crate::mvcc::row::{self, RevRow};
 use crate::mvcc::store::{Extent, INDEX_KEYS_MAX, Inner, Published, States, found, row_at, scan, show};
 use crate::storage::{Space, StorageError, View};
 
-/// The row of a change takes about as much.
+/// The typical size of a change record.
 const CHANGE_BYTES: u64 = 128;
-/// One in so many keys of a page may have changed since. Each is looked up in the engine. With more, a scan costs less.
+/// At most one in this many keys of a page may have changed since. Each costs a lookup, so with more a scan is cheaper.
 const CHANGED_ONE_IN: usize = 8;
 
 /// A read at an older revision.
 pub(super) struct Older<'a> {
     pub(super) keys: KeyRange<'a>,
     pub(super) at: ChangeId,
-    /// Keys wanted; `None` for all.
+    /// The number of keys wanted. `None` for all.
     pub(super) limit: Option<usize>,
     pub(super) values: bool,
-    /// Whether the keys past the limit count.
+    /// Whether to count the keys past the limit.
     pub(super) is_counted: bool,
 }
 
@@ -38,27 +38,27 @@ pub(super) struct Older<'a> {
 pub(super) struct Now {
     revision: Revision,
     count: usize,
-    /// Changes that cost as much to read as the keys.
+    /// The number of changes that cost as much to read as a scan of the range.
     worth_changes: usize,
-    /// The first keys, if the read is that of a page.
+    /// The first keys, if the read is for a page.
     first: States,
 }
 
-/// The outcome of a look at the changes since the older revision.
+/// The result of reading the changes since the older revision.
 struct Since {
     /// The number of keys that the range held then.
     count: usize,
-    /// The least key of the range that was deleted since. Below it, the key index has all keys of that time.
+    /// The first key of the range that was deleted since. Below it, the key index has all keys of that revision.
     first_deleted: Option<Bytes>,
 }
 
 impl Older<'_> {
-    /// The limit, if the read is that of a page with a count of the whole range.
+    /// The limit, if the read is for a page and counts the whole range.
     fn page(&self) -> Option<usize> {
         self.limit.filter(|_| self.is_counted && !matches!(self.keys, KeyRange::One(_)))
     }
 
-    /// Takes from the key index what the read needs.
+    /// Copies what the read needs from the key index.
     pub(super) fn look_at(&self, published: &Published) -> Now {
         let usage = published.index.usage(self.keys);
         let [count, worth] =
@@ -68,7 +68,7 @@ impl Older<'_> {
         Now { revision: published.revision, count, worth_changes: count.max(worth), first }
     }
 
-    /// Shows the keys up to the limit, and says how many there are.
+    /// Passes the keys up to the limit to `sink`, and returns the count.
     pub(super) fn read(
         &self,
         inner: &Inner,
@@ -88,7 +88,7 @@ impl Older<'_> {
         scan(&view, self.keys, self.at, self.limit.map_or(Extent::All, extent), self.values, meter, sink)
     }
 
-    /// Shows so many keys. `known` are keys of the index, among which none of that time is missing. A scan finds the rest.
+    /// Passes `left` keys to `sink`. `known` are index keys that include every key of that revision. A scan finds the rest.
     fn read_page<'k>(
         &self,
         (inner, view): (&Inner, &View),
@@ -130,8 +130,8 @@ impl Older<'_> {
     }
 }
 
-/// How many keys the range held as of an older change, by what was created and deleted since; `None` when so much changed since
-/// that a scan of the range costs less.
+/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` when so much has changed
+/// that a scan of the range is cheaper.
 fn count_back(
     view: &View,
     keys: KeyRange<'_>,
@@ -141,7 +141,7 @@ fn count_back(
 ) -> Result<Option<Since>, ReadError> {
     let first = row::rev_key(at);
     let last = row::rev_key(ChangeId::end_of(now.revision));
-    // Each revision has a change at least.
+    // Each revision has at least one change.
     let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
     if revisions > now.worth_changes {
         return Ok(None);
@@ -150,7 +150,7 @@ fn count_back(
     for found in view.scan(Space::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
         let (_, value) = found?;
         meter.look(value.len())?;
-        let rev_row = RevRow::decode(&value).ok_or(StorageError::Damaged { what: "a change's row can't be read" })?;
+        let rev_row = RevRow::decode(&value).ok_or(StorageError::Damaged { what: "a change record is malformed" })?;
         rows += 1;
         if rows > now.worth_changes {
             return Ok(None);
@@ -158,7 +158,7 @@ fn count_back(
         if !keys.contains(&rev_row.key) {
             continue;
         }
-        // Backwards, so that no count on the way is below zero.
+        // The scan runs backwards, so that the count is never negative.
         match (rev_row.superseded_bytes > 0, rev_row.tombstone) {
             (false, false) => since.count -= 1,
             (true, true) => {

@@ -1,8 +1,7 @@
-//! The changes of a batch to the keys. Readers do not see them yet.
+//! The uncommitted key changes of a batch. Readers do not see them.
 //!
-//! The requests of the batch see the key index with these changes over it. The commit then writes them into the index
-//! under one lock. It holds the lock only shortly, however many keys were deleted, because emptied ranges leave the
-//! index as ranges.
+//! The requests of the batch see the key index with these changes on top. The commit writes them into the index under one lock.
+//! It holds the lock only briefly, however many keys were deleted, because deleted ranges are removed as ranges.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

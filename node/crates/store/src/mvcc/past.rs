@@ -1,4 +1,4 @@
-//! The history for export to another kind of store, and the state of a store that is made from one.
+//! Converts to and from etcd's snapshot: exports the history, and encodes the initial state of a restored store.
 
 use kuorum_base::clock::rest;
 
@@ -20,17 +20,16 @@ pub struct Past<'a> {
 }
 
 impl Export {
-    /// Shows the versions that a compaction to `compacted` keeps. It does not matter whether the compaction has
-    /// removed the other rows yet. At and below that revision these are the version in force there, and a deletion
-    /// only if it happened exactly there. The keys come in order, each with its newest version first.
+    /// Visits the versions that a compaction to `compacted` keeps, whether or not it has physically removed the others. At or
+    /// below that revision, it keeps each key's newest version, but a tombstone only exactly at the revision. The keys come in
+    /// order, each with its newest version first.
     pub fn visit_versions<E: From<StorageError>>(
         self,
         compacted: Revision,
         visit: &mut dyn FnMut(Past<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let damaged = || StorageError::Damaged { what: "a version's row can't be read" };
-        // The key under the walk, in escaped and in plain form. `is_decided` is true once its version at the
-        // compacted revision was seen.
+        let damaged = || StorageError::Damaged { what: "a version record is malformed" };
+        // The current key, escaped and plain. `is_decided` is true once its version at the compacted revision was seen.
         let (mut prefix_seen, mut key, mut is_decided) = (Vec::new(), Vec::new(), false);
         let revision = self.revision;
         for found in self.into_versions() {
@@ -60,21 +59,21 @@ impl Export {
     }
 }
 
-/// The first state of a store that is made from another kind of store.
+/// The initial state of a store that is built from etcd's data.
 #[derive(Clone, Copy, Debug)]
 pub struct InitialState {
     pub applied: AppliedMark,
     pub revision: Revision,
     /// -1 before the first compaction.
     pub compacted: Revision,
-    /// The last compaction whose rows are gone already.
+    /// The revision of the last physical compaction.
     pub removed: Revision,
-    /// The size of all rows of keys, in bytes.
+    /// The size of all version records, in bytes.
     pub written_bytes: u64,
 }
 
 impl InitialState {
-    /// Encodes the state as rows of the `sys` space.
+    /// Encodes the state as records of the `sys` keyspace.
     pub fn to_rows(self) -> Vec<(&'static [u8], Vec<u8>)> {
         let InitialState { applied, revision, compacted, removed, written_bytes } = self;
         let mut rows = vec![(STATE_ROW, State { applied, revision, written_bytes }.encode())];

@@ -1,9 +1,8 @@
-//! Revisions that are read in parts and must stay readable meanwhile.
+//! Pins keep a revision readable while it is read in chunks.
 //!
-//! An answer too large for memory is read while its client takes it. Each part is a read of its own, because a view
-//! of the engine that stays open so long would keep all old tables. All parts can have the same revision because
-//! compactions wait. A compaction past that revision removes nothing until everything is read. It does not wait for
-//! ever, though. After that the rest can't be read.
+//! A response too large for memory is read while its client receives it. Each chunk is a separate read, because a view that
+//! stayed open so long would keep all old tables. All chunks can use the same revision, because a physical compaction past it
+//! waits for the pin. That wait has a timeout. After it, the remaining chunks can't be read.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +16,9 @@ use crate::mvcc::query::{BadRevision, RangeQuery};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{Extent, Store, scan};
 
-/// The revisions that are being read.
+/// The pinned revisions.
 pub(super) struct Pins(
-    // A lock, because readers come and go on any thread while the disk thread asks. It is held for map operations
-    // only.
+    // A lock, because readers pin on any thread while the disk thread checks. It is held for map operations only.
     Mutex<State>,
 );
 
@@ -54,7 +52,7 @@ impl Store {
     pub(super) fn pin(&self, revision: i64) -> Result<(Pin, Revision), ReadError> {
         // Takes the lock first, so that no later compaction can remove anything before the pin is there.
         let mut state = self.0.pins.0.lock();
-        // Before the revision, which is never below it then.
+        // Loaded before the current revision, which then is never below it.
         let compacted = self.compacted();
         let current = self.revision();
         let at = if revision > 0 { Revision(revision) } else { current };
@@ -68,10 +66,10 @@ impl Store {
         Ok((Pin { store: self.clone(), at }, current))
     }
 
-    /// Returns true when somebody reads versions that a compaction up to this revision would remove.
+    /// Whether a reader has pinned versions that a compaction up to this revision would remove.
     pub fn is_read_below(&self, to: Revision) -> bool {
         let state = self.0.pins.0.lock();
-        // Skips readers that an earlier compaction did not wait for. They can't read on anyway.
+        // Skips readers that an earlier compaction did not wait for. They can't continue anyway.
         state.removed < to && state.readers.range(state.removed..to).next().is_some()
     }
 }
@@ -84,8 +82,7 @@ impl Pin {
     /// Checks that the revision is still complete.
     ///
     /// # Errors
-    /// Returns `Compacted` if a compaction did not wait. Some of the keys read since the last check may then be
-    /// missing.
+    /// Returns `Compacted` if a compaction did not wait. Keys read since the last check may then be missing.
     pub(super) fn check(&self) -> Result<(), ReadError> {
         if self.at < self.store.0.pins.0.lock().removed {
             let compacted = self.store.compacted();
@@ -94,7 +91,7 @@ impl Pin {
         Ok(())
     }
 
-    /// Shows the keys of the query's range from `from` on, until the sink wants no more.
+    /// Passes the keys of the query's range from `from` on to `sink`, until it breaks.
     pub fn visit(&self, query: &RangeQuery, from: &[u8], sink: &mut dyn Sink) -> Result<(), ReadError> {
         let keys = KeyRange::from_wire(from, &query.range_end);
         let view = self.store.0.storage.view();
@@ -157,7 +154,7 @@ mod tests {
 
         store.compact_physically(to, &mut || {}).unwrap();
         assert!(matches!(rest(&pin), Err(ReadError::Refused(BadRevision::Compacted { .. }))));
-        // A reader that can't read on delays no compaction, and new readers are served.
+        // A reader that can't continue delays no compaction, and new readers are served.
         let later = change("latest");
         assert!(!store.is_read_below(later));
         let (newer, _) = store.visit_and_pin(&all, &mut seen).unwrap();

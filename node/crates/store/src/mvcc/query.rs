@@ -1,11 +1,11 @@
-//! Reads of the store and their answers.
+//! Range queries, their results, and the changes that watchers see.
 
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::revision::{ChangeId, Revision};
 
-/// A validated range read. It has the fields of `etcdserverpb.RangeRequest`, without those for the front door.
+/// A validated range read. It has the fields of `etcdserverpb.RangeRequest`, without those for the API layer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct RangeQuery {
     pub key: Bytes,
@@ -27,8 +27,7 @@ pub struct RangeQuery {
 }
 
 impl RangeQuery {
-    /// Returns true when the answer is simply the keys of the range, in key order and up to the limit. Nothing is
-    /// sorted or filtered.
+    /// Whether the result is simply the keys of the range, in key order and up to the limit, with no sort and no filter.
     pub fn is_plain(&self) -> bool {
         let bounds = [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision];
         let in_key_order = self.target == SortTarget::Key && self.order != SortOrder::Descend;
@@ -56,7 +55,7 @@ pub enum SortTarget {
     Value,
 }
 
-/// The answer to a [`RangeQuery`].
+/// The result of a [`RangeQuery`].
 #[derive(Clone, Debug, Default)]
 pub struct RangeAnswer {
     pub kvs: Vec<KeyValue>,
@@ -71,7 +70,7 @@ pub struct RangeAnswer {
 /// The reason why the store refuses a revision in a read or a compaction. Every member refuses the same ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BadRevision {
-    /// The revision lies below the compacted one, or it was asked to be compacted again.
+    /// The revision is below the compacted one, or a compaction names the compacted one again.
     Compacted { compacted: Revision },
     /// The revision lies above the current one.
     Future { current: Revision },
@@ -101,7 +100,6 @@ pub enum Previous {
     Absent,
     /// The version was loaded or cached at the time of the change.
     Known(KeyValue),
-    /// The version must be read at the revision before the change. A compaction may have removed it by then. Its row has so many
-    /// bytes.
+    /// The version must be read at the revision before the change, and may be compacted by then. Holds its record's size.
     Unread(u32),
 }

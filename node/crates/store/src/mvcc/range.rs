@@ -1,4 +1,4 @@
-//! Turns the key-values of a range into the answer. Applies the bounds, the order and the limit in etcd's sequence
+//! Turns the key-values of a range into the result. Applies the bounds, the order and the limit in etcd's sequence
 //! (etcdserver/txn/range.go).
 
 use std::cmp::Ordering;
@@ -10,7 +10,7 @@ use crate::mvcc::query::{RangeAnswer, RangeQuery, SortOrder, SortTarget};
 use crate::mvcc::revision::Revision;
 
 impl RangeQuery {
-    /// How many keys the answer needs, in key order. `None` for all, because filters and sorting come before the
+    /// How many keys the result needs, in key order. `None` for all, because filters and sorting come before the
     /// limit. One more than the limit shows whether there are more.
     pub(crate) fn fetch_limit(&self) -> Option<usize> {
         // With a target but no order, etcd sorts only the keys that the limit has let through.
@@ -25,8 +25,7 @@ impl RangeQuery {
         usize::try_from(self.limit).ok()?.checked_add(1)
     }
 
-    /// Returns true when the query needs values. Keys alone come from the key index, without their lease, as in etcd
-    /// 3.7.
+    /// Whether the query needs values. Keys alone come from the key index, without their lease, as in etcd 3.7.
     pub fn wants_values(&self) -> bool {
         !self.keys_only || self.target == SortTarget::Value
     }
@@ -36,7 +35,7 @@ impl RangeQuery {
     }
 }
 
-/// Turns the fetched key-values into the answer.
+/// Turns the fetched key-values into the result.
 pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeAnswer {
     if query.has_bounds() {
         kvs.retain(|kv| within_bounds(query, Found::of(kv)));

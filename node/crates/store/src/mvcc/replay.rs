@@ -1,7 +1,7 @@
-//! Brings the key index of a dump up to date, at a start.
+//! Replays the changes since the index checkpoint into the key index, at startup.
 //!
-//! In a large index, most time goes into waiting for memory. So the changes are carried out in parts, each in the order of its keys.
-//! The next part is read meanwhile.
+//! In a large index, most time goes to CPU cache misses. So the changes are applied in chunks, each sorted by key. The next chunk
+//! is read in parallel.
 
 use std::ops::{Bound, Range};
 
@@ -10,19 +10,19 @@ use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::row::{self, PutFacts, RevRow};
 use crate::storage::{Row, Space, StorageError, View};
 
-/// The memory of a part. Little in tests, so that those have many parts.
+/// The memory of a chunk. Small in tests, so that they have many chunks.
 const PART_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 
-/// Changes, in the order of their keys. Those of one key are in the order in which they came.
+/// Changes sorted by key. Those of one key keep their revision order.
 #[derive(Default)]
 struct Part {
     keys: Vec<u8>,
-    /// The place of each key in `keys`, and its new state unless it was deleted.
+    /// The span of each key in `keys`, and its new state unless it was deleted.
     changes: Vec<(Range<usize>, Option<KeyState>)>,
     is_last: bool,
 }
 
-/// Carries the changes after the dump out on the index. False when one of them does not say enough.
+/// Applies the changes after the checkpoint to the index. Returns false when a put's record lacks the key's metadata.
 pub(super) fn replay(
     view: &View,
     dumped: Revision,
@@ -42,14 +42,14 @@ pub(super) fn replay(
             std::thread::Builder::new().spawn_scoped(scope, || part.carry_out(index)).ok();
             Part::read(&mut rows)
         })?;
-        // Nothing is left, unless the system gave no thread.
+        // The chunk is empty by now, unless the thread could not be spawned.
         part.carry_out(index);
     }
     Ok(false)
 }
 
 impl Part {
-    /// `None` when a change does not say enough.
+    /// Returns `None` when a put's record lacks the key's metadata.
     fn read(rows: &mut impl Iterator<Item = Result<Row, StorageError>>) -> Result<Option<Part>, StorageError> {
         let mut part = Part::default();
         while part.keys.len() + size_of_val(&part.changes[..]) < PART_BYTES {
@@ -58,7 +58,7 @@ impl Part {
                 break;
             };
             let (Some(modified), Some(change)) = (row::parse_rev_key(&row_key), RevRow::decode(&value)) else {
-                return Err(StorageError::Damaged { what: "a change's row can't be read" });
+                return Err(StorageError::Damaged { what: "a change record is malformed" });
             };
             let state = match change.put {
                 Some(PutFacts { created, version, lease }) => {

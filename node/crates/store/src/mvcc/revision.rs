@@ -13,7 +13,7 @@ impl Revision {
     pub const INITIAL: Revision = Revision(1);
     /// The highest revision that a restored store may begin at. A million writes a second then last for 200,000 years.
     pub const RESTORED_MAX: Revision = Revision(i64::MAX / 4);
-    /// The revision from which on clients' writes are refused. Leases still end, and need a revision each.
+    /// Clients' writes are refused from this revision on. Leases still expire, and each needs a revision.
     pub const LAST_FOR_WRITES: Revision = Revision(i64::MAX - (1 << 32));
 
     pub fn next(self) -> Revision {

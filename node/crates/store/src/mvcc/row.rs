@@ -1,10 +1,10 @@
-//! Rows of the spaces `kv` and `rev`. Only this module encodes and decodes them.
+//! The records of the keyspaces `kv` and `rev`. Only this module encodes and decodes them.
 //!
 //! ```text
 //! kv   key:   user key (00 written as 00 ff), 00 01, main revision and sub-revision, both inverted
 //!      value: flags, [created, version, lease as varints, user value]     (a tombstone ends after the flags)
 //! rev  key:   main revision, sub-revision
-//!      value: flags, row bytes, superseded bytes as varints, [created, version, lease as varints], user key
+//!      value: flags, record bytes, superseded bytes as varints, [created, version, lease as varints], user key
 //! ```
 //!
 //! A scan of `kv` gives the keys in their order, each with its newest version first. A scan of `rev` gives the
@@ -22,7 +22,7 @@ const ID_BYTES: usize = 12;
 
 const FLAGS_BYTES: usize = 1;
 const TOMBSTONE: u8 = 1;
-/// In a change's row: it says what the version's row says, but for the value.
+/// A flag of a change record: it repeats the version's metadata, see [`PutFacts`].
 const HAS_PUT: u8 = 2;
 
 /// A stored version of a key.
@@ -36,12 +36,12 @@ pub enum Version {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RevRow {
     pub tombstone: bool,
-    /// The size of the version's row in `kv`.
+    /// The size of the version's record in `kv`.
     pub row_bytes: u32,
-    /// The size of the row that this version superseded. 0 when there was none.
+    /// The size of the record that this version superseded. 0 when there was none.
     pub superseded_bytes: u32,
-    /// Lets a start go through changes without a look at their versions. Not there for a deletion, in rows made of a
-    /// snapshot, and in those of older releases.
+    /// Lets startup replay changes without reading their versions. `None` for a delete, in records restored from a snapshot,
+    /// and in any stored record without the flag [`HAS_PUT`].
     pub put: Option<PutFacts>,
     pub key: Bytes,
 }
@@ -69,7 +69,7 @@ pub(crate) fn escapes(key: &[u8]) -> usize {
     key.iter().filter(|byte| **byte == 0).count()
 }
 
-/// The bytes of a user key and its value, found from the size of their row. `escapes` is that of the key.
+/// The bytes of a user key and its value, derived from their record's size. `escapes` is the key's escape count.
 pub(crate) fn pair_bytes(row_bytes: u32, escapes: usize, facts: PutFacts) -> u64 {
     let PutFacts { created, version, lease } = facts;
     let numbers = [created.0, version, lease].map(|number| encoded_len_varint(number.cast_unsigned()));
@@ -77,7 +77,7 @@ pub(crate) fn pair_bytes(row_bytes: u32, escapes: usize, facts: PutFacts) -> u64
     u64::from(row_bytes).saturating_sub(beside as u64)
 }
 
-/// The start of the rows of every version of this key.
+/// The common prefix of the record keys of all versions of this key.
 pub(crate) fn kv_prefix(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + TERMINATOR.len() + ID_BYTES);
     push_escaped(&mut out, key);
@@ -85,26 +85,26 @@ pub(crate) fn kv_prefix(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A bound at or before every row of this key, and after every row of a smaller key.
+/// A bound at or before every record of this key, and after every record of a smaller key.
 pub(crate) fn kv_bound(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len());
     push_escaped(&mut out, key);
     out
 }
 
-/// The row key of one version.
+/// The record key of one version.
 pub fn kv_key(key: &[u8], id: ChangeId) -> Vec<u8> {
     version_of(kv_prefix(key), id)
 }
 
-/// The row key of one version. `prefix` comes from [`kv_prefix`].
+/// The record key of one version. `prefix` comes from [`kv_prefix`].
 pub(crate) fn version_of(mut prefix: Vec<u8>, id: ChangeId) -> Vec<u8> {
     prefix.extend_from_slice(&(!id.main.0).to_be_bytes());
     prefix.extend_from_slice(&(!id.sub).to_be_bytes());
     prefix
 }
 
-/// A bound behind every version of a key and before the next key. `prefix` comes from [`kv_prefix`].
+/// A bound after every version of a key and before the next key. `prefix` comes from [`kv_prefix`].
 pub(crate) fn behind_versions(mut prefix: Vec<u8>) -> Vec<u8> {
     let last = prefix.last_mut().expect("a prefix ends with a terminator");
     // The new byte lies between that of the terminator and that of an escaped zero.
@@ -112,7 +112,7 @@ pub(crate) fn behind_versions(mut prefix: Vec<u8>) -> Vec<u8> {
     prefix
 }
 
-/// Splits a row key of `kv` into the escaped user key with its terminator, and the change id.
+/// Splits a record key of `kv` into the escaped user key with its terminator, and the change id.
 pub fn split_kv_key(row_key: &[u8]) -> Option<(&[u8], ChangeId)> {
     let at = row_key.len().checked_sub(ID_BYTES)?;
     let (prefix, id) = row_key.split_at(at);
@@ -162,7 +162,7 @@ impl Version {
         }
     }
 
-    /// Decodes a row. The user value is a slice of it.
+    /// Decodes a record. The user value is a slice of it.
     pub fn decode(row: &Bytes) -> Option<Version> {
         if is_tombstone(row) {
             return Some(Version::Tombstone);
@@ -172,7 +172,7 @@ impl Version {
     }
 }
 
-/// A version's row, read in place.
+/// A version's record, decoded without a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueRow<'a> {
     pub created: Revision,
@@ -181,7 +181,7 @@ pub struct ValueRow<'a> {
     pub value: &'a [u8],
 }
 
-/// Reads a version's row in place. `None` for a tombstone or a damaged row.
+/// Decodes a version's record without a copy. `None` for a tombstone or a corrupt record.
 pub(crate) fn value_row(row: &[u8]) -> Option<ValueRow<'_>> {
     let (flags, mut rest) = row.split_first()?;
     if flags & TOMBSTONE != 0 {
@@ -192,7 +192,7 @@ pub(crate) fn value_row(row: &[u8]) -> Option<ValueRow<'_>> {
     Some(ValueRow { created, version, lease, value: rest })
 }
 
-/// Returns true when a row is a tombstone. Reads only the flags.
+/// Whether a record is a tombstone. Reads only the flags.
 pub fn is_tombstone(row: &[u8]) -> bool {
     row.first().is_some_and(|flags| flags & TOMBSTONE != 0)
 }

@@ -1,5 +1,5 @@
-//! Selects the key-values of an answer while they are found. Key-values out of bounds are not read. If the answer is
-//! sorted, only as many are kept as the limit may let through.
+//! Filters and trims the key-values of a result during the read. Values outside the revision bounds are not loaded. For a sorted
+//! result, only the top candidates for the limit are kept.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -12,7 +12,7 @@ use crate::mvcc::query::{RangeAnswer, RangeQuery, SortTarget};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::{ReadError, range};
 
-/// The memory of a key-value beside its key and value, with the allocations of both.
+/// The memory overhead of a key-value, including the allocations of its key and value.
 const KV_BYTES: usize = size_of::<KeyValue>() + 32;
 
 pub(super) struct Selection<'a> {
@@ -20,30 +20,30 @@ pub(super) struct Selection<'a> {
     kvs: Vec<KeyValue>,
     /// One more than the limit, which shows whether there are more. `None` for all.
     needed: Option<usize>,
-    /// The last needed key-value, once others were left out. A key-value that does not go before it is not needed.
+    /// The last needed key-value, once others were pruned. Only those that sort before it are still needed.
     last_needed: Option<KeyValue>,
     bytes: usize,
     bytes_max: usize,
 }
 
 impl<'a> Selection<'a> {
-    /// Makes an empty selection. It keeps no more than the meter allows.
+    /// Makes an empty selection. It holds no more than the budget allows.
     pub(super) fn new(query: &'a RangeQuery, meter: &Meter) -> Selection<'a> {
         let needed = usize::try_from(query.limit).ok().filter(|limit| *limit > 0).map(|limit| limit.saturating_add(1));
         let (kvs, last_needed) = (Vec::new(), None);
         Selection { query, kvs, needed, last_needed, bytes: 0, bytes_max: meter.kept_bytes }
     }
 
-    /// Returns the answer. Its memory counts on the meter.
+    /// Returns the result, and charges its memory to the budget.
     ///
     /// # Errors
-    /// Returns `TooLarge` when the answer takes more memory than allowed.
+    /// Returns `TooLarge` when the result exceeds the budget.
     pub(super) fn finish(self, count: usize, current: Revision, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
         meter.kept_bytes = self.bytes_max.checked_sub(self.bytes).ok_or(ReadError::TooLarge)?;
         Ok(range::finish(self.query, self.kvs, count, current))
     }
 
-    /// Leaves out the key-values past the limit, once there are twice as many as needed.
+    /// Drops the key-values past the limit, once there are twice as many as needed.
     fn prune(&mut self) {
         let Some(needed) = self.needed.filter(|needed| self.kvs.len() >= needed.saturating_mul(2)) else { return };
         range::sort(self.query.target, self.query.order, &mut self.kvs);

@@ -1,9 +1,8 @@
-//! Opening the store, and the dump of the key index that makes it quick.
+//! Opens the store, and writes the index checkpoint that makes opening fast.
 //!
-//! The dump is a shortcut: the index as of some revision, or a little newer in places, since it is written in pieces
-//! while writes go on. A start loads it and goes through the changes after that revision in their order; each sets its key
-//! to what it says, so the pieces that were newer come out the same. Without a dump, or with one that is damaged or so old
-//! that some of the changes after it are gone, the index is built from one scan of all versions.
+//! The checkpoint is fuzzy: it is written in blocks while writes go on, so parts of it are newer than its revision. Startup loads
+//! it and replays the changes after that revision in order. Each change overwrites its key's state, so the newer parts come out
+//! the same. If the checkpoint is missing, corrupt, or older than the retained changes, a full scan builds the index.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
@@ -32,38 +31,38 @@ use crate::mvcc::writer::{COMPACTED_ROW, STATE_ROW, State, Writer};
 use crate::mvcc::{AppliedMark, MvccOptions};
 use crate::storage::{Space, Storage, StorageError, View};
 
-/// Room on the disk that a dump leaves, if writes do not need more.
+/// The disk space that a checkpoint leaves free, unless the reserve for writes is larger.
 const DUMP_ROOM_BYTES: u64 = 64 << 20;
 
-/// The dump file and the revision it covers.
+/// The checkpoint's file and the revision that it covers.
 pub(super) struct Dump {
     path: PathBuf,
     revision: AtomicI64,
-    /// Changes since then. Each revision from before this start counts as one.
+    /// Changes since that revision. Each revision from before this process started counts as one.
     pub(super) changes: AtomicU64,
 }
 
 impl Dump {
-    /// The changes after this revision must be kept: a start needs them.
+    /// The changes after this revision must be kept, since startup replays them.
     pub(super) fn revision(&self) -> Revision {
         Revision(self.revision.load(Ordering::Acquire))
     }
 }
 
-/// The key index as a dump has it.
+/// The key index as loaded from a checkpoint.
 pub struct DumpedIndex {
     revision: Revision,
     index: KeyIndex,
 }
 
 impl DumpedIndex {
-    /// Reads a dump. A damaged one is as good as none.
+    /// Reads a checkpoint. Returns `None` if it is missing or corrupt.
     pub fn read(path: &Path) -> Option<DumpedIndex> {
         match KeyIndex::load(&mut BufReader::new(File::open(path).ok()?)) {
             Ok((DumpHeader { revision, .. }, index)) => Some(DumpedIndex { revision, index }),
             Err(error) => {
                 warn!(
-                    "the key index is built anew from the store; nothing is lost, but this start takes longer",
+                    "the key index is rebuilt from the store; nothing is lost, but this start takes longer",
                     path = path.to_owned(),
                     error = error.to_string()
                 );
@@ -73,7 +72,7 @@ impl DumpedIndex {
     }
 }
 
-/// Opens the store over its rows. The floor is the one that the storage's filters were made with.
+/// Opens the MVCC store on `storage`. `floor` must be the one that made the storage's filters.
 pub fn open(
     storage: Storage,
     floor: Floor,
@@ -83,7 +82,7 @@ pub fn open(
     open_with(storage, floor, options, dumped)
 }
 
-/// Does the same with a dump that is read already.
+/// Like [`open`], with a checkpoint that is already loaded.
 pub fn open_with(
     storage: Storage,
     floor: Floor,
@@ -92,7 +91,7 @@ pub fn open_with(
 ) -> Result<(Store, Writer, AppliedMark), StorageError> {
     let view = storage.view();
     let state = match view.get(Space::Sys, STATE_ROW)? {
-        Some(row) => State::decode(&row).ok_or(StorageError::Damaged { what: "the state row" })?,
+        Some(row) => State::decode(&row).ok_or(StorageError::Damaged { what: "the state record" })?,
         None => State::EMPTY,
     };
     let revision_row = |name, what| match view.get(Space::Sys, name)? {
@@ -102,18 +101,18 @@ pub fn open_with(
         }
         None => Ok::<_, StorageError>(None),
     };
-    let compacted = revision_row(COMPACTED_ROW, "the compacted revision's row")?.unwrap_or(Revision(-1));
+    let compacted = revision_row(COMPACTED_ROW, "the compacted revision's record")?.unwrap_or(Revision(-1));
     if compacted > state.revision {
         return Err(StorageError::Damaged { what: "the compacted revision is later than the store's own" });
     }
-    let kept = revision_row(KEPT_ROW, "the row of the changes kept")?.unwrap_or(Revision(0));
+    let kept = revision_row(KEPT_ROW, "the record of retained changes")?.unwrap_or(Revision(0));
     let done = match view.get(Space::Sys, DONE_ROW)? {
-        Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction's row" })?,
+        Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction record" })?,
         None => Done::NONE,
     };
     let (index, dumped) = load_index(&view, dumped, &options.index_dump, state.revision, kept)?;
     drop(view);
-    // What was carried out stays so; a compaction not carried out yet raises the floor when it is.
+    // Only a finished physical compaction raises the floor. A pending one raises it when it finishes.
     floor.raise(done.revision.0);
     let changes = AtomicU64::new(state.revision.0.abs_diff(dumped.0));
     let dump = Dump { path: options.index_dump.clone(), revision: AtomicI64::new(dumped.0), changes };
@@ -137,20 +136,20 @@ pub fn open_with(
         options,
         dump,
         compaction_hashes: RwLock::new(Vec::new()),
-        // One begun by an earlier process may be half done.
+        // A compaction that an earlier process began may be half done.
         pins: Pins::new(compacted),
     }));
     let writer = Writer::new(store.clone(), state, compacted);
     Ok((store, writer, state.applied))
 }
 
-/// The key index, and the revision its dump covers; revision 0 when there is no usable dump.
+/// Returns the key index and the revision of its checkpoint, which is 0 when no checkpoint is usable.
 ///
-/// Changes after the newest dump are all there: compaction drops those that it covers and no others. An older dump that
-/// came back from a crash or a copy is told by `kept`, the first revision from which on all changes are there.
+/// Compaction drops only changes that the newest checkpoint covers. A crash or a copy may bring back an older checkpoint. `kept`,
+/// the first revision from which all changes are retained, detects that.
 ///
-/// Rows later than `revision` are passed over: the engine may flush rows of a commit whose state row a crash then takes
-/// back, and the log writes the same rows again.
+/// Records above `revision` are skipped. The engine may flush records of a commit whose state record a crash then loses. Replay
+/// of the WAL writes the same records again.
 fn load_index(
     view: &View,
     dumped: Option<DumpedIndex>,
@@ -165,7 +164,7 @@ fn load_index(
     {
         return Ok((index, dumped));
     }
-    // Useless now, it must not seem useful once the revision has caught up with it.
+    // Removes the unusable file, so that it can't look valid once the revision has caught up with it.
     fs::remove_file(path).ok();
     Ok((scan_index(view, revision)?, Revision(0)))
 }
@@ -176,7 +175,7 @@ fn scan_index(view: &View, revision: Revision) -> Result<KeyIndex, StorageError>
     for found in view.scan(Space::Kv, (Bound::Unbounded, Bound::Unbounded)) {
         let (row_key, value) = found?;
         let (prefix, id) =
-            row::split_kv_key(&row_key).ok_or(StorageError::Damaged { what: "a version's row key can't be read" })?;
+            row::split_kv_key(&row_key).ok_or(StorageError::Damaged { what: "a version's record key is malformed" })?;
         if id.main > revision || decided == prefix {
             continue;
         }
@@ -198,51 +197,50 @@ fn state_of(id: ChangeId, key_bytes: usize, row: &Bytes) -> Result<KeyState, Sto
             let row_bytes = u32::try_from(key_bytes + row.len()).unwrap_or(u32::MAX);
             Ok(KeyState { modified: id, created, version, lease, row_bytes })
         }
-        Some(Version::Tombstone) | None => Err(StorageError::Damaged { what: "a version's row can't be read" }),
+        Some(Version::Tombstone) | None => Err(StorageError::Damaged { what: "a version record is malformed" }),
     }
 }
 
 impl Store {
-    /// The revision that the dump of the key index has. 0 where there is none.
+    /// The revision of the index checkpoint. 0 when there is none.
     pub fn dumped(&self) -> Revision {
         self.0.dump.revision()
     }
 
-    /// About how many changes a start would go through after it has read the dump.
+    /// Estimates how many changes a start would replay after it has loaded the checkpoint.
     pub fn undumped_changes(&self) -> u64 {
         self.0.dump.changes.load(Ordering::Relaxed)
     }
 
-    /// Dumps the key index beside the store, while writes go on. One thread at a time.
+    /// Writes an index checkpoint while writes go on. Only one thread may call this at a time.
     pub fn dump_index(&self) -> Result<(), StorageError> {
         let path = &self.0.dump.path;
         let failed = |source| StorageError::Io { path: path.clone(), source };
         let temporary = path.with_extension("tmp");
         let (changes, revision) = (self.undumped_changes(), self.revision());
-        // About as large as the last one, and the engine must never find the disk full.
+        // The file will be about as large as the last one, and the engine must never find the disk full.
         let room_bytes = DUMP_ROOM_BYTES.max(room::kept_bytes());
         self.check_room(fs::metadata(path).map_or(0, |last| last.len()) + room_bytes)?;
         self.write_dump(&temporary, revision).map_err(|error| {
-            // Room is short, as it seems.
+            // The disk is probably full.
             fs::remove_file(&temporary).ok();
             failed(error)
         })?;
-        // A dump must never know of a change that a crash takes back from the store.
+        // A checkpoint must never contain a change that the store can lose in a crash.
         self.persist()?;
         let old = File::options().write(true).open(path);
         fs::rename(&temporary, path).map_err(failed)?;
         if let Ok(old) = old {
             removal::let_go(Arc::new(old));
         }
-        // Changes that this dump covers may be dropped from now on, so an older one must not come back.
+        // Changes that this checkpoint covers may be dropped from now on, so an older one must not come back.
         path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(failed)?;
         self.0.dump.revision.store(revision.0, Ordering::Release);
         self.0.dump.changes.fetch_sub(changes, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Writes the index block by block: a block is put together under the index lock, in less than a millisecond, and
-    /// written without it.
+    /// Writes the index block by block. Filling a block holds the index lock for under a millisecond. Writing it holds no lock.
     fn write_dump(&self, path: &Path, revision: Revision) -> io::Result<()> {
         let file = File::create(path)?;
         let mut dump = DumpWriter::new(BufWriter::new(&file))?;
@@ -260,7 +258,7 @@ mod tests {
     use super::*;
     use crate::mvcc::row::{PutFacts, RevRow};
 
-    /// Writes a new version of the key "k" as the engine would keep it without the state row beside it.
+    /// Writes a new version of the key "k" without the state record, as a crash may leave it.
     fn put_change(storage: &Storage, main: i64, version: i64) {
         let id = ChangeId { main: Revision(main), sub: 0 };
         let key = Bytes::from_static(b"k");

@@ -1,9 +1,8 @@
-//! Reading the store, from any thread.
+//! Reads of the store, from any thread.
 //!
-//! A read of the current revision takes its keys from the key index under a short lock, and their values from the value
-//! cache or the engine; a very large one is one scan of the engine. For older revisions see [`super::older`]. The answer always
-//! is that of one revision: rows of newer ones are passed over, and if a compaction overtook the read meanwhile, it
-//! starts over or is refused.
+//! A read at the current revision takes its keys from the key index under a short lock, and their values from the value cache or
+//! the engine. A very large read is one scan of the engine. For older revisions see [`super::older`]. A result always belongs to
+//! one revision: newer records are skipped, and a read that a compaction overtakes starts over or is refused.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -33,23 +32,21 @@ use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::{MvccOptions, ReadError};
 use crate::storage::{Space, Storage, StorageError, View};
 
-/// Bytes for the rows of the `sys` space, whatever the history: a few hundred bytes, in one block. Components of plugins are
-/// counted by whoever knows them.
+/// The fixed size assumed for the `sys` keyspace: a few hundred bytes, in one block. The caller adds plugin components.
 const FIXED_ROWS_BYTES: u64 = 4_096;
-/// Keys taken from the index in one go, under its lock: about half a millisecond. Larger reads scan the engine instead,
-/// without a lock.
+/// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine, without a lock.
 pub(super) const INDEX_KEYS_MAX: usize = 16_384;
-/// The error for a live key whose row holds no value.
-pub(super) const NO_VALUE: StorageError = StorageError::Damaged { what: "a live key's row holds no value" };
-/// Versions of one key that a scan passes over before it looks for the next key. That costs as much as some ten rows. A value
-/// counts for one more with each [`STEP_BYTES`].
+/// The error for a live key whose record holds no value.
+pub(super) const NO_VALUE: StorageError = StorageError::Damaged { what: "a live key's record holds no value" };
+/// Versions of one key that a scan skips before it seeks to the next key. A seek costs about ten steps. Each [`STEP_BYTES`] of a
+/// value count as one more step.
 const STEPS_MAX: usize = 16;
 const STEP_BYTES: usize = 4 << 10;
-/// How often a read starts over because a compaction overtook it.
+/// The most attempts at a read that compactions overtake.
 const READ_ATTEMPTS_MAX: usize = 16;
-/// The same for a hash, which reads the whole store.
+/// The most attempts at a hash, which reads the whole store.
 const HASH_ATTEMPTS_MAX: usize = 4;
-/// Hashes of compactions kept (etcd: hashStorageMaxSize).
+/// The number of compaction hashes that are kept (etcd: hashStorageMaxSize).
 const COMPACTION_HASHES_MAX: usize = 10;
 
 /// The store, for readers. Cheap to clone.
@@ -57,7 +54,7 @@ const COMPACTION_HASHES_MAX: usize = 10;
 pub struct Store(pub(super) Arc<Inner>);
 
 impl PartialEq for Store {
-    /// Whether both are the same store, not whether they hold the same.
+    /// Compares identity, not content.
     fn eq(&self, other: &Store) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -65,27 +62,27 @@ impl PartialEq for Store {
 
 pub(super) struct Inner {
     pub(super) storage: Storage,
-    /// The state that readers see. Written by the apply thread alone, once a batch, after the batch is in the engine.
-    // A lock, since every shard reads and the apply thread writes; held for index operations only.
+    /// The state that readers see. Only the apply thread writes it, once a batch, after the batch is in the engine.
+    // A lock, since every I/O worker reads and the apply thread writes. It is held for index operations only.
     pub(super) published: RwLock<Published>,
     pub(super) compacted: AtomicI64,
     pub(super) values: ValueCache,
     pub(super) floor: Floor,
-    /// A compaction up to here may have been begun by an earlier process.
+    /// An earlier process may have begun a compaction up to this revision.
     pub(super) compacted_at_start: Revision,
-    /// Bytes of rows ever written, and of those that compactions made superfluous: the difference is in use.
+    /// Total bytes of records written, and total bytes that compactions made obsolete. The difference is in use.
     pub(super) written_bytes: AtomicU64,
     pub(super) freed_bytes: AtomicU64,
-    /// How much a needed byte takes on the disk, in parts of [`WHOLE`]. The least seen since the last defragmentation, because
-    /// superfluous rows take some too.
+    /// The compression ratio: disk bytes for each live byte, in parts of [`WHOLE`]. It is the minimum since the last
+    /// defragmentation, because obsolete records take disk space too.
     pub(super) taken: AtomicU64,
-    /// Bytes beside the needed rows that a defragmentation does not free. The least seen since the last one, and 0 after a start.
+    /// The overhead that a defragmentation does not free. It is the minimum since the last one, and 0 after a start.
     pub(super) lasting_bytes: AtomicU64,
-    /// Whether rows are being removed that still count as needed.
+    /// True while a compaction removes records that still count as live.
     pub(super) is_compacting: AtomicBool,
     pub(super) options: MvccOptions,
     pub(super) dump: Dump,
-    /// Hashes taken when compactions were carried out, by revision.
+    /// The hashes taken at physical compactions, by revision.
     pub(super) compaction_hashes: RwLock<Vec<KvHash>>,
     pub(super) pins: Pins,
 }
@@ -94,11 +91,11 @@ pub(super) struct Published {
     pub(super) index: KeyIndex,
     pub(super) revision: Revision,
     pub(super) limits: Arc<Limits>,
-    /// To be made anew whenever the index or the limits change.
+    /// Must be reset whenever the index or the limits change.
     pub(super) counted: Counted,
 }
 
-/// The keys as of the last commit.
+/// The usage as of the last commit.
 impl limits::Now for Published {
     fn pair_bytes(&self, key: &[u8]) -> Option<u64> {
         self.index.get(key).map(|state| state.pair_bytes(row::escapes(key)))
@@ -113,41 +110,41 @@ impl limits::Now for Published {
     }
 }
 
-/// Stands for rows that are not compressed.
+/// The compression ratio of uncompressed records.
 pub(super) const WHOLE: u64 = 1024;
-/// In a smaller store, what the engine takes for itself would count for too much, as would rows on their way to a table.
+/// The smallest store whose compression ratio is measured. Below it, the engine's overhead and unflushed records distort it.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
 
 /// Sizes in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Allocated for rows, needed or not.
+    /// Bytes of all records, live or obsolete.
     pub allocated_bytes: u64,
-    /// The part that the rows take which are still needed, about. [`Sizes::and`] adds those of plugins.
+    /// An estimate of the bytes of live records. [`Sizes::and`] adds those of plugins.
     pub in_use_bytes: u64,
 }
 
 impl Sizes {
-    /// With rows that are no keys and that their owner counts.
+    /// Adds bytes that are in use outside the keys, and that the caller counts.
     pub fn and(self, in_use_bytes: u64) -> Sizes {
         Sizes { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
     }
 
-    /// The part of the allocated bytes that is in use. Clients expect it to be no more than those.
+    /// The bytes in use, capped at the allocated bytes as clients expect.
     pub fn allocated_in_use_bytes(&self) -> u64 {
         self.in_use_bytes.min(self.allocated_bytes)
     }
 }
 
-/// The answer of HashKV.
+/// The result of HashKV.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KvHash {
     pub hash: u32,
-    /// The compacted revision when it was taken; -1 before the first compaction.
+    /// The compacted revision when the hash was taken. -1 before the first compaction.
     pub compact_revision: i64,
-    /// The revision it covers.
+    /// The last revision that the hash covers.
     pub hash_revision: i64,
-    /// The store's revision when it was answered.
+    /// The store's revision at the time of the response.
     pub revision: Revision,
 }
 
@@ -161,7 +158,7 @@ impl Store {
         Revision(self.0.compacted.load(Ordering::Acquire))
     }
 
-    /// Whether nobody else holds this store.
+    /// Whether this is the only handle to the store.
     pub fn is_last(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
@@ -175,7 +172,7 @@ impl Store {
         self.0.published.read().index.usage(KeyRange::from_wire(prefix, &prefix_end(prefix)))
     }
 
-    /// Refuses a put that would go beyond a limit, as far as this member knows.
+    /// Refuses a put that would exceed a prefix limit, by this member's committed state.
     pub fn check_limits(&self, key: &[u8], value_bytes: usize) -> Result<(), Box<OverLimit>> {
         let published = self.0.published.read();
         let outline = Outline { puts: vec![(key, value_bytes)], ..Outline::default() };
@@ -190,24 +187,24 @@ impl Store {
         Sizes { allocated_bytes, in_use_bytes: self.taken_bytes() }
     }
 
-    /// The number in [`Sizes`] of the rows that are still needed, without a look at the engine.
+    /// Returns [`Sizes::in_use_bytes`] without a call to the engine.
     pub fn taken_bytes(&self) -> u64 {
         let (bytes, taken) = (self.in_use_bytes(), self.0.taken.load(Ordering::Acquire));
         bytes / WHOLE * taken + bytes % WHOLE * taken / WHOLE
     }
 
-    /// The bytes of the rows that are still needed, before compression.
+    /// The bytes of live records, before compression.
     pub fn in_use_bytes(&self) -> u64 {
         let freed = self.0.freed_bytes.load(Ordering::Acquire);
         self.0.written_bytes.load(Ordering::Acquire).saturating_sub(freed) + FIXED_ROWS_BYTES
     }
 
-    /// Bytes of rows that compactions made superfluous so far.
+    /// Total bytes of records that compactions made obsolete.
     pub fn freed_bytes(&self) -> u64 {
         self.0.freed_bytes.load(Ordering::Acquire)
     }
 
-    /// Frees memory that the engine is done with. Takes up to tens of milliseconds.
+    /// Frees the memtables that the engine has flushed. Takes up to tens of milliseconds.
     pub fn free_memtables(&self) {
         self.0.storage.free_memtables();
     }
@@ -220,10 +217,10 @@ impl Store {
         self.range_within(query, &mut Meter::UNBOUNDED.clone())
     }
 
-    /// Does the same as [`Store::range`], within the limits of the meter.
+    /// Like [`Store::range`], within a budget.
     ///
     /// # Errors
-    /// `Large` when it may have to look at more, `TooLarge` when it finds more than may be kept.
+    /// `Large` when the read may have to scan more than the budget allows, `TooLarge` when its result exceeds the budget.
     pub fn range_within(&self, query: &RangeQuery, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
         let mut selection = Selection::new(query, meter);
         let reach = Reach { at: None, limit: query.fetch_limit(), is_pinned: false, is_counted: true };
@@ -231,7 +228,7 @@ impl Store {
         selection.finish(read.count, read.current, meter)
     }
 
-    /// Shows the keys of a range to `sink`: those that [`Store::range_within`] would answer with, without a copy of them.
+    /// Passes the keys that [`Store::range_within`] would return to `sink`, without a copy.
     /// The query must be plain ([`RangeQuery::is_plain`]).
     pub fn visit_within(
         &self,
@@ -244,7 +241,7 @@ impl Store {
         Ok(plain_end(query, &read, read.current))
     }
 
-    /// Does the same for who does not ask how many keys there are past the limit. `sink` may be shown one more than that.
+    /// Like [`Store::visit_within`], but does not count the keys past the limit. `sink` may get one key more than the limit.
     pub fn visit_on(&self, query: &RangeQuery, meter: &mut Meter, sink: &mut dyn Sink) -> Result<RangeEnd, ReadError> {
         let limit = plain_limit(query).map(|limit| limit.saturating_add(1));
         let reach = Reach { at: None, limit, is_pinned: false, is_counted: false };
@@ -252,7 +249,7 @@ impl Store {
         Ok(plain_end(query, &read, read.current))
     }
 
-    /// Does the same as [`Store::visit_within`], without limits. The pin keeps the keys readable until it is dropped.
+    /// Like [`Store::visit_within`], without a budget. The pin keeps the keys readable until it is dropped.
     pub fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn Sink) -> Result<(Pin, RangeEnd), ReadError> {
         let (pin, current) = self.pin(query.revision)?;
         let reach = Reach {
@@ -266,8 +263,7 @@ impl Store {
         Ok((pin, plain_end(query, &read, current)))
     }
 
-    /// Shows the keys of a range as of one change, whatever revision the query names. Returns how many there are, past the
-    /// limit too.
+    /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the limit.
     pub(super) fn visit_as_of(
         &self,
         query: &RangeQuery,
@@ -296,7 +292,7 @@ impl Store {
         Err(ReadError::Refused(BadRevision::Compacted { compacted }))
     }
 
-    /// `None` when a compaction overtook a read of the current revision: there is a newer one to read.
+    /// Returns `None` when a compaction overtook a read at the current revision. The caller retries at the newer one.
     fn try_read(
         &self,
         query: &RangeQuery,
@@ -344,7 +340,7 @@ impl Store {
             drop(published);
             older.read(&self.0, &now, meter, sink)?
         };
-        // Looked at after the rows were read: below the compacted revision rows may have been missing already.
+        // Checked again after the read, since a compaction may have removed records meanwhile.
         if self.is_compacted(at) && !reach.is_pinned {
             if named.is_some() {
                 return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
@@ -354,13 +350,13 @@ impl Store {
         Ok(Some(Read { count, current }))
     }
 
-    /// Whether a compaction may take versions away that are in force as of this change: of its revision too, when others of
-    /// the same request follow it.
+    /// Whether a compaction may remove versions that are current at this change. That includes a change of the compacted
+    /// revision itself, if the same request made later changes.
     fn is_compacted(&self, at: ChangeId) -> bool {
         at < ChangeId::end_of(self.compacted())
     }
 
-    /// Shows keys found in the index; false when a row is gone, which only a compaction past a newer write does.
+    /// Passes index keys to `sink`. Returns false when a record is gone, which only a compaction past a newer write causes.
     fn load(&self, states: &States, values: bool, meter: &mut Meter, sink: &mut dyn Sink) -> Result<bool, ReadError> {
         let mut loader = Loader::new(&self.0);
         for (key, state) in states.iter() {
@@ -384,7 +380,7 @@ impl Store {
         Ok(true)
     }
 
-    /// The version of a key in force at a revision; `None` when it did not exist then.
+    /// The version of a key at a revision. `None` when the key did not exist then.
     pub fn get_at(&self, key: &[u8], at: Revision) -> Result<Option<KeyValue>, ReadError> {
         let compacted = self.compacted();
         if at < compacted {
@@ -407,10 +403,10 @@ impl Store {
         Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }))
     }
 
-    /// The same, or `None` if a compaction came meanwhile.
+    /// One attempt at [`Store::hash`]. `None` if a compaction ran meanwhile.
     pub fn hash_once(&self, at: i64) -> Result<Option<KvHash>, ReadError> {
         if at > 0 {
-            // etcd looks among the stored hashes for revision 0 too, and so once answers a stale hash for "current".
+            // etcd searches the stored hashes for revision 0 too, and so can return a stale hash for "current".
             let stored = self.0.compaction_hashes.read().iter().find(|stored| stored.hash_revision == at).copied();
             if let Some(stored) = stored {
                 return Ok(Some(KvHash { revision: self.revision(), ..stored }));
@@ -424,34 +420,34 @@ impl Store {
         if at > current.0 {
             return Err(ReadError::Refused(BadRevision::Future { current }));
         }
-        // Nothing was written at a negative revision, and etcd hashes that nothing.
+        // For a negative revision, etcd hashes an empty history.
         let at = if at == 0 { current } else { Revision(at) };
         let hash = hash::hash(&self.0, compacted, at, hash::Purpose::Read)?;
         let hash = KvHash { hash, compact_revision: compacted.0, hash_revision: at.0, revision: current };
         Ok((self.compacted() == compacted).then_some(hash))
     }
 
-    /// A hash over everything but the `sys` rows named, which differ between members.
+    /// A hash over everything but the named `sys` records, which differ between members.
     pub fn hash_all(&self, own_rows: &[&[u8]]) -> Result<u32, StorageError> {
         hash::hash_all(&self.0, self.compacted(), self.revision(), own_rows)
     }
 
-    /// The hashes taken when compactions were carried out, by revision.
+    /// The hashes taken at physical compactions, by revision.
     pub fn compaction_hashes(&self) -> Vec<KvHash> {
         self.0.compaction_hashes.read().clone()
     }
 
-    /// Reads all tables, see [`Storage::check_tables`].
+    /// Verifies the checksums of all tables, see [`Storage::check_tables`].
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.0.storage.check_tables(pause)
     }
 
-    /// Tells whether a read met damage, see [`Storage::take_suspicion`].
+    /// Whether a read met corruption since the last call.
     pub fn take_suspicion(&self) -> bool {
         self.0.storage.take_suspicion()
     }
 
-    /// Notes the hash taken when a compaction was carried out.
+    /// Stores the hash taken at a physical compaction.
     pub(super) fn keep_compaction_hash(&self, hash: KvHash) {
         let mut hashes = self.0.compaction_hashes.write();
         hashes.push(hash);
@@ -470,13 +466,13 @@ impl Store {
         self.0.storage.get(Space::Sys, name)
     }
 
-    /// The rows of the `sys` space whose names begin so.
+    /// The records of the `sys` keyspace whose names have this prefix.
     pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let rows = self.0.storage.view().scan(Space::Sys, (Bound::Included(prefix), Bound::Unbounded));
         rows.take_while(|row| row.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
-    /// Refuses work for which the disk has no room.
+    /// Fails if the disk has less free space than this.
     pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
         self.0.storage.check_room(needed_bytes)
     }
@@ -487,32 +483,32 @@ impl Store {
 }
 
 impl Inner {
-    /// The value of one version from the engine, kept in the cache from now on.
+    /// Loads the value of one version from the engine, and caches it.
     pub(super) fn load_row(&self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
         let Some(row) = self.storage.get(Space::Kv, &row::kv_key(key, id))? else { return Ok(None) };
-        // A copy: the row is a slice of a block that would stay in memory with it.
+        // A copy, since the record is a slice of a block that would stay in memory with it.
         let value = Bytes::copy_from_slice(row::value_row(&row).ok_or(NO_VALUE)?.value);
         self.values.insert(Bytes::copy_from_slice(key), id, value.clone());
         Ok(Some(value))
     }
 }
 
-/// How far a read goes.
+/// The parameters of a read that do not come from its query.
 #[derive(Clone, Copy)]
 struct Reach {
-    /// The change to read as of, if it is not the query that names the revision.
+    /// The change to read at. Overrides the query's revision.
     at: Option<ChangeId>,
-    /// Keys wanted; `None` for all.
+    /// The number of keys wanted. `None` for all.
     limit: Option<usize>,
-    /// Whether the change stays readable though it is compacted.
+    /// Whether a pin keeps the change readable even if it is compacted.
     is_pinned: bool,
-    /// Whether the keys past the limit count.
+    /// Whether to count the keys past the limit.
     is_counted: bool,
 }
 
 /// How many keys a plain query wants; `None` for all.
 fn plain_limit(query: &RangeQuery) -> Option<usize> {
-    debug_assert!(query.is_plain(), "{query:?} needs what comes after the read");
+    debug_assert!(query.is_plain(), "{query:?} needs sorting or filtering");
     usize::try_from(query.limit).ok().filter(|limit| *limit > 0)
 }
 
@@ -522,15 +518,15 @@ fn plain_end(query: &RangeQuery, read: &Read, revision: Revision) -> RangeEnd {
     RangeEnd { more, count, revision }
 }
 
-/// The outcome of a read of the index and the rows.
+/// The outcome of a read.
 struct Read {
-    /// Keys alive in the range, past the limit too.
+    /// Live keys in the range, including those past the limit.
     count: usize,
     /// The store's revision when it was read.
     current: Revision,
 }
 
-/// Keys of a range with their states, as the index had them. One buffer holds all the keys.
+/// Keys and their states, copied from the index. One buffer holds all the keys.
 pub(super) struct States {
     keys: Vec<u8>,
     /// Where each key ends in the buffer.
@@ -578,14 +574,14 @@ pub(super) fn key_value(key: Bytes, state: &KeyState, value: Bytes) -> KeyValue 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
     All,
-    /// Up to so many keys.
+    /// Stops after this many keys.
     First(usize),
-    /// To the end, to count the keys, though only so many are wanted.
+    /// Returns this many keys, and scans to the end to count the others.
     FirstAndCount(usize),
 }
 
-/// One scan of the engine: shows the keys alive as of a change, in order, and says how many are alive in the part of the
-/// range that was scanned. Ends early when the sink wants no more.
+/// Scans the engine and passes the keys that are live at a change to `sink`, in order. Ends early when the sink breaks.
+/// Returns the number of live keys in the scanned part of the range.
 pub(super) fn scan(
     view: &View,
     keys: KeyRange<'_>,
@@ -602,7 +598,7 @@ pub(super) fn scan(
         let Some((id, row)) = row_at(view, key, at)? else { return Ok(0) };
         meter.look(row.len())?;
         if extent != Extent::FirstAndCount(0) {
-            // There is no more, whether the sink wants it or not.
+            // This is the only key, so a break changes nothing.
             let (ControlFlow::Continue(()) | ControlFlow::Break(())) = show(found(key, id, &row, values)?, sink);
         }
         return Ok(1);
@@ -618,7 +614,7 @@ pub(super) fn scan(
     };
     let to = to.as_ref().map(Vec::as_slice);
     let mut count = 0;
-    // Escaped key of the last key decided, so that its older versions are passed over.
+    // The last escaped key whose version is chosen. Its older versions are skipped.
     let mut decided: Vec<u8> = Vec::new();
     let mut key = Vec::new();
     let mut steps = 0;
@@ -627,7 +623,7 @@ pub(super) fn scan(
         let (row_key, value) = row?;
         meter.look(row_key.len() + value.len())?;
         let (prefix, id) =
-            row::split_kv_key(&row_key).ok_or(StorageError::Damaged { what: "a version's row key can't be read" })?;
+            row::split_kv_key(&row_key).ok_or(StorageError::Damaged { what: "a version's record key is malformed" })?;
         if id > at || decided == prefix {
             steps += 1 + value.len() / STEP_BYTES;
             if steps >= STEPS_MAX {
@@ -662,13 +658,13 @@ pub(super) fn show(found: Found<'_>, sink: &mut dyn Sink) -> ControlFlow<()> {
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
-/// The version of one key in force at a revision.
+/// The version of one key at a revision.
 fn version_at(view: &View, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
     let Some((id, row)) = row_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
     found(key, id, &row, true).map(|found| Some(found.to_owned()))
 }
 
-/// The row of one key in force as of a change, unless the key did not exist then.
+/// The record of one key as of a change. `None` if the key did not exist then.
 pub(super) fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
     let from = row::kv_key(key, at);
     let prefix = row::kv_prefix(key);
@@ -681,7 +677,7 @@ pub(super) fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(Ch
 }
 
 pub(super) fn found<'a>(key: &'a [u8], id: ChangeId, row: &'a [u8], values: bool) -> Result<Found<'a>, StorageError> {
-    let row = row::value_row(row).ok_or(StorageError::Damaged { what: "a version's row can't be read" })?;
+    let row = row::value_row(row).ok_or(StorageError::Damaged { what: "a version record is malformed" })?;
     let (value, lease) = if values { (row.value, row.lease) } else { (&[][..], 0) };
     Ok(Found { key, created: row.created, modified: id.main, version: row.version, lease, value })
 }
@@ -695,7 +691,7 @@ pub(super) mod tests {
 
     const KEYS: usize = 30;
 
-    /// A store with so many keys, each written twice.
+    /// A store with this many keys, each written twice.
     pub(in crate::mvcc) fn filled(keys: usize) -> (tempfile::TempDir, Store, Writer) {
         let dir = tempfile::tempdir().unwrap();
         let floor = Floor::new();
@@ -761,7 +757,7 @@ pub(super) mod tests {
             txn.finish();
         }
         writer.commit(AppliedMark::default()).unwrap();
-        // Whoever comes to the last row stumbles over it.
+        // A scan that reaches this malformed last record fails.
         let mut batch = store.0.storage.batch();
         batch.put(Space::Kv, "~", "");
         batch.commit().unwrap();
@@ -775,7 +771,7 @@ pub(super) mod tests {
             let page = old(Revision(filled_at.0 + 9 - back), 3).unwrap();
             assert_eq!((page.kvs.len(), page.count), (3, i64::try_from(count).unwrap()), "{back} back");
         }
-        // More was changed since than there are keys.
+        // There are more changes since then than keys.
         assert!(old(Revision(filled_at.0 - i64::try_from(keys).unwrap()), 3).is_err());
     }
 
@@ -792,7 +788,7 @@ pub(super) mod tests {
             txn.finish();
             writer.commit(AppliedMark::default()).unwrap();
         }
-        // At once, or a quota would hold nothing until the rows are flushed.
+        // The size must grow at once, or a quota would not hold until the records are flushed.
         assert!(store.sizes().allocated_bytes >= empty + (VALUES * VALUE_BYTES) as u64);
         let current = writer.revision();
         writer.compact(current).unwrap();
@@ -816,7 +812,7 @@ pub(super) mod tests {
         txn.put("k".into(), Noise(1).bytes(VALUE_BYTES), 0);
         txn.finish();
         writer.commit(AppliedMark::default()).unwrap();
-        // As a compaction does.
+        // Simulates a compaction.
         store.0.freed_bytes.fetch_add(VALUE_BYTES as u64, Ordering::AcqRel);
         assert!(store.superfluous_bytes() > VALUE_BYTES as u64 / 2);
     }

@@ -1,4 +1,4 @@
-//! Current values of hot keys, so that reads of them leave the engine alone. Bounded in bytes.
+//! A cache of the current values of hot keys, so that their reads skip the engine. Bounded in bytes.
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
@@ -8,11 +8,10 @@ use crate::mvcc::revision::ChangeId;
 
 /// Memory the cache may use.
 pub(super) const CACHE_BYTES: u64 = 64 << 20;
-/// The cost of an entry beyond its key and value: its slot, its place in the map, and the allocation that key and value
-/// share with the rest of a log entry, of which they are all but a few bytes. Measured: 172 bytes of resident memory,
-/// with half a million values of eight bytes.
+/// The overhead of an entry: its slot, its map entry, and the few bytes of the Raft log entry whose allocation the key and
+/// value share. Measured: 172 bytes of resident memory, with half a million values of eight bytes.
 const ENTRY_BYTES: usize = 176;
-/// Items the cache prepares for; it holds more or fewer by their weight.
+/// The initial capacity. The cache holds more or fewer items, by their weight.
 const ITEMS_ESTIMATED: usize = 100_000;
 
 #[derive(Clone)]
@@ -38,13 +37,13 @@ impl ValueCache {
         ValueCache(cache)
     }
 
-    /// The value of this very version.
+    /// The value of exactly this version.
     pub(super) fn get(&self, key: &[u8], id: ChangeId) -> Option<Bytes> {
         let (cached, value) = self.0.get(key)?;
         (cached == id).then_some(value)
     }
 
-    /// Notes a value. Key and value must not be slices of a much larger buffer, or they keep that alive.
+    /// Caches a value. Key and value must not be slices of a much larger buffer, or they keep it alive.
     pub(super) fn insert(&self, key: Bytes, id: ChangeId, value: Bytes) {
         self.0.insert(key, (id, value));
     }

@@ -1,4 +1,4 @@
-//! One applied request: reads that see its own writes, and writes that share one revision.
+//! The write transaction of one request. Its reads see its own writes, and its writes share one revision.
 
 use std::ops::ControlFlow;
 
@@ -20,21 +20,21 @@ use crate::mvcc::usage::Usage;
 use crate::mvcc::writer::Writer;
 use crate::storage::StorageError;
 
-/// A key and value that are less than one part in this many of the buffer they are slices of are copied out of it.
+/// A key and value are copied out of their buffer if it is more than this many times their size.
 const SLICE_SHARE: usize = 2;
-/// The most that a log entry of one put holds beside key and value: tags, lengths, a lease and the request's header.
+/// The most overhead in the Raft log entry of one put: tags, lengths, a lease and the request's header.
 const SLICE_SLACK_BYTES: usize = 64;
-/// Keys of a range that are deleted in one go, so that not all of them are in memory. Few in tests, so that those meet it.
+/// A range is deleted in chunks of this many keys, to bound memory. Small in tests, so that they have many chunks.
 const PORTION_KEYS: usize = if cfg!(any(test, feature = "testing")) { 3 } else { 1_024 };
-/// The error for a key of the index without a row. Only the apply thread moves keys on, so its row is there.
-const NO_ROW: StorageError = StorageError::Damaged { what: "a live key has no row" };
+/// The error for an indexed key without a record. Only the apply thread supersedes versions, so the record must exist.
+const NO_ROW: StorageError = StorageError::Damaged { what: "a live key has no record" };
 
-/// A request under way. Its changes take the next revision, in the order in which they are made.
+/// A running request. Its changes get the next revision, and sub-revisions in their order.
 pub struct WriteTxn<'a> {
     writer: &'a mut Writer,
     base: Revision,
     changed: u32,
-    /// Size of the buffer that keys and values put are slices of; 0 when they are none.
+    /// The size of the buffer that the keys and values of puts are slices of. 0 when they are not slices.
     buffer_bytes: usize,
 }
 
@@ -44,8 +44,8 @@ impl<'a> WriteTxn<'a> {
         WriteTxn { writer, base, changed: 0, buffer_bytes: 0 }
     }
 
-    /// Says that what is put are slices of a buffer of this size, a log entry. Small parts of it are copied, so that
-    /// what keeps them (the cache of values, the watchers' recent changes) does not keep all of it.
+    /// Declares that keys and values are slices of a Raft log entry of this size. Small slices are then copied, so that the
+    /// value cache and the watchers' recent changes do not keep the whole entry alive.
     pub fn within(self, buffer_bytes: usize) -> WriteTxn<'a> {
         WriteTxn { buffer_bytes, ..self }
     }
@@ -64,7 +64,7 @@ impl<'a> WriteTxn<'a> {
         self.writer.compacted
     }
 
-    /// The state of a key now; `None` when it does not exist.
+    /// The current state of a key. `None` when it does not exist.
     pub fn state(&self, key: &[u8]) -> Option<KeyState> {
         match self.writer.overlay.get(key) {
             Some(put) => put.map(|put| put.state),
@@ -72,7 +72,7 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// The last change so far. What is read as of it sees this request's own changes, and none that follow.
+    /// The last change so far. A read at it sees this request's own changes, and no later ones.
     pub fn last_change(&self) -> ChangeId {
         match self.changed.checked_sub(1) {
             Some(sub) => ChangeId { main: self.base.next(), sub },
@@ -80,7 +80,7 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// The store as this batch will leave it, for what is read after its commit.
+    /// The view of this batch, for reads after its commit.
     pub fn moment(&mut self) -> Moment {
         self.writer.moment.get_or_insert_default().clone()
     }
@@ -97,7 +97,7 @@ impl<'a> WriteTxn<'a> {
         })
     }
 
-    /// A key as far as it is known without a read.
+    /// The current version of a key, as far as it is known without a read.
     pub fn previous(&self, key: &Bytes) -> Previous {
         match self.known(key) {
             (None, _) => Previous::Absent,
@@ -106,7 +106,7 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// The state of a key now, and its value where it is in memory.
+    /// The current state of a key, and its value if that is in memory.
     fn known(&self, key: &Bytes) -> (Option<KeyState>, Option<Bytes>) {
         if let Some(put) = self.writer.overlay.get(key) {
             return (put.map(|put| put.state), put.map(|put| self.writer.value(put.change).clone()));
@@ -115,8 +115,7 @@ impl<'a> WriteTxn<'a> {
         (state, state.and_then(|state| self.writer.store.0.values.get(key, state.modified)))
     }
 
-    /// Shows the keys of a range as they are now to `f`, in order, until it breaks. Without `values` theirs are empty, and
-    /// nothing is read.
+    /// Calls `f` with the current keys of a range, in order, until it breaks. Reads no values unless `values` is set.
     pub fn visit(
         &self,
         keys: KeyRange<'_>,
@@ -144,15 +143,15 @@ impl<'a> WriteTxn<'a> {
         failure.map_or(Ok(()), Err)
     }
 
-    /// The extremes of the keys of a range before this request. Its batch is settled, see [`Writer::settle`].
+    /// The extremes of a range before this request. The overlay must be empty, see [`Writer::settle`].
     pub fn extremes(&self, keys: KeyRange<'_>) -> Option<Extremes> {
-        assert!(self.writer.overlay.is_empty(), "the batch changed keys that the index does not know yet");
+        assert!(self.writer.overlay.is_empty(), "the overlay has uncommitted changes");
         self.writer.store.0.published.read().index.extremes(keys)
     }
 
-    /// Shows the keys of a range that exist now, with their states.
+    /// Calls `f` with the current keys of a range and their states.
     fn states(&self, keys: KeyRange<'_>, f: &mut dyn FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
-        // The lock is held for as long as it takes: readers share it, and nobody else writes.
+        // The lock is held for the whole visit. That blocks nobody: readers share it, and only this thread writes.
         self.writer.overlay.visit(&self.writer.store.0.published.read().index, keys, f);
     }
 
@@ -161,13 +160,13 @@ impl<'a> WriteTxn<'a> {
         self.writer.has_limits()
     }
 
-    /// Refuses a request that would go beyond a limit on a prefix. One that deletes a range has to begin with a settled
-    /// batch, see [`Writer::settle`].
+    /// Refuses a request that would exceed a prefix limit. One that deletes a range must start with an empty overlay, see
+    /// [`Writer::settle`].
     pub fn check_limits(&self, outline: &Outline<'_>) -> Result<(), Box<OverLimit>> {
         self.writer.limits.check(outline, self)
     }
 
-    /// Notes a change of a key for the limits around it.
+    /// Counts a key's change against the limits of its prefixes.
     fn count(&mut self, key: &[u8], before: Option<&KeyState>, now: Option<&KeyState>) {
         let Writer { limits, tally, .. } = &mut *self.writer;
         if !limits.is_empty() {
@@ -177,7 +176,7 @@ impl<'a> WriteTxn<'a> {
         }
     }
 
-    /// Stores a key. Returns what was known of it before.
+    /// Stores a key. Returns its previous state.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
         let previous = before.map_or(Previous::Absent, |before| Previous::Unread(before.row_bytes));
@@ -185,7 +184,7 @@ impl<'a> WriteTxn<'a> {
         before
     }
 
-    /// Does the same as [`WriteTxn::put`], for a caller that has read the key just before.
+    /// Like [`WriteTxn::put`], for a caller that has just read the key.
     pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
         let before = self.state(&key);
         self.store(key, value, lease, before, Previous::Known(previous));
@@ -217,7 +216,7 @@ impl<'a> WriteTxn<'a> {
         self.delete_each(key, range_end, &mut |_, _| ())
     }
 
-    /// Does the same as [`WriteTxn::delete_range`], and shows each key with its last state to `f`, in order.
+    /// Like [`WriteTxn::delete_range`], and calls `f` with each key and its last state, in order.
     pub fn delete_each(&mut self, key: &[u8], range_end: &[u8], f: &mut dyn FnMut(&Bytes, &KeyState)) -> usize {
         let range = KeyRange::from_wire(key, range_end);
         let (mut count, mut from) = (0, range.start().to_vec());
@@ -267,7 +266,7 @@ impl<'a> WriteTxn<'a> {
         id
     }
 
-    /// Adds the two rows of a change to the batch, `put` being `None` for a deletion. Returns the size of the version's row.
+    /// Adds the two records of a change to the batch. `put` is `None` for a delete. Returns the size of the version's record.
     fn write(
         &mut self,
         key: &Bytes,
@@ -284,7 +283,7 @@ impl<'a> WriteTxn<'a> {
         row_bytes
     }
 
-    /// Ends the request; the writer's revision has moved on if anything changed.
+    /// Ends the request. Advances the writer's revision if anything changed.
     pub fn finish(self) -> Revision {
         self.writer.revision = self.revision();
         self.writer.revision
@@ -301,7 +300,7 @@ impl Now for WriteTxn<'_> {
     }
 
     fn in_settled(&self, range: KeyRange<'_>) -> Usage {
-        assert!(self.writer.overlay.is_empty(), "the batch changed keys that the index does not know yet");
+        assert!(self.writer.overlay.is_empty(), "the overlay has uncommitted changes");
         self.writer.store.0.published.read().index.usage(range)
     }
 }
@@ -317,7 +316,7 @@ mod tests {
     use crate::mvcc::{AppliedMark, MvccOptions, Store};
     use crate::storage::Storage;
 
-    /// A buffer that tells when nothing is a slice of it any more.
+    /// A buffer that sets a flag when its last slice is dropped.
     struct Buffer(Vec<u8>, Arc<AtomicBool>);
 
     impl AsRef<[u8]> for Buffer {

@@ -1,8 +1,8 @@
-//! Writing the store: batches of applied requests, by the apply thread alone.
+//! Writes batches of applied requests to the store. Only the apply thread writes.
 //!
-//! What a batch changes is kept in an overlay beside the key index, where the batch's own requests see it and readers
-//! do not. A commit writes rows, applied index and counters as one batch of the engine, and then folds the overlay into
-//! the index and moves the revision on, under one short lock.
+//! A batch's changes stay in an overlay on the key index. The batch's own requests see them, and readers do not. A commit writes
+//! the records, the applied index and the counters as one batch of the engine. Then it merges the overlay into the index and
+//! advances the revision, under one short lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,52 +22,52 @@ use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
 use crate::storage::{Batch, Space, StorageError};
 
-/// Names of rows in the `sys` space.
+/// Names of records in the `sys` keyspace.
 pub(super) const STATE_ROW: &[u8] = b"state";
 pub(super) const COMPACTED_ROW: &[u8] = b"compacted";
 
-/// Keys deleted in one batch. Until the commit they stand in the key index still, and every request of the batch that looks
-/// at a range passes over them, tens of thousands of times if it is made for that.
+/// The deleted keys at which a batch is full. They stay in the key index until the commit, so each range in the batch must skip
+/// them. A crafted request could do that tens of thousands of times.
 const DELETIONS_MAX: usize = 64;
-/// Rows written in one batch. What it put stays in memory until the commit.
+/// The bytes of records at which a batch is full. Its puts stay in memory until the commit.
 const BATCH_BYTES_MAX: u64 = 8 << 20;
-/// Rows that wait for the commit. A request that writes more than that, as a deletion of a million keys does, gives them to
-/// the engine before. Few in tests, so that those meet it.
+/// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands its records
+/// to the engine early. Small in tests, so that they reach it.
 const HELD_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
-/// Memory for a row beside its key and value.
+/// The memory overhead of a buffered record.
 const ROW_BYTES: u64 = 128;
-/// Changes handed on with a batch, past which it hands on none if keys were deleted: watchers read them from the store.
+/// A batch that deletes keys past this many changes returns no changes at all. Watchers then read them from the store.
 const CHANGES_MAX: usize = if cfg!(any(test, feature = "testing")) { 24 } else { 1 << 16 };
 
-/// The owner of the store's changes.
+/// The only writer of the store.
 pub struct Writer {
     pub(super) store: Store,
-    /// The revision with what this batch has done so far.
+    /// The revision including this batch's changes so far.
     pub(super) revision: Revision,
     pub(super) compacted: Revision,
-    /// Bytes of rows ever written.
+    /// Total bytes of records written.
     pub(super) written_bytes: u64,
     pub(super) batch: Batch,
-    /// Bytes that the rows of `batch` take.
+    /// The memory of the records in `batch`.
     held_bytes: u64,
-    /// The first error of the engine over rows that it was given before the commit.
+    /// The engine's first error for records that were written before the commit.
     failure: Option<StorageError>,
     pub(super) overlay: Overlay,
     changes: Vec<Change>,
-    /// Whether `changes` lacks some.
+    /// Whether `changes` is incomplete.
     is_cut: bool,
-    /// `sys` rows written in this batch, the last write of each name.
+    /// The `sys` records of this batch: the last write of each name.
     sys: HashMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Changes of this batch, also those that watchers are not told.
+    /// The number of changes in this batch, including those left out of `changes`.
     written_changes: u64,
     /// Keys that this batch deleted.
     pub(super) deletions: usize,
     /// Whether a part of this batch is committed already, see [`Writer::settle`].
     is_settled: bool,
-    /// Made when something is to be read as of this batch.
+    /// Created when a deferred read needs a view of this batch.
     pub(super) moment: Option<Moment>,
     pub(super) limits: Arc<Limits>,
-    /// The changes of this batch below the prefixes with limits.
+    /// This batch's change in the usage of each limited prefix.
     pub(super) tally: Tally,
 }
 
@@ -76,16 +76,16 @@ pub struct Writer {
 pub struct Committed {
     pub revision: Revision,
     pub compacted: Revision,
-    /// In the order in which they happened. None, although the revision has moved on, when there are too many.
+    /// The changes in order. Empty when there are too many, although the revision has advanced.
     pub changes: Vec<Change>,
 }
 
-/// The row that moves with every batch.
+/// The state record, which every batch rewrites.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct State {
     pub(super) applied: AppliedMark,
     pub(super) revision: Revision,
-    /// Bytes of rows ever written; what compactions freed is counted by them, in their own batches.
+    /// Total bytes of records written. Compactions count the freed bytes in their own record.
     pub(super) written_bytes: u64,
 }
 
@@ -140,7 +140,7 @@ impl Writer {
         }
     }
 
-    /// The revision with what this batch has done so far.
+    /// The revision including this batch's changes so far.
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -150,7 +150,7 @@ impl Writer {
         self.compacted
     }
 
-    /// Whether the batch is to be committed before the next request.
+    /// Whether the batch must be committed before the next request.
     pub fn is_batch_full(&self) -> bool {
         let batch_bytes = self.written_bytes - self.store.0.written_bytes.load(Ordering::Acquire);
         self.is_settled || self.deletions >= DELETIONS_MAX || batch_bytes >= BATCH_BYTES_MAX
@@ -161,7 +161,7 @@ impl Writer {
         WriteTxn::new(self)
     }
 
-    /// Forgets history below a revision. The rows go later, see [`Store::compact_physically`].
+    /// Makes the history below a revision unreadable. [`Store::compact_physically`] removes the records later.
     ///
     /// # Errors
     /// `Compacted` when it is not above the compacted revision, `Future` when it is above the current one.
@@ -176,7 +176,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on from a higher revision, with all before it compacted.
+    /// Bumps the revision, and marks everything before it as compacted.
     pub fn raise(&mut self, to: Revision) {
         assert!(to > self.revision, "revision {} is raised to {}", self.revision.0, to.0);
         self.revision = to;
@@ -188,9 +188,9 @@ impl Writer {
         self.sys_put(COMPACTED_ROW, to.0.to_be_bytes().to_vec());
     }
 
-    /// Puts limits in the place of those before. The batch must be settled, see [`Writer::settle`].
+    /// Replaces the limits. The overlay must be empty, see [`Writer::settle`].
     pub fn set_limits(&mut self, limits: Limits) {
-        assert!(self.overlay.is_empty(), "the batch changed keys that the index does not know yet");
+        assert!(self.overlay.is_empty(), "the overlay has uncommitted changes");
         self.tally = Tally::new(&limits);
         self.limits = Arc::new(limits);
         let mut published = self.store.0.published.write();
@@ -203,17 +203,17 @@ impl Writer {
         !self.limits.is_empty()
     }
 
-    /// Writes a row of the `sys` space as part of this batch.
+    /// Writes a record of the `sys` keyspace as part of this batch.
     pub fn sys_put(&mut self, name: &[u8], value: Vec<u8>) {
         self.sys.insert(name.to_vec(), Some(value));
     }
 
-    /// Removes a row of the `sys` space as part of this batch.
+    /// Removes a record of the `sys` keyspace as part of this batch.
     pub fn sys_remove(&mut self, name: &[u8]) {
         self.sys.insert(name.to_vec(), None);
     }
 
-    /// Adds a version's row and that of its change.
+    /// Adds a version record and its change record.
     pub(super) fn write(&mut self, version: (Vec<u8>, Vec<u8>), change: (Vec<u8>, Vec<u8>)) {
         let bytes = (version.0.len() + version.1.len()) as u64;
         self.written_bytes += bytes;
@@ -222,15 +222,14 @@ impl Writer {
         self.batch.put(Space::Rev, change.0, change.1);
         self.held_bytes += bytes + 2 * ROW_BYTES;
         if self.held_bytes >= HELD_BYTES_MAX {
-            // Nobody reads rows later than the revision. If a crash leaves them without the commit, the log writes the same
-            // rows again.
+            // Nobody reads records above the revision. If a crash leaves them uncommitted, WAL replay writes the same ones again.
             let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
             self.failure = self.failure.take().or(batch.commit().err());
             self.held_bytes = 0;
         }
     }
 
-    /// Notes a change for watchers. Returns its place, by which its value is found until the commit.
+    /// Collects a change for watchers. Returns its index, which finds its value until the commit.
     pub(super) fn change(&mut self, change: Change) -> usize {
         if change.kind == ChangeKind::Delete && self.changes.len() >= CHANGES_MAX {
             self.is_cut = true;
@@ -268,11 +267,11 @@ impl Writer {
         Ok(Committed { revision: self.revision, compacted: self.compacted, changes })
     }
 
-    /// Commits what the batch has changed so far, so that the key index alone knows all keys. The changes are handed on
-    /// with the whole batch, which ends soon.
+    /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as full,
+    /// and its final commit returns all its changes.
     ///
     /// # Errors
-    /// As for [`Writer::commit`].
+    /// Fatal, like those of [`Writer::commit`].
     pub fn settle(&mut self, applied: AppliedMark) -> Result<(), StorageError> {
         if !self.overlay.is_empty() {
             self.write_out(applied)?;
@@ -321,7 +320,7 @@ impl Writer {
         let overlay = std::mem::take(&mut self.overlay);
         self.tally.clear();
         for put in overlay.puts() {
-            // The key beside the value: the overlay's own may be a slice of an earlier request.
+            // Uses the key from the value's buffer. The overlay's key may be a slice of an earlier request.
             let kv = &self.changes[put.change].kv;
             inner.values.insert(kv.key.clone(), put.state.modified, kv.value.clone());
         }
@@ -335,7 +334,7 @@ impl Writer {
         overlay.fold_into(&mut published.index);
         published.counted = Counted::new(&self.limits);
         published.revision = self.revision;
-        // With the revision, under its lock: a reader that sees one sees the other.
+        // Stored under the same lock as the revision, so a reader that sees one sees the other.
         inner.compacted.store(self.compacted.0, Ordering::Release);
         Ok(())
     }

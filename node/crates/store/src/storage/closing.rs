@@ -1,16 +1,15 @@
-//! Closes the memtable of the space `sys`, whose rows say which entries are in the store.
+//! Seals the memtable of the keyspace `sys`, which holds the applied index.
 //!
-//! The engine's worker syncs the journal, and then flushes every memtable that is closed by then. If a commit and the closing
-//! of `sys` came in between, a table would say that an entry is in the store while the journal is not synced. After a power
-//! cut the rows of that entry would be gone, and nobody would write them again. So the worker has to wait with `sys` from its
-//! closing until the journal is synced.
+//! fjall's worker syncs the journal, and then flushes every memtable that is sealed by then. If a commit and the sealing of `sys`
+//! came in between, a table would call an entry applied while the journal is not synced. A power cut would lose that entry's
+//! records, and nobody would apply it again. So the worker must not flush `sys` between its sealing and the journal's sync.
 
 use fjall::{Database, Keyspace, PersistMode};
 use lsm_tree::AbstractTree as _;
 
 use super::Inner;
 
-/// Closes the memtable, unless it is empty. Returns whether it did.
+/// Seals the memtable, unless it is empty. Returns whether it did.
 pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<bool> {
     let _lock = sys.tree.get_flush_lock();
     let is_closed = sys.rotate_memtable()?;
@@ -19,7 +18,7 @@ pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<
 }
 
 impl Inner {
-    /// Closes the memtable of a space. Returns whether it did.
+    /// Seals the memtable of a keyspace. Returns whether it did.
     pub(super) fn close(&self, space: &Keyspace) -> fjall::Result<bool> {
         if *space == self.sys { close_state(&self.database, space) } else { space.rotate_memtable() }
     }
@@ -73,7 +72,7 @@ mod tests {
         commit("2");
         std::thread::scope(|threads| {
             threads.spawn(|| storage.nudge().unwrap());
-            // Time enough to close the memtable, if nothing held that up.
+            // Long enough to seal the memtable, unless something blocks that.
             std::thread::sleep(Duration::from_millis(200));
             tree.flush(&lock, 0).unwrap();
             copy(&path, &after_power_cut);
@@ -81,6 +80,6 @@ mod tests {
         });
         let restarted = Storage::open(&after_power_cut, Floor::new().filters()).unwrap();
         let applied = restarted.get(Space::Sys, b"applied").unwrap().expect("the first entry is in a table");
-        assert_eq!(restarted.get(Space::Kv, &applied).unwrap().expect("the entry's rows are there"), "row");
+        assert_eq!(restarted.get(Space::Kv, &applied).unwrap().expect("the entry's records are there"), "row");
     }
 }

@@ -1,8 +1,8 @@
-//! Finds damage in the files of the store that the engine would pass over in silence.
+//! Detects corruption in the store's files that fjall would silently ignore.
 //!
-//! Before the engine opens the store, [`check_before_open`] reads its journals and its lists of tables. The tables
-//! themselves have a checksum a block, so the engine never serves a damaged one. [`check_table`] reads a whole table, to find
-//! damage before somebody asks for what is gone.
+//! Before fjall opens the store, [`check_before_open`] reads its journals and its manifests (the lists of tables). Tables have a
+//! checksum for each block, so fjall never serves a corrupt block. [`check_table`] scrubs a whole table, to find corruption
+//! before a client needs the data.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -15,14 +15,14 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 use super::journal::{self, Flushed, Rest, Unflushed};
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError, shortening};
 
-/// The keyspace whose rows say how far the store has come.
+/// The directory of the keyspace `sys`, which holds the applied index.
 const SYS_DIR: &str = KEYSPACE_DIRS[3];
-/// The file that the engine locks while the store is open.
+/// The file that fjall locks while the store is open.
 const LOCK: &str = "lock";
-/// A process that is ending may still have it.
+/// A process that is exiting may still hold the lock.
 const LOCK_TRIES: u32 = 50;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
-/// Names the list of tables in use: its number u64, its checksum u128, a byte for the kind of checksum.
+/// The file that names the current manifest: its number u64, its checksum u128, a byte for the kind of checksum.
 const CURRENT: &str = "current";
 const CURRENT_BYTES: usize = 8 + 16 + 1;
 
@@ -34,14 +34,14 @@ const PAGE_BYTES: usize = 4096;
 const BLOCK_MAGIC: &[u8] = b"LSM\x03";
 const BLOCK_HEAD_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
-const DIFFERS: &str = "it does not fit its checksum";
+const DIFFERS: &str = "checksum mismatch";
 
-/// Looks at everything but the tables, and makes the journals ready for the engine.
+/// Checks everything but the tables, and prepares the journals for fjall.
 ///
 /// # Errors
-/// `Rotten`, with the file and the place in it.
+/// `Rotten`, with the file and the offset.
 pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
-    // Nothing may change below an engine that has the store open.
+    // No file may change while another process has the store open.
     if let Ok(lock) = File::open(store.join(LOCK)) {
         let is_held = |_| {
             let is_held = matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock));
@@ -65,15 +65,15 @@ pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
         match journal::read(path, &mut newest_batch, &mut unflushed).map_err(failed(path))? {
             Rest::Empty => {}
             Rest::OutOfOrder { offset } => return Err(rotten(path, offset, "a batch is out of order")),
-            // Synced before the next one was begun, so no crash has torn it.
+            // An older journal was synced before the next one began, so no crash has torn it.
             Rest::Torn { offset } | Rest::Hole { offset, .. } if !is_newest => {
                 return Err(rotten(path, offset, "a batch can't be read"));
             }
-            // The engine syncs the journal before it flushes rows, so it was whole up to there once.
+            // fjall syncs the journal before a flush, so the journal was once intact up to the flushed batch.
             Rest::Hole { offset, next } if is_flushed(store, next)? => {
                 return Err(rotten(path, offset, "a batch can't be read, and later ones are in the tables"));
             }
-            // A crash of the machine tears so, and what follows is in the log.
+            // A power cut tears a journal like this. The WAL has the entries that follow.
             Rest::Torn { offset } | Rest::Hole { offset, .. } => cut(path, offset)?,
         }
         if shortening::replace(path, &unflushed).map_err(failed(path))? {
@@ -82,23 +82,23 @@ pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
         if is_newest {
             write_once_more(path).map_err(failed(path))?;
         } else if unflushed.shorter().is_some() {
-            // No row may stay in this journal while its removal goes from a later one.
+            // A record must not stay in this journal while its removal is dropped from a later one.
             flushed = Flushed::default();
         }
     }
-    // The process before may have ended right after it replaced a journal.
+    // The previous process may have ended right after it replaced a journal.
     File::open(store).and_then(|dir| dir.sync_all()).map_err(failed(store))
 }
 
-/// Cuts a torn end off the newest journal. The engine does it too, but not where a batch lost a part of a value and has its end.
+/// Truncates the newest journal's torn tail. fjall does too, but misses a batch that has its trailer and lost part of a value.
 fn cut(journal: &Path, offset: u64) -> Result<(), StorageError> {
     let file = File::options().write(true).open(journal).map_err(failed(journal))?;
     file.set_len(offset).and_then(|()| file.sync_all()).map_err(failed(journal))
 }
 
-/// Writes the newest journal once more in its place. The process before may have ended because a sync failed. The system then takes
-/// what it has in memory for written, and the log lets go of what the journal is believed to hold. Now the next sync, which the
-/// log waits for, covers all of it.
+/// Rewrites the newest journal in place. The previous process may have ended because an fsync failed. The OS then treats the
+/// cached pages as clean, and the WAL would release entries that the journal only seems to hold. After the rewrite, the next
+/// fsync covers the whole journal, and the WAL waits for that fsync.
 fn write_once_more(journal: &Path) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(journal)?;
     let (mut piece, mut at) = (vec![0; PIECE_BYTES], 0);
@@ -108,7 +108,7 @@ fn write_once_more(journal: &Path) -> io::Result<()> {
             return Ok(());
         }
         for page in piece[..read].chunks(PAGE_BYTES) {
-            // A hole has no room on the disk yet, and that may be full.
+            // Skips the file's holes. They have no disk blocks yet, and the disk may be full.
             if page.iter().any(|byte| *byte != 0) {
                 file.write_all_at(page, at)?;
             }
@@ -131,7 +131,7 @@ fn journals(store: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(journals)
 }
 
-/// Whether a table says how far the store had come with this batch, or a later one.
+/// Whether a table of `sys` holds this batch or a later one.
 fn is_flushed(store: &Path, batch: u64) -> Result<bool, StorageError> {
     let path = store.join(KEYSPACES_DIR).join(SYS_DIR);
     let flushed =
@@ -139,7 +139,7 @@ fn is_flushed(store: &Path, batch: u64) -> Result<bool, StorageError> {
     Ok(flushed.is_some_and(|flushed| flushed >= batch))
 }
 
-/// The engine does not look at the list's checksum, and takes a keyspace without a list for one that it may remove.
+/// Verifies a manifest. fjall ignores its checksum, and deletes a keyspace whose manifest is missing.
 fn check_list_of_tables(keyspace: &Path) -> Result<(), StorageError> {
     let path = keyspace.join(CURRENT);
     let current = match fs::read(&path) {
@@ -155,15 +155,15 @@ fn check_list_of_tables(keyspace: &Path) -> Result<(), StorageError> {
     match fs::read(&list) {
         Ok(bytes) if xxh3_128(&bytes).to_le_bytes() == rest[..16] => Ok(()),
         Ok(_) => Err(rotten(&list, 0, DIFFERS)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(rotten(&path, 0, "it names a list that is missing")),
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(rotten(&path, 0, "it names a missing manifest")),
         Err(error) => Err(failed(&list)(error)),
     }
 }
 
-/// Reads a table, and calls `pause` with the bytes read since the last call.
+/// Verifies a table's checksum, and calls `pause` with the bytes read since the last call.
 ///
 /// # Errors
-/// `Rotten`, with the place of the damaged block.
+/// `Rotten`, with the offset of the corrupt block.
 pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
     let mut file = File::open(path).map_err(failed(path))?;
     let mut hash = Xxh3Default::new();
@@ -183,7 +183,7 @@ pub(super) fn check_table(path: &Path, checksum: u128, pause: &mut dyn FnMut(usi
     Err(rotten(path, offset as u64, DIFFERS))
 }
 
-/// Where the first damaged block begins, or the end of the blocks when none is.
+/// The offset of the first corrupt block, or the end of the blocks when all are intact.
 fn damaged_block(table: &[u8]) -> usize {
     let mut offset = 0;
     while let Some(end) = intact_block(&table[offset..]) {
@@ -192,7 +192,7 @@ fn damaged_block(table: &[u8]) -> usize {
     offset
 }
 
-/// The length of the block that these bytes begin with, if it is whole.
+/// The length of the block that these bytes begin with, if it is intact.
 fn intact_block(bytes: &[u8]) -> Option<usize> {
     let (head, data) = bytes.split_at_checked(BLOCK_HEAD_BYTES)?;
     let length = usize::try_from(u32::from_le_bytes(head[21..25].try_into().ok()?)).ok()?;
@@ -221,7 +221,7 @@ mod tests {
     use crate::mvcc::filter::Floor;
     use crate::storage::{Space, Storage};
 
-    /// The last part of a batch in a journal.
+    /// The trailer of a batch in a journal.
     const END_BYTES: usize = 13;
     const COMMITS: u32 = 400;
     const FLIPS: usize = 120;
@@ -230,7 +230,7 @@ mod tests {
         format!("{number:>200}").into_bytes()
     }
 
-    /// A store with rows in tables, rows in the journal, and rows in both.
+    /// Makes a store with records in tables, in the journal, and in both.
     fn fill(path: &Path) {
         let storage = Storage::open(path, Floor::new().filters()).unwrap();
         for number in 1..=COMMITS {
@@ -246,7 +246,7 @@ mod tests {
         storage.persist().unwrap();
     }
 
-    /// Opens the store and reads all of it. An error is damage that was found.
+    /// Opens the store and reads all of it. An error means that corruption was detected.
     fn read_all(path: &Path) -> Result<(), StorageError> {
         let storage = Storage::open(path, Floor::new().filters())?;
         let view = storage.view();
@@ -255,10 +255,10 @@ mod tests {
             let mut expected = 1_u32;
             for row in view.scan(space, (Bound::Unbounded, Bound::Unbounded)) {
                 let (key, found) = row?;
-                assert_eq!((&key[..], &found[..]), (&expected.to_be_bytes()[..], &value(expected)[..]), "WRONG row");
+                assert_eq!((&key[..], &found[..]), (&expected.to_be_bytes()[..], &value(expected)[..]), "WRONG record");
                 expected += 1;
             }
-            assert!(expected > last, "WRONG end: rows up to {} of {last}", expected - 1);
+            assert!(expected > last, "WRONG end: records up to {} of {last}", expected - 1);
         }
         Ok(())
     }
@@ -314,7 +314,7 @@ mod tests {
         storage.rewrite(u64::MAX).unwrap();
         let mut journal = put("b", [&[7; 20_000][..], &journal[..used], &[7; 20_000]].concat());
         drop(storage);
-        // The end of the last batch never came to the disk.
+        // The end of the last batch never reached the disk.
         let used = journal.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         journal[used - END_BYTES..].fill(0);
         fs::write(journals(&path).unwrap().pop().unwrap().1, journal).unwrap();
@@ -350,7 +350,7 @@ mod tests {
                 }
                 fs::write(file, bytes).unwrap();
             }
-            // The engine panics at some damage; the node ends with a sentence then.
+            // fjall panics on some corruption. The server then exits with an error message.
             let read = catch_unwind(AssertUnwindSafe(|| read_all(&path)));
             match read {
                 Ok(Ok(())) => {}

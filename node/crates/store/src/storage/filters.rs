@@ -1,5 +1,5 @@
-//! Sees each row of the engine's compactions. Asks a [`RowFilter`] which ones to drop, keeps the compaction in step with the disk,
-//! and counts how far a rewrite has come.
+//! The hook into fjall's LSM compactions. It sees each record, lets a [`RowFilter`] drop it, paces the compaction to the disk,
+//! and reports the progress of a major compaction.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::rewriting::Rewriting;
 use super::write_back::Pace;
 use super::{MakeRowFilter, RowFilter};
 
-/// Bytes of rows between two reports of progress.
+/// Bytes of records between two progress reports.
 const REPORT_BYTES: usize = 64 << 10;
 
-/// Gives the engine the filters for the space of a name.
+/// Returns fjall's callback that picks the filter factory for a keyspace name.
 pub(super) fn by_space(
     make_filter: MakeRowFilter,
     pace: Pace,
@@ -47,7 +47,7 @@ struct Filter {
     rule: Option<Box<dyn RowFilter>>,
     pace: Pace,
     rewriting: Arc<Rewriting>,
-    /// Rows since the last report, and their bytes.
+    /// Records since the last report, and their bytes.
     rows: u64,
     bytes: usize,
 }
@@ -61,14 +61,14 @@ impl CompactionFilter for Filter {
             self.rewriting.advance(std::mem::take(&mut self.rows), std::mem::take(&mut self.bytes) as u64);
         }
         if self.rule.as_mut().is_some_and(|rule| rule.drops(key, &value)) {
-            // A row is written once under its key, so nothing older can show through where it is taken away.
+            // Each record key is written only once, so dropping it uncovers no older value.
             return Ok(Verdict::Destroy);
         }
         self.pace.add(bytes);
         Ok(Verdict::Keep)
     }
 
-    /// The engine calls this before it takes the lock under which it syncs the last table.
+    /// fjall calls this before it takes the lock under which it syncs the last table.
     fn finish(self: Box<Self>) {
         self.rewriting.finish();
         self.pace.finish();

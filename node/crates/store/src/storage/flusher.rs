@@ -1,12 +1,11 @@
-//! Closes the engine's memtables, and flushes them.
+//! The thread that seals fjall's memtables and flushes them.
 //!
-//! The engine (fjall 3.1) has each commit ask its only worker to close a memtable that is large. A compaction keeps the worker busy
-//! for seconds, and a thousand such requests fill its queue. When it closes the memtable then, it waits for ever for a place in that
-//! queue, to ask itself for the flush (fjall#323). Rows would stay in memory from then on. So the engine is told that no memtable is
-//! large, and the thread here closes them. Stores of earlier builds keep the engine's own bound, and hardly
-//! ever reach it.
+//! In fjall 3.1, each commit asks the only worker to seal a large memtable. An LSM compaction keeps the worker busy for seconds,
+//! and a thousand such requests fill its queue. When the worker then seals the memtable, it deadlocks on its own full queue while
+//! it requests the flush (fjall#323). No record would be flushed again. So fjall gets an unlimited memtable size, and this thread
+//! seals them. fjall persists that setting: a store created with its default limit keeps it, but hardly ever reaches it.
 //!
-//! It flushes them too. The worker may be busy, and it writes a table faster than the disk takes it, so that the log waits behind it.
+//! This thread also flushes. The worker may be busy, and it writes a table faster than the disk takes it, which delays WAL syncs.
 
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -24,36 +23,36 @@ use super::memtables::Memtables;
 use super::rewriting::Rewriting;
 use super::write_back::Pace;
 
-/// How often the thread looks, and the pause after a flush that failed.
+/// The poll interval, and the backoff after a failed flush.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 const FAILED_PAUSE: Duration = Duration::from_secs(1);
-/// A memtable that is so large is closed. The engine's own bound was 16 MiB.
+/// A memtable of this size is sealed. fjall's own limit, where a store has one, is 16 MiB.
 const CLOSED_BYTES: u64 = 14 << 20;
-/// The same for the state, whose rows are small.
+/// The size at which the memtable of `sys` is sealed. Its records are small.
 const STATE_CLOSED_BYTES: u64 = 6 << 20;
-/// With so many closed memtables the engine makes writers wait, for 100 ms at least.
+/// With this many sealed memtables, fjall stalls writers for at least 100 ms.
 const CLOSED_TOO_MANY: usize = 4;
-/// The number of the space whose rows say which entries are in the store.
+/// The index of the keyspace `sys`, which holds the applied index.
 const STATE: usize = 2;
-/// Up to so many tables of new rows, each is made of one memtable. Later ones are made of several, which takes more memory.
+/// Up to this many L0 tables, each is made of one memtable. Later ones are made of several, which takes more memory.
 pub(super) const FRESH_TABLES_FEW: usize = 6;
-/// With so many the engine is behind, and its compactions no longer wait for the disk. A rewrite leaves no more.
+/// With this many L0 tables, LSM compaction is behind and is no longer paced. A major compaction leaves no more than these.
 const FRESH_TABLES_MANY: usize = 22;
-/// Tables of new rows. From 20 on the engine delays each commit by microseconds. What is written past that many stays in memory until
-/// they are merged.
+/// With this many L0 tables, new records stay in memory until the tables are merged. From 20 on, fjall delays each commit by
+/// microseconds.
 const FRESH_TABLES_MAX: usize = 26;
-/// Up to here they are flushed all the same where writers wait for it already. From 30 on the engine stops them.
+/// If writers already stall, flushes go on up to this many L0 tables. From 30 on, fjall blocks writers.
 const FRESH_TABLES_LAST: usize = 28;
 
-/// Everything the thread works with.
+/// The state of the flush thread.
 pub(super) struct Parts {
     pub(super) database: Database,
-    /// In the order in which `memtables` knows them.
+    /// The keyspaces, in the order that `memtables` uses.
     pub(super) spaces: [Keyspace; 3],
     pub(super) memtables: Arc<Memtables>,
     pub(super) rewriting: Arc<Rewriting>,
     pub(super) pace: Pace,
-    /// True in stores of earlier builds, which may have the engine's own bound too.
+    /// True in a store whose settings let fjall's worker merge. Such a store may have fjall's memtable limit too.
     pub(super) worker_merges: bool,
 }
 
@@ -70,33 +69,33 @@ fn run(parts: &Parts, stopped: &Receiver<()>) {
         if let Err(error) = &outcome
             && pause == LOOK_INTERVAL
         {
-            error!("rows in memory can't be flushed", error = error.to_string());
+            error!("memtables can't be flushed to disk", error = error.to_string());
         }
         pause = if outcome.is_ok() { LOOK_INTERVAL } else { FAILED_PAUSE };
     }
 }
 
-/// Whether one more memtable can be closed without making writers wait.
+/// Whether one more memtable can be sealed without a write stall.
 pub(super) fn may_close(space: &Keyspace) -> bool {
     space.tree.sealed_memtable_count() < together(FRESH_TABLES_FEW, false)
 }
 
-/// How many memtables make one table, where there are so many tables of new rows.
+/// How many memtables make one table, given the number of L0 tables.
 fn together(fresh: usize, is_rewriting: bool) -> usize {
     match (fresh, is_rewriting) {
         (..FRESH_TABLES_FEW, _) => 1,
-        // The worker may close one more, to get rid of a journal.
+        // The worker may seal one more, to get rid of a journal.
         (_, false) => CLOSED_TOO_MANY - 2,
         (_, true) => CLOSED_TOO_MANY - 1,
     }
 }
 
-/// The bytes of rows that a tree can take during a rewrite.
+/// The bytes of new records that a tree can take during a major compaction.
 pub(super) fn room_bytes(tree: &AnyTree) -> u64 {
     (tree.l0_run_count()..FRESH_TABLES_MANY).map(|fresh| together(fresh, true) as u64 * CLOSED_BYTES).sum()
 }
 
-/// Whether the memtable is full, and the disk has room for it. The engine takes no more writes once a flush has failed.
+/// Whether the memtable is full, and the disk has space for it. fjall takes no more writes once a flush has failed.
 fn is_due(space: &Keyspace, full_bytes: u64) -> bool {
     let bytes = space.tree.active_memtable().size();
     bytes >= full_bytes && bytes < room::free_bytes(space.path())
@@ -111,13 +110,13 @@ impl Parts {
         let has_room = fresh < if closed < CLOSED_TOO_MANY { FRESH_TABLES_MAX } else { FRESH_TABLES_LAST };
         let (together, full_bytes) = match together(fresh, is_rewriting) {
             together if is_rewriting || self.worker_merges => (together, CLOSED_BYTES),
-            // A worker that has time would flush each closed one at once. So one grows as large as several.
+            // An idle worker would flush each sealed memtable at once. So a single one grows as large as several.
             together if has_room => (1, together as u64 * CLOSED_BYTES),
             _ => return Ok(()),
         };
         let closes = closed < together && is_due(space, full_bytes);
         let flushes = has_room && closed + usize::from(closes) >= together;
-        // Taken first, or the worker would flush it. But closing waits for a worker whose queue is full.
+        // Locks before sealing, or the worker would flush the memtable. But sealing blocks while the worker's queue is full.
         let lock = (flushes && !self.worker_merges).then(|| tree.get_flush_lock());
         if closes {
             space.rotate_memtable()?;
@@ -125,7 +124,7 @@ impl Parts {
         if flushes {
             let lock = lock.unwrap_or_else(|| tree.get_flush_lock());
             if !self.flush(number, &lock)? {
-                // One that is closed between these two calls does no harm: rows later than the state are passed over.
+                // A memtable sealed between these two calls does no harm: records newer than the state record are skipped.
                 self.database.persist(PersistMode::SyncAll)?;
                 tree.flush(&lock, 0)?;
             }
@@ -133,7 +132,7 @@ impl Parts {
         Ok(())
     }
 
-    /// Closes the memtable with the state if it is large. It is left to the worker for a while, which drops the many old versions of a row.
+    /// Seals the memtable of `sys` if it is large. The worker gets time to flush it, since it drops a record's many old versions.
     fn look_at_state(&self) -> fjall::Result<()> {
         let space = &self.spaces[STATE];
         let tree = &space.tree;
@@ -146,19 +145,19 @@ impl Parts {
         Ok(())
     }
 
-    /// Writes the closed memtables of a space to a table, in step with the disk. Returns false if they are not known here.
+    /// Writes a keyspace's sealed memtables to a table, paced to the disk. Returns false if some of them are not tracked.
     fn flush(&self, number: usize, _lock: &MutexGuard<'_, ()>) -> fjall::Result<bool> {
         let tree = &self.spaces[number].tree;
         let Some(closed) = self.memtables.closed(number, tree) else { return Ok(false) };
         if closed.is_empty() {
             return Ok(true);
         }
-        // As the engine does it: no table may hold rows that a crash takes back from the journal, which has those of the other
-        // spaces too. No row is dropped on the way, since the engine alone knows which ones nobody reads any more.
+        // Syncs the journal first, as fjall does: it is shared by all keyspaces, and no table may hold records that it can lose.
+        // The flush drops no record, since only fjall knows which ones no view reads.
         self.database.persist(PersistMode::SyncAll)?;
         let (mut pace, next) = (self.pace.clone(), tree.active_memtable());
         let rows = Merger::new(closed.iter().map(|memtable| memtable.iter().map(Ok)).collect()).inspect(|row| {
-            // Once the next memtable is full, each wait would cost memory.
+            // Stops pacing once the next memtable is full, since each wait would cost memory.
             if let (Ok(row), ..CLOSED_BYTES) = (row, next.size()) {
                 pace.add(row.key.user_key.len() + row.value.len());
             }
@@ -180,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps a compaction waiting.
+    /// A filter that blocks an LSM compaction.
     struct Waits(Arc<AtomicBool>);
 
     impl RowFilter for Waits {

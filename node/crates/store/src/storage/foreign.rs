@@ -1,12 +1,12 @@
-//! Finds files in the store's directory that the engine did not put there.
+//! Finds files in the store's directory that fjall did not put there.
 
 use std::fs;
 use std::path::Path;
 
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError, TABLES_DIR};
 
-/// Refuses what the engine panics at when it opens the store, calls damage, or deletes as its own: among the journals,
-/// the directories of the spaces, and their tables. Other files it leaves alone.
+/// Refuses foreign entries among the journals, the keyspace directories and their tables. On opening, fjall would panic on them,
+/// report corruption, or delete them. Other files are ignored.
 pub(super) fn refuse(store: &Path) -> Result<(), StorageError> {
     let is_journal = |name: &str| name.strip_suffix(".jnl").is_some_and(|number| number.parse::<u64>().is_ok());
     refuse_unless(store, |name, kind| {
@@ -24,7 +24,7 @@ pub(super) fn refuse(store: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Names the first entry of a directory that does not belong there. A missing directory is left to the engine.
+/// Fails on the first entry of a directory that does not belong there. A missing directory is left to fjall.
 fn refuse_unless(dir: &Path, belongs: impl Fn(&str, fs::FileType) -> bool) -> Result<(), StorageError> {
     let failed = |source| StorageError::Io { path: dir.to_owned(), source };
     if !dir.is_dir() {

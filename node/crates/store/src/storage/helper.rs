@@ -1,4 +1,4 @@
-//! Threads that do a part of the engine's work, at the priority of its own worker.
+//! Background threads that take over work from fjall's worker, and run at its priority.
 
 use std::fs;
 use std::thread::JoinHandle;
@@ -7,19 +7,19 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use kuorum_base::clock::rest;
 use rustix::process::{Pid, setpriority_process};
 
-/// The name that the engine gives its worker, and how nice it is: on two busy cores it made one put in a hundred wait
-/// (p99 at 100 clients 5.6 ms became 4.5). A much nicer one would fall behind, and then the engine makes writers wait.
+/// The thread name of fjall's worker, and its nice value. On two busy cores, p99 of puts from 100 clients is 4.5 ms with this
+/// value and 5.6 ms with 0. At a much lower priority the worker would fall behind, and fjall would stall writers.
 const WORKER_NAME: &str = "fjall:worker";
 const WORKER_NICENESS: i32 = 5;
 
-/// The thread, which ends when this is dropped.
+/// A thread that is stopped and joined on drop.
 pub(super) struct Helper {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Helper {
-    /// Starts the thread. It has to return once its channel is closed.
+    /// Starts the thread. `run` must return once its channel is closed.
     pub(super) fn start(name: &str, run: impl FnOnce(&Receiver<()>) + Send + 'static) -> std::io::Result<Helper> {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name(name.into()).spawn(move || {
@@ -33,14 +33,14 @@ impl Helper {
 impl Drop for Helper {
     fn drop(&mut self) {
         self.stop = None;
-        // The engine's files are closed once nobody has them.
+        // Joins, since fjall closes its files only when the thread has dropped its handles.
         if let Some(thread) = self.thread.take() {
             thread.join().ok();
         }
     }
 }
 
-/// Lowers the priority of the engine's thread. Without it, or where it is not allowed, all works but less evenly.
+/// Lowers the priority of fjall's worker. If the OS refuses, only tail latency suffers.
 pub(super) fn yield_to_requests() {
     let Ok(threads) = fs::read_dir("/proc/self/task") else { return };
     for thread in threads.flatten() {

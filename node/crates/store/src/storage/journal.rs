@@ -1,14 +1,14 @@
-//! Reads a journal of the engine as the engine does, and says where it is damaged.
+//! Parses a journal as fjall does, and reports where it is corrupt.
 //!
-//! The engine cuts a journal where it can't read on, and goes on without the rest. That is right for a torn end alone.
+//! fjall truncates a journal at the first unreadable batch, and silently loses the rest. That is right only for a torn tail.
 //!
-//! Most rows of a journal are in tables already. The engine passes over them, but takes microseconds for each. So [`Unflushed`] collects the
-//! others on the way, as a shorter journal.
+//! Most records of a journal are in tables already. fjall skips them on recovery, but takes microseconds for each. So the same
+//! pass collects the others in [`Unflushed`], as a shorter journal.
 //!
 //! ```text
 //! batch   1 u8   items u32   number u64   the items   2 + 1 u8   xxh3 of the items u64   "FJL" 3
-//! row     2 u8   kind u8   compression u8   space u64   lengths: key u16, value u32, stored value u32   key   value
-//! clear   4 u8   space u64
+//! record  2 u8   kind u8   compression u8   keyspace u64   lengths: key u16, value u32, stored value u32   key   value
+//! clear   4 u8   keyspace u64
 //! ```
 
 use std::fs::File;
@@ -24,34 +24,34 @@ const ROW: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 const BATCH_BYTES: usize = 1 + 4 + 8;
-/// Both without the byte that says what follows.
+/// The header sizes of a record and of a clear, without their tag byte.
 const ROW_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 const CLEAR_BYTES: usize = 8;
 const END_BYTES: usize = 1 + 8 + 4;
 const MAGIC: [u8; 4] = *b"FJL\x03";
 
-/// No store has so many batches. At twice as many the engine panics.
+/// The highest plausible sequence number of a batch. At twice this, fjall panics.
 const NUMBER_MAX: u64 = 1 << 62;
 
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// The part of a journal behind its last readable batch.
+/// The part of a journal after its last readable batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rest {
-    /// Nothing: zeros, where the engine has reserved room.
+    /// Only the zeros of preallocated space.
     Empty,
-    /// Something unreadable, without an intact batch behind it.
+    /// Unreadable bytes, with no intact batch after them.
     Torn { offset: u64 },
-    /// Something unreadable, and then an intact batch with this number.
+    /// Unreadable bytes, and then an intact batch with this sequence number.
     Hole { offset: u64, next: u64 },
-    /// A batch whose number is not above the one before, or far too high. No crash leaves that, and no checksum covers the number.
+    /// A sequence number that does not increase, or is far too high. No crash causes that, and no checksum covers the number.
     OutOfOrder { offset: u64 },
 }
 
-/// For each space, the number of a batch up to which its rows are in tables.
+/// For each keyspace, the sequence number up to which its records are in tables.
 pub(super) type Flushed = [Option<u64>; KEYSPACE_DIRS.len()];
 
-/// A journal without the rows that are in tables. The engine would take all of it into memory too.
+/// A journal without the records that are in tables. It is held in memory, as it would be by fjall.
 #[derive(Default)]
 pub(super) struct Unflushed {
     flushed: Flushed,
@@ -64,7 +64,7 @@ impl Unflushed {
         Unflushed { flushed, ..Unflushed::default() }
     }
 
-    /// The journal, unless it is the same as before.
+    /// The shorter journal. `None` if no record was left out.
     pub(super) fn shorter(&self) -> Option<&[u8]> {
         self.is_shorter.then_some(&self.bytes)
     }
@@ -76,8 +76,8 @@ impl Unflushed {
         while let Some(bytes) = item_bytes(items) {
             let (item, rest) = items.split_at(bytes);
             items = rest;
-            // The last flushed batch of each space stays. By it, damage before it is told from a torn end, and a later batch
-            // with a damaged number is not taken for a flushed one.
+            // The last flushed batch of each keyspace stays. It tells corruption before it from a torn tail, and it keeps a later
+            // batch with a corrupt sequence number from passing as flushed.
             if let [ROW, _, _, space @ 0..=3, 0, 0, 0, 0, 0, 0, 0, ..] = item
                 && self.flushed[usize::from(*space)].is_some_and(|flushed| number < flushed)
             {
@@ -100,7 +100,7 @@ impl Unflushed {
     }
 }
 
-/// Reads a journal from its first batch to its last. `newest` is the highest number of a batch so far, in older journals too.
+/// Reads all batches of a journal. `newest` is the highest sequence number so far, including older journals.
 pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut Unflushed) -> io::Result<Rest> {
     let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
     let (mut offset, mut last) = (0, 0);
@@ -116,12 +116,12 @@ pub(super) fn read(path: &Path, newest: &mut u64, unflushed: &mut Unflushed) -> 
     rest(file.into_inner(), offset, *newest)
 }
 
-/// Looks at what stands behind the last readable batch.
+/// Classifies the bytes after the last readable batch.
 fn rest(mut file: File, offset: u64, newest: u64) -> io::Result<Rest> {
     let mut piece = vec![0; BUFFER_BYTES];
     let mut at = offset;
     loop {
-        // The engine makes the file larger than it needs. Most of that was never written, and takes no time this way.
+        // fjall preallocates the file. Seeking to data skips the unwritten part, which is most of it.
         at = match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(at)) {
             Ok(written) => written,
             Err(rustix::io::Errno::NXIO) => return Ok(Rest::Empty),
@@ -156,10 +156,10 @@ fn rest(mut file: File, offset: u64, newest: u64) -> io::Result<Rest> {
     Ok(Rest::Torn { offset })
 }
 
-/// A batch that is not whole.
+/// An incomplete batch.
 struct Torn {
     number: u64,
-    /// How far its rows would reach.
+    /// The length that its records declare.
     bytes: usize,
 }
 
@@ -178,7 +178,7 @@ impl Torn {
     }
 }
 
-/// The length of the item that these bytes begin with, as its head says.
+/// The length of the item that these bytes begin with, from its header.
 fn item_bytes(bytes: &[u8]) -> Option<usize> {
     match bytes {
         [ROW, head @ ..] if head.len() >= ROW_BYTES => Some(1 + ROW_BYTES + payload_bytes(head)),
@@ -187,12 +187,12 @@ fn item_bytes(bytes: &[u8]) -> Option<usize> {
     }
 }
 
-/// The bytes of a row's key and value, behind its head.
+/// The bytes of a record's key and value, which follow its header.
 fn payload_bytes(head: &[u8]) -> usize {
     usize::from(u16::from_le_bytes([head[10], head[11]])) + u32_at(head, 16) as usize
 }
 
-/// Whether a batch of rows may begin here: told by its first row's space, so that few places have to be read.
+/// A cheap test whether a batch may begin here, by its first record's keyspace id. It leaves few offsets to parse.
 fn may_be_batch(bytes: &[u8]) -> bool {
     let row = bytes.get(BATCH_BYTES..BATCH_BYTES + 11);
     bytes[0] == BATCH && matches!(row, Some([ROW, _, _, 0..=3, 0, 0, 0, 0, 0, 0, 0]))
@@ -203,7 +203,7 @@ struct Batch {
     bytes: u64,
 }
 
-/// Reads one batch. `None` when what stands there is no intact one.
+/// Reads one batch. `None` when it is not intact.
 fn batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<Batch>> {
     match try_batch(from, items) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(None),
@@ -230,7 +230,7 @@ fn try_batch(from: &mut impl BufRead, items: &mut Vec<u8>) -> io::Result<Option<
             CLEAR => CLEAR_BYTES,
             _ => return Ok(None),
         };
-        // Memory is taken as bytes come, whatever a damaged length says.
+        // Allocates only for bytes that exist, whatever a corrupt length says.
         while left > 0 {
             let there = from.fill_buf()?;
             let bytes = there.len().min(left);

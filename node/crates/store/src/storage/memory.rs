@@ -1,9 +1,8 @@
-//! The engine of the simulation: ordered maps in memory whose power can fail.
+//! The storage engine of the simulation: ordered maps in memory, with simulated power cuts. It is not in a release build.
 //!
-//! What can be seen of the real engine is the same here: a batch is atomic, a view is of one commit, and a crash keeps the
-//! batches up to the last persist and some of those after it, in their order (fjall syncs its journal before it flushes a
-//! memtable, so no space ever gets ahead of another). A rewrite shows rows to the filter in key order, at times only
-//! those of some tables. Nothing here is in a release build.
+//! It behaves like fjall where callers can tell. A batch is atomic, and a view shows one commit. A crash keeps the batches up to
+//! the last persist and a prefix of the later ones (fjall syncs its journal before a flush, so no keyspace gets ahead of
+//! another). An LSM compaction passes records to the filter in key order, at times only those of some tables.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,15 +13,15 @@ use parking_lot::Mutex;
 
 use super::{MakeRowFilter, Row, Space, StorageError};
 
-/// Rows in one table of `rev`: only whole tables are dropped.
+/// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_ROWS: usize = 16;
-/// Every so many flushes the engine rewrites all tables, otherwise every other one.
+/// One in this many flushes compacts all records. The others compact about half of them.
 const FULL_COMPACTION_EVERY: u64 = 3;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
-/// The rows of one member's store, which outlive the process that is simulated. A cheap handle.
-// A lock and not an owner: the store and the simulation that takes its power away hold it at the same time.
+/// The records of one member's store. They outlive the simulated process. Cheap to clone.
+// A lock, since the store and the simulation that cuts its power both hold the state.
 #[derive(Clone, Default)]
 pub struct Memory(Arc<Mutex<State>>);
 
@@ -37,14 +36,14 @@ struct State {
     flushes: u64,
 }
 
-/// Rows to be written together: `None` removes one.
+/// Records to write atomically. A value of `None` removes the record.
 #[derive(Clone, Default)]
 pub(super) struct Batch(Vec<(Space, Bytes, Option<Bytes>)>);
 
-/// All spaces as of one commit.
+/// All keyspaces as of one commit.
 pub(super) struct View([Arc<Map>; 3]);
 
-/// Rows of a view, looked up one by one.
+/// An iterator over a view. Each step is a lookup.
 pub(super) struct Scan {
     rows: Arc<Map>,
     low: Bound<Bytes>,
@@ -52,7 +51,7 @@ pub(super) struct Scan {
 }
 
 impl Memory {
-    /// Loses power: of the batches since the last persist only the first so many stay.
+    /// Simulates a power cut. Of the batches since the last persist, only the first `batches_kept` survive.
     pub fn crash(&self, batches_kept: usize) {
         let state = &mut *self.0.lock();
         for batch in state.journal.drain(..).take(batches_kept) {
@@ -80,7 +79,7 @@ impl Memory {
         View(self.0.lock().live.clone())
     }
 
-    // A store in memory never fails; those below answer as the engine does.
+    // This engine never fails. The results only match fjall's signatures.
 
     pub(super) fn commit(&self, batch: Batch) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
@@ -94,7 +93,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Flushes what is in memory and compacts some of the tables.
+    /// Simulates a flush and an LSM compaction of some tables.
     pub(super) fn nudge(&self) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
         state.flushes += 1;
@@ -136,8 +135,7 @@ impl State {
         }
     }
 
-    /// Makes everything durable and drops what the filter drops of the versions whose rows `is_shown` says are in the
-    /// tables at hand.
+    /// Persists everything, and runs the filter over the versions that `is_shown` selects for this compaction.
     fn compact(&mut self, is_shown: &dyn Fn(&[u8]) -> bool) {
         self.persist();
         let Some(make_filter) = &self.make_filter else { return };
@@ -150,7 +148,7 @@ impl State {
         }
     }
 
-    /// For good, at once.
+    /// Removes a record durably.
     fn remove(&mut self, space: Space, key: &Bytes) {
         Arc::make_mut(&mut self.live[space as usize]).remove(key);
         self.durable[space as usize].remove(key);
@@ -191,7 +189,7 @@ impl View {
 }
 
 impl Scan {
-    /// The rest of the scan. `None` when the bounds have met: a range of the map would panic there.
+    /// The rest of the scan. `None` when the bounds have crossed, where `BTreeMap::range` would panic.
     fn rest(&self) -> Option<std::collections::btree_map::Range<'_, Bytes, Bytes>> {
         let key = |bound: &Bound<Bytes>| match bound {
             Bound::Included(key) => Some((key.clone(), true)),

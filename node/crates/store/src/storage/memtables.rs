@@ -1,8 +1,7 @@
-//! Keeps the engine's memtables until nobody else does, and frees them where nobody waits.
+//! Holds a reference to each memtable, so that it is freed off the write path.
 //!
-//! The engine (lsm-tree 3.1) lets go of a flushed memtable under the lock that every write passes through, and freeing
-//! a hundred thousand rows takes some 20 ms. With a reference held here, what the engine lets go of lives on until
-//! [`Memtables::free`] is called from a thread of upkeep.
+//! lsm-tree 3.1 drops a flushed memtable under the lock that every write takes, and freeing a hundred thousand records takes some
+//! 20 ms. With the reference held here, the memtable lives until a background job calls [`Memtables::free`].
 
 use std::sync::Arc;
 
@@ -10,21 +9,20 @@ use lsm_tree::{AbstractTree as _, AnyTree, Memtable};
 use parking_lot::Mutex;
 
 /// The memtables of one or more trees.
-// A lock, since the committing threads note memtables and the clock thread frees them; held for pointers only.
+// A lock, since committing threads add memtables and a background job frees them. It is held for pointers only.
 #[derive(Default)]
 pub(super) struct Memtables(Mutex<Held>);
 
 #[derive(Default)]
 struct Held {
-    /// The one in use of each tree, by the tree's number.
+    /// The active memtable of each tree, by tree index.
     active: Vec<Arc<Memtable>>,
-    /// Those before, each with its tree's number, until the engine has let go of them. It holds four a tree and then makes
-    /// writers wait.
+    /// Sealed memtables with their tree index, until fjall has dropped them. fjall stalls writers at four for one tree.
     retired: Vec<(usize, Arc<Memtable>)>,
 }
 
 impl Memtables {
-    /// Notes which memtables are in use. Always called with the same trees.
+    /// Tracks the active memtables. Every call must pass the same trees.
     pub(super) fn note<'a>(&self, trees: impl Iterator<Item = &'a AnyTree>) {
         let held = &mut *self.0.lock();
         for (number, tree) in trees.enumerate() {
@@ -37,14 +35,14 @@ impl Memtables {
         }
     }
 
-    /// All closed memtables of a tree, the oldest first. `None` unless it is sure that these are all. The caller holds the tree's lock
-    /// for flushes, so none can go meanwhile.
+    /// All sealed memtables of a tree, oldest first. `None` if some may be untracked. The caller holds the tree's flush lock,
+    /// so none is flushed meanwhile.
     pub(super) fn closed(&self, number: usize, tree: &AnyTree) -> Option<Vec<Arc<Memtable>>> {
         let (active, count) = (tree.active_memtable().id(), tree.sealed_memtable_count());
         if tree.active_memtable().id() != active {
             return None;
         }
-        // The engine numbers them in order, and flushes the oldest first. Those that it has closed at the start were never noted.
+        // fjall numbers them in order, and flushes the oldest first. Those that it sealed during recovery are not tracked.
         let held = self.0.lock();
         let retired = held.retired.iter().filter(|(of, _)| *of == number).map(|(_, memtable)| memtable);
         let known = retired.chain(held.active.get(number));
@@ -53,7 +51,7 @@ impl Memtables {
             .collect()
     }
 
-    /// Bytes of rows that are in no table yet. The engine's own count has a memtable for a moment after its table is there.
+    /// Bytes of records that are in no table yet. fjall's own count includes a memtable for a moment after its flush.
     pub(super) fn unflushed_bytes<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone) -> u64 {
         self.note(trees.clone());
         let held = &*self.0.lock();
@@ -64,7 +62,7 @@ impl Memtables {
         unflushed.sum()
     }
 
-    /// Frees what only this holds. Takes as long as freeing takes.
+    /// Frees the memtables that fjall has dropped, on the calling thread. Returns their number.
     pub(super) fn free(&self) -> usize {
         let free: Vec<_> =
             self.0.lock().retired.extract_if(.., |(_, memtable)| Arc::strong_count(memtable) == 1).collect();

@@ -1,9 +1,9 @@
-//! Merges the tables of the space `kv`, on a thread of its own.
+//! The thread that merges the tables of the keyspace `kv` (leveled LSM compaction).
 //!
-//! The engine (fjall 3.1) gives its worker one merge to do for each flush, in one queue with all else. Under many writes a merge takes
-//! longer than a memtable needs to fill, so that queue grows without end. Only the worker can begin a new journal, and it came to that
-//! minutes late. A start then had to read gigabytes. So the worker is told to merge so late that it never does, and this thread does it
-//! in time. The engine keeps that rule with a store. In stores of earlier builds the worker still merges, and there is no such thread.
+//! fjall 3.1 queues one merge for each flush, in the worker's only queue. Under heavy writes a merge takes longer than a memtable
+//! needs to fill, so that queue grows without bound. Only the worker can rotate the journal. It would do so minutes late, and a
+//! start would read gigabytes. So the worker gets an L0 threshold that it never reaches, and this thread merges instead.
+//! fjall persists the threshold. In a store created with the default one, the worker merges and this thread does not run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +21,13 @@ use parking_lot::{Mutex, MutexGuard};
 use super::helper::Helper;
 use super::{StorageError, engine, flusher};
 
-/// How often the thread looks for new tables.
+/// How often the thread checks for new tables.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Tables of new rows at which the worker would merge them. This thread does it at four, and the engine allows 30.
+/// The L0 tables at which the worker would merge. This thread merges at four, and fjall allows 30.
 const WORKER_FRESH_TABLES: u8 = u8::MAX;
-/// With less room on the disk no merge begins, also before the member knows how much it keeps free.
+/// No merge begins with less free disk space, even before the member knows its reserve.
 const ROOM_BYTES_MIN: u64 = 16 << 20;
-/// Merges before a rewrite, to get rid of tables of new rows.
+/// The most merges before a major compaction, to reduce the L0 tables.
 const MERGES_BEFORE_MAX: usize = 8;
 
 const FAILED: &str = "tables can't be merged";
@@ -41,19 +41,19 @@ pub(super) struct Merging {
 struct Shared {
     database: Database,
     space: Keyspace,
-    /// Held during a merge. A lock, since a rewrite has to know when it can begin.
+    /// Held during a merge, so that a major compaction can wait for its end.
     turn: Mutex<()>,
     has_failed: AtomicBool,
 }
 
-/// The rule by which the engine's worker merges.
+/// The compaction strategy that keeps fjall's worker from merging.
 pub(super) fn late() -> Arc<Leveled> {
     Arc::new(Leveled::default().with_l0_threshold(WORKER_FRESH_TABLES))
 }
 
 impl Merging {
     /// # Errors
-    /// When the system gives no thread.
+    /// When the thread can't be spawned.
     pub(super) fn start(database: Database, space: Keyspace) -> std::io::Result<Merging> {
         let is_needed = space.config.compaction_strategy.get_config() == late().get_config();
         let shared = Arc::new(Shared { database, space, turn: Mutex::new(()), has_failed: AtomicBool::new(false) });
@@ -62,12 +62,12 @@ impl Merging {
         Ok(Merging { thread, shared })
     }
 
-    /// Whether the engine's worker merges.
+    /// Whether fjall's worker merges.
     pub(super) fn is_left_to_worker(&self) -> bool {
         self.thread.is_none()
     }
 
-    /// Keeps the thread from merging, from a moment on at which there are few tables of new rows.
+    /// Merges until there are few L0 tables, and then pauses the thread until the guard is dropped.
     pub(super) fn hold(&self) -> MutexGuard<'_, ()> {
         let turn = self.shared.turn.lock();
         let are_many =
@@ -76,7 +76,7 @@ impl Merging {
         turn
     }
 
-    /// Fails once a merge has failed, as the engine does for those of its worker. Only a start removes what that has left on the disk.
+    /// Fails once a merge has failed, as fjall does for its worker's merges. Only a restart removes the leftover files.
     pub(super) fn check(&self) -> Result<(), StorageError> {
         if self.shared.has_failed.load(Ordering::Relaxed) {
             Err(engine(FAILED)(fjall::Error::Poisoned))
@@ -90,7 +90,7 @@ impl Shared {
     fn run(&self, stopped: &Receiver<()>) {
         let (mut seen, mut pause) = (None, LOOK_INTERVAL);
         while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-            // A merge makes a new version of the list of tables too, so this goes on until nothing is left to do.
+            // A merge also makes a new manifest version, so this repeats until nothing is left to merge.
             let version = self.space.tree.current_version().id();
             pause = LOOK_INTERVAL;
             if seen != Some(version) && self.has_room() {
@@ -103,12 +103,12 @@ impl Shared {
         }
     }
 
-    /// False on a disk that somebody else has filled. Writes are refused well before that.
+    /// False on a disk that another process has filled. Client writes are refused well before that.
     fn has_room(&self) -> bool {
         room::free_bytes(self.space.path()) > ROOM_BYTES_MIN.max(room::kept_bytes() / 2).min(self.space.disk_space())
     }
 
-    /// Does the merge that is most needed, if any is.
+    /// Runs the most urgent merge, if there is one.
     fn merge(&self) {
         let unread = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
         if !self.has_failed.load(Ordering::Relaxed)

@@ -1,11 +1,10 @@
-//! Rewriting all tables of the store, while it serves.
+//! Major compaction: rewrites all tables while the store serves, for a defragmentation.
 //!
-//! The engine rewrites a whole tree at once. Until it is done, its only worker waits. Tables of new rows are not merged, and rows in
-//! memory are flushed by [`super::flusher`] alone, which can make only so many tables. So commits get that room step by step, as the
-//! rewrite goes on. Clients that write more are slowed down evenly. They would else use it up early, and then wait for minutes.
+//! fjall rewrites a whole tree at once, and its only worker waits meanwhile. L0 tables are not merged. Only [`super::flusher`]
+//! flushes, and it can add only a limited number of tables. That capacity is a write budget, which commits earn as the rewrite
+//! progresses. So heavy writers are throttled evenly. Otherwise they would use it up early, and then stall for minutes.
 //!
-//! The tables are written beside the old ones, so the disk needs as much room again as the rows that are left take. Where it
-//! has less, nothing is begun.
+//! The new tables are written next to the old ones. The rewrite is refused unless the disk has free space for all live records.
 
 use std::thread::ThreadId;
 use std::time::Duration;
@@ -19,24 +18,24 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Inner, StorageError, engine, flusher, tables};
 
-/// How long a flush may take, and how often it is looked at.
+/// The timeout of a flush, and its poll interval.
 pub(super) const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 const FLUSH_POLL: Duration = Duration::from_millis(10);
-/// Room for rows that are written meanwhile, as one part in so many of what is rewritten.
+/// The free space for concurrent writes is the rewritten size divided by this.
 const NEW_ROWS_DIVISOR: u64 = 8;
-/// Rows that wait in memory for the end of a rewrite, beside the closed memtables. Tests have a smaller bound, to reach it soon.
+/// The most bytes in active memtables during a rewrite. Smaller in tests, so that they reach it soon.
 const WAITING_BYTES_MAX: u64 = if cfg!(test) { 4 << 20 } else { 256 << 20 };
 
-/// Commits may write so much during a rewrite, however many tables of new rows there were before.
+/// The smallest write budget, however many L0 tables there are at the start.
 const ROOM_BYTES_MIN: u64 = 128 << 20;
-/// One part in so many of their room is there from the start.
+/// The write budget divided by this is available from the start.
 const HEAD_START_DIVISOR: u64 = 4;
 
-/// A key that no row of any space has.
+/// A key that no record in any keyspace has.
 const NO_ROW: &[u8] = &[0xff];
 
-/// The rewrite of a tree that is under way, if there is one.
-// A lock, since commits wait for its progress; held for numbers only.
+/// The running rewrite of a tree, if there is one.
+// A lock, since commits wait for its progress. It is held only to update counters.
 #[derive(Default)]
 pub(super) struct Rewriting {
     plan: Mutex<Option<Plan>>,
@@ -44,23 +43,23 @@ pub(super) struct Rewriting {
 }
 
 struct Plan {
-    /// The thread that rewrites. Compactions on others are no progress.
+    /// The thread that rewrites. LSM compactions on other threads do not count as progress.
     thread: ThreadId,
     tree: AnyTree,
-    /// The tree's rows and the bytes of its tables, and how many of each were seen.
+    /// The tree's records and the bytes of its tables, and how many of each are processed.
     all: [u64; 2],
     seen: [u64; 2],
-    /// The engine's count of bytes that its worker has not flushed, at the start, and by how many it may grow.
+    /// fjall's write buffer size at the start, and by how many bytes it may grow.
     start_bytes: u64,
     room_bytes: u64,
     has_warned: bool,
 }
 
 impl Plan {
-    /// How high the engine's count may be now.
+    /// The write buffer size that the progress so far allows.
     fn allowed_bytes(&self) -> u64 {
         let first_bytes = self.room_bytes / HEAD_START_DIVISOR;
-        // Half for rows and half for bytes, since small rows take time too, and large ones may lie together.
+        // Half is earned by records and half by bytes, since small records take time too, and large ones may cluster.
         let half_bytes = (self.room_bytes - first_bytes) / 2;
         let earned = |(seen, all): (u64, u64)| {
             let bytes = u128::from(half_bytes) * u128::from(seen) / u128::from(all.max(1));
@@ -71,7 +70,7 @@ impl Plan {
 }
 
 impl Rewriting {
-    /// Notes that a compaction on this thread has seen more rows.
+    /// Reports the progress of the LSM compaction on this thread.
     pub(super) fn advance(&self, rows: u64, bytes: u64) {
         if let Some(plan) = self.plan.lock().as_mut().filter(|plan| plan.thread == std::thread::current().id()) {
             plan.seen = [plan.seen[0] + rows, plan.seen[1] + bytes];
@@ -79,11 +78,11 @@ impl Rewriting {
         }
     }
 
-    /// Notes that a compaction on this thread has seen all rows.
+    /// Reports that the LSM compaction on this thread has processed all records.
     pub(super) fn finish(&self) {
         let mut under_way = self.plan.lock();
         let Some(plan) = under_way.as_mut().filter(|plan| plan.thread == std::thread::current().id()) else { return };
-        // No more progress comes that commits could wait for.
+        // There will be no more progress that commits could wait for.
         plan.room_bytes += ROOM_BYTES_MIN;
         let (tree, [rows, _]) = (plan.tree.clone(), plan.seen);
         drop(under_way);
@@ -108,15 +107,15 @@ impl Inner {
 
     pub(super) fn rewrite(&self, left_bytes: u64) -> Result<(), StorageError> {
         let all_bytes: u64 = self.spaces().into_iter().map(Keyspace::disk_space).sum();
-        // The rows of history are counted, and those that say when they came are not.
+        // The caller counts the version records, but not the change records in `rev`.
         let needed_bytes = left_bytes.saturating_add(self.rev.disk_space()).min(all_bytes);
-        // Writes need some too, unless they have to be refused already.
+        // Leaves the reserve for writes free, unless the disk is already below it.
         let kept_bytes = if self.check_room(room::kept_bytes()).is_ok() { room::kept_bytes() } else { 0 };
         self.check_room(needed_bytes + needed_bytes / NEW_ROWS_DIVISOR + kept_bytes)?;
-        // The largest comes last, since the engine has much to merge after it.
+        // The largest keyspace comes last, since much is left to merge after it.
         for space in [&self.sys, &self.rev, &self.kv] {
             self.flush(space)?;
-            // First, since commits wait for progress from the plan on.
+            // Pauses merging first, since commits wait for progress as soon as the plan is set.
             let _held = (*space == self.kv).then(|| self.merging.hold());
             self.tables.look(self.trees(), false);
             self.rewriting.set(Some(self.plan(space)));
@@ -124,8 +123,8 @@ impl Inner {
             self.rewriting.set(None);
             rewritten.map_err(engine("tables can't be rewritten"))?;
         }
-        // Another turn, so that the journal with the rewritten rows can go, and the tables they were in: the engine keeps
-        // those until a flush finds nobody reading them. To remove what is not there makes one without changing a row.
+        // fjall keeps the journal and the old tables until a flush finds that nobody reads them. Removing a key that does not
+        // exist forces one more flush, without changing a record.
         let mut turn = self.database.batch();
         for space in self.spaces() {
             turn.remove(space, Bytes::from_static(NO_ROW));
@@ -139,7 +138,7 @@ impl Inner {
     }
 
     fn plan(&self, space: &Keyspace) -> Plan {
-        // Filters see neither the mark of a removal nor the row that it removes.
+        // Filters see neither fjall's tombstones nor the records that they remove.
         let rows = (space.approximate_len() as u64).saturating_sub(2 * space.tree.tombstone_count());
         Plan {
             thread: std::thread::current().id(),
@@ -152,7 +151,7 @@ impl Inner {
         }
     }
 
-    /// Waits while commits are ahead of a rewrite, or no more rows may pile up in memory.
+    /// Blocks while commits have used up their write budget, or the active memtables are at their limit.
     pub(super) fn wait_for_rewrite(&self) {
         let waiting_bytes = || self.trees().map(|tree| tree.active_memtable().size()).sum::<u64>();
         let mut under_way = self.rewriting.plan.lock();
@@ -162,18 +161,18 @@ impl Inner {
             if !std::mem::replace(&mut plan.has_warned, true) {
                 warn!("writes are slower until the defragmentation ends; next time, choose an hour with fewer writes");
             }
-            // The engine's worker may still flush, and tells nobody.
+            // Polls, since fjall's worker may flush without a notification.
             self.rewriting.changed.wait_for(&mut under_way, FLUSH_POLL);
         }
     }
 
-    /// Writes the rows in memory to tables and waits for it.
+    /// Flushes a keyspace's memtables and waits for the end.
     fn flush(&self, space: &Keyspace) -> Result<(), StorageError> {
         let mut looks = FLUSH_WAIT_MAX.as_millis() / FLUSH_POLL.as_millis();
         (0..looks).take_while(|_| !flusher::may_close(space)).for_each(|_| std::thread::sleep(FLUSH_POLL));
-        let is_closed = self.close(space).map_err(engine("rows in memory can't be flushed"))?;
+        let is_closed = self.close(space).map_err(engine("memtables can't be flushed"))?;
         while space.tree.sealed_memtable_count() > 0 {
-            // The worker may have much to do before it comes to what was closed now. What was closed earlier is due.
+            // The worker may reach a memtable sealed just now only much later. So the timeout counts only for earlier ones.
             if !is_closed {
                 looks = looks.checked_sub(1).ok_or(StorageError::FlushHangs)?;
             }
@@ -202,9 +201,9 @@ mod tests {
         let waits_until = |release: &dyn Fn()| {
             std::thread::scope(|threads| {
                 let next = threads.spawn(|| commit(1));
-                // As the engine's worker would.
+                // Progress on another thread, such as fjall's worker, does not count.
                 threads.spawn(|| inner.rewriting.advance(100, 100));
-                // Time enough for a commit that does not wait.
+                // Long enough for a commit that does not wait.
                 std::thread::sleep(Duration::from_millis(200));
                 assert!(!next.is_finished() && storage.commit_under_way().is_none());
                 release();

@@ -1,7 +1,6 @@
-//! Replaces journals by shorter ones before the engine reads them, see [`Unflushed`].
+//! Replaces journals by shorter ones before fjall reads them, see [`Unflushed`].
 //!
-//! The engine makes the same store of the old and of the new journal. So a crash may leave either one, and where something fails
-//! here, the old one stays.
+//! fjall recovers the same store from either journal. So a crash may leave either one, and on any failure the old one stays.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -14,18 +13,18 @@ use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 use super::journal::{Flushed, Unflushed};
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR};
 
-/// The name of a journal until it is whole.
+/// The temporary name of the new journal.
 const HALF: &str = "journal.new";
 
-/// The highest number of a batch that has rows in the tables in this directory.
+/// The highest sequence number in the tables of this keyspace directory.
 pub(super) fn flushed_in(keyspace: &Path) -> lsm_tree::Result<Option<u64>> {
-    // The process before may have ended between a new list of tables and this sync.
+    // The previous process may have ended between writing a manifest and this sync.
     File::open(keyspace)?.sync_all()?;
     let tree = Config::new(keyspace, SequenceNumberCounter::default(), SequenceNumberCounter::default()).open()?;
     Ok(tree.get_highest_persisted_seqno())
 }
 
-/// The same for all spaces. If tables can't be read, the engine says so later.
+/// [`flushed_in`] for all keyspaces. If tables can't be read, fjall reports that later.
 pub(super) fn flushed(store: &Path) -> Flushed {
     KEYSPACE_DIRS.map(|keyspace| flushed_in(&store.join(KEYSPACES_DIR).join(keyspace)).ok().flatten())
 }
@@ -40,7 +39,7 @@ pub(super) fn replace(journal: &Path, unflushed: &Unflushed) -> io::Result<bool>
         fs::remove_file(&half).ok();
         return Ok(false);
     }
-    // The engine goes on writing to the new file, so the old one must not come back.
+    // fjall appends to the new file, so the old one must not come back after a crash.
     journal.parent().map_or(Ok(()), |store| File::open(store)?.sync_all())?;
     removal::let_go(Arc::new(old));
     Ok(true)
@@ -56,7 +55,7 @@ mod tests {
         Storage::open(store, Floor::new().filters()).unwrap()
     }
 
-    /// Commits a row of 1,000 bytes to each space, and removes the row of two commits before.
+    /// Commits a record of 1,000 bytes to each keyspace, and removes the record of two commits before.
     fn commit(storage: &Storage, number: u8) {
         let mut batch = storage.batch();
         for space in Space::ALL {

@@ -1,9 +1,8 @@
-//! Keeps the engine's tables until nobody waits for their files to go.
+//! Holds a reference to each table, so that its file is deleted off the request path.
 //!
-//! The engine (lsm-tree 3.1) deletes the files of tables that a compaction has replaced when it lets go of them, and it does
-//! that under the lock that every read and write passes. Files of 64 MB take milliseconds each, and a rewrite of the store
-//! replaces them all. With a reference held here, they live on until the engine has let go of them. A thread of upkeep
-//! then deletes them, and their room becomes free little by little.
+//! lsm-tree 3.1 deletes a replaced table's file when it drops the table, under the lock that every read and write takes. A file
+//! of 64 MB takes milliseconds, and a major compaction replaces all files. With the reference held here, the file outlives
+//! fjall's last use. A background job then deletes it, and frees its disk space gradually.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -17,30 +16,30 @@ use parking_lot::Mutex;
 
 use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
-/// The end of a table says where its blocks are. It has about so many bytes, and a filter with less than two for each row.
+/// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
 const END_BYTES: u64 = 32 << 10;
 const END_BYTES_MAX: u64 = 8 << 20;
-/// With less room on the disk, a start waits until old tables are gone.
+/// With less free disk space, startup waits until old tables are deleted.
 const START_ROOM_BYTES: u64 = 2 << 30;
 
-/// The tables of one or more trees, by the number of the tree.
-// A lock, since the clock thread looks and the disk thread frees all; held while a few files lose their names.
+/// The tables of one or more trees, by tree index.
+// A lock, since a background job polls and the disk thread frees all. It is held while a few files are unlinked.
 #[derive(Default)]
 pub(super) struct Tables(Mutex<Vec<Seen>>);
 
-/// The tables of one tree. The engine numbers the versions of its list of tables, and keeps the last few.
+/// The tables of one tree. fjall numbers the versions of its manifest, and keeps the last few.
 #[derive(Default)]
 struct Seen {
-    /// The version at the last look, and its tables.
+    /// The version at the last poll, and its tables.
     version: Option<u64>,
     in_use: Vec<Table>,
-    /// Tables that others have replaced, each with the last version in which it was seen.
+    /// Replaced tables, each with the last version in which it was seen.
     replaced: Vec<(u64, Table)>,
 }
 
 impl Tables {
-    /// Notes which tables are in use, and deletes some of those that the engine has let go of. Deletes all of them if the disk
-    /// `is_short` of room. Returns whether any are left. Always called with the same trees.
+    /// Tracks the tables in use, and deletes some that fjall has dropped, or all of them if the disk `is_short` of space.
+    /// Returns whether any are left. Every call must pass the same trees.
     pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, is_short: bool) -> bool {
         let mut all = self.0.lock();
         all.resize_with(trees.clone().count(), Seen::default);
@@ -54,7 +53,7 @@ impl Tables {
         are_left
     }
 
-    /// Deletes all tables that the engine has let go of. Takes as long as it takes until most of their room is free.
+    /// Deletes all tables that fjall has dropped. Blocks until most of their disk space is free.
     pub(super) fn free<'a>(&self, trees: &(impl Iterator<Item = &'a AnyTree> + Clone)) {
         while self.look(trees.clone(), false) {
             removal::wait_for_turn();
@@ -63,7 +62,7 @@ impl Tables {
 }
 
 impl Seen {
-    /// Returns the version that the tree has now.
+    /// Tracks the tree's current version, and returns it.
     fn note(&mut self, tree: &AnyTree) -> u64 {
         let now = tree.current_version();
         let before = self.version.replace(now.id());
@@ -77,7 +76,7 @@ impl Seen {
     }
 }
 
-/// Lets go of a table. That deletes it, if it was replaced and nobody else has it.
+/// Drops a table. That deletes its file, if it was replaced and this is the last reference.
 fn let_go(table: Table) {
     let file = File::options().write(true).open(&*table.path);
     drop(table);
@@ -86,7 +85,7 @@ fn let_go(table: Table) {
     }
 }
 
-/// Shows the tables of a tree to `read`, which may take long. Leaves out those that are replaced before it is their turn.
+/// Calls `read`, which may be slow, with each table of a tree. Skips those that are replaced before their turn.
 pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Result<(), E>) -> Result<(), E> {
     let ids: Vec<_> = tree.current_version().iter_tables().map(Table::id).collect();
     for id in ids {
@@ -99,10 +98,10 @@ pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Resul
     Ok(())
 }
 
-/// Has the system keep the ends of the tables in memory that a tree is about to get. They have about so many rows together.
+/// Prefetches the trailers of a tree's new tables into the page cache. `rows` estimates the records in all of them.
 ///
-/// At the end of a rewrite the engine reads all these ends, under the lock that every read and write passes. The first of hundreds
-/// were written minutes ago.
+/// At the end of a major compaction, fjall reads all these trailers under the lock that every read and write takes. The first of
+/// hundreds were written minutes earlier.
 pub(super) fn read_new_ends(tree: &AnyTree, rows: u64) {
     let old: HashSet<_> = tree.current_version().iter_tables().map(|table| Arc::clone(&table.path)).collect();
     let entries = fs::read_dir(tree.tree_config().path.join(TABLES_DIR)).into_iter().flatten().flatten();
@@ -110,7 +109,7 @@ pub(super) fn read_new_ends(tree: &AnyTree, rows: u64) {
     let bytes = END_BYTES_MAX.min(END_BYTES + 2 * rows / new.len().max(1) as u64);
     let mut end = vec![0; usize::try_from(bytes).expect("a few MiB")];
     for file in new.iter().flat_map(File::open) {
-        // The engine says what is wrong with them.
+        // fjall reports any error in these files.
         file.metadata().and_then(|facts| file.read_at(&mut end, facts.len().saturating_sub(bytes))).ok();
     }
 }
@@ -120,14 +119,14 @@ pub(super) fn dirs(store: &Path) -> [PathBuf; KEYSPACE_DIRS.len()] {
     KEYSPACE_DIRS.map(|keyspace| store.join(KEYSPACES_DIR).join(keyspace).join(TABLES_DIR))
 }
 
-/// Opens a store, without waiting for the room of the tables that the engine deletes on the way. A process that was killed may
-/// leave gigabytes of them.
+/// Opens a store, and frees the space of the tables that fjall deletes on opening in the background. A killed process may leave
+/// gigabytes of them.
 pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
     if room::left_bytes(store) < START_ROOM_BYTES {
         return open();
     }
     let entries = dirs(store).into_iter().flat_map(fs::read_dir).flatten().flatten();
-    // No client is connected yet, so the files that are set aside for clients are free.
+    // No client is connected yet, so the file descriptors reserved for clients are free.
     let files = entries
         .take(Shares::of_this_process().clients)
         .flat_map(|entry| File::options().write(true).open(entry.path()));
@@ -140,7 +139,7 @@ pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
             removal::let_go(Arc::new(file));
         }
     };
-    // Without a thread, the room becomes free here.
+    // If the thread can't be spawned, the files are freed here.
     std::thread::Builder::new().name("removal".into()).spawn(free).ok();
     opened
 }

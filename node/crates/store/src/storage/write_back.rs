@@ -1,13 +1,13 @@
-//! Writes the engine's files to the disk while they grow.
+//! The thread that syncs fjall's files while they grow.
 //!
-//! The engine (fjall 3.1) syncs its journal before each flush, and the last table of each compaction, under locks that every
-//! write passes. The system may keep tens of megabytes of such a file in memory until then, and writes stand still for as long
-//! as the disk takes for them. The thread here syncs these files all the time, so that little is left to do under a lock.
+//! fjall 3.1 syncs its journal before each flush, and the last table of each LSM compaction, under locks that every write takes.
+//! The OS may hold tens of megabytes of dirty pages until then, and writes stall while the disk takes them. This thread syncs
+//! these files continuously, so that little is left to sync under a lock.
 //!
-//! A compaction may write faster than the disk. Each sync would then be larger than the one before, and the log would wait behind it. So
-//! compactions and flushes wait for the thread, see [`Pace`].
+//! An LSM compaction may write faster than the disk. Each sync would then be larger than the last, and delay WAL syncs. So
+//! compactions and flushes wait for this thread, see [`Pace`].
 //!
-//! The thread has the journals open, so that their room becomes free little by little once the engine has removed them.
+//! The thread keeps the journals open, so that their space is freed gradually once fjall has unlinked them.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,37 +22,37 @@ use kuorum_base::files::removal;
 
 use super::tables;
 
-/// The pause after a sync. It doubles with each look that finds nothing to do, up to the second one.
+/// The pause after a sync. It doubles with each idle round, up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// A file is synced when it has grown by this. A sync of the log may wait for it, for about a millisecond.
+/// A file is synced when it has grown by this. That may delay a WAL sync by about a millisecond.
 const GROWN_BYTES: u64 = 256 << 10;
-/// Bytes of rows that a compaction writes while those before them are synced, and how long it waits for that at most. So a disk with
-/// slow syncs still gets 40 MB a second.
+/// The bytes that a writer may be ahead of the syncs, and the longest that it waits for them. So a disk with slow syncs still
+/// gets 40 MB a second.
 const AHEAD_BYTES: usize = 1 << 20;
 const WAIT_MAX: Duration = Duration::from_millis(25);
-/// How many of the newest files in a directory are looked at. Of the tables, that of a compaction and those of flushes beside it
-/// may grow. Of the journals, the engine has some sixteen at most.
+/// How many of the newest files in a directory are tracked. The growing tables are those of one compaction and of concurrent
+/// flushes. fjall has some sixteen journals at most.
 const TABLES_MAX: usize = 4;
 const JOURNALS_MAX: usize = 32;
-/// The unit in which the system counts the room that a file takes.
+/// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// The thread works for as long as this is there.
+/// The thread runs until this is dropped.
 pub(super) struct WriteBack(Arc<Shared>);
 
 struct Shared {
     call: Sender<()>,
-    /// Whether writers of tables are behind, and so do not wait.
+    /// True while writers of tables are behind. They are not paced then.
     is_in_hurry: AtomicBool,
 }
 
 impl WriteBack {
-    /// Starts the thread for the store in this directory. Without a thread, writes wait longer for the disk now and then.
+    /// Starts the thread for the store in this directory. If it can't be spawned, only tail latency suffers.
     pub(super) fn start(store: &Path) -> WriteBack {
         let mut folders = Vec::from(tables::dirs(store).map(|dir| Folder::new(dir, TABLES_MAX)));
         folders.push(Folder::new(store.to_owned(), JOURNALS_MAX));
-        // Without a place in between, so a call gets through only between two rounds.
+        // A rendezvous channel, so a send succeeds only between two rounds.
         let (call, calls) = bounded(0);
         std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut folders, &calls)).ok();
         WriteBack(Arc::new(Shared { call, is_in_hurry: AtomicBool::new(false) }))
@@ -67,12 +67,12 @@ impl WriteBack {
 #[derive(Clone)]
 pub(super) struct Pace {
     shared: Weak<Shared>,
-    /// Bytes since the last call.
+    /// Bytes since the last wait.
     bytes: usize,
 }
 
 impl Pace {
-    /// Notes that bytes are written. May wait for the disk.
+    /// Counts written bytes. May wait for the disk.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= AHEAD_BYTES {
@@ -81,23 +81,23 @@ impl Pace {
         }
     }
 
-    /// Waits until next to all that was written is synced: one round has to begin and to end.
+    /// Waits until nearly all written bytes are synced. That takes one round from its start to its end.
     pub(super) fn finish(&self) {
         self.next_round();
         self.next_round();
     }
 
-    /// Ends the waiting for all writers, or brings it back.
+    /// Turns pacing off for all writers, or back on.
     pub(super) fn set_hurry(&self, is_in_hurry: bool) {
         if let Some(shared) = self.shared.upgrade() {
             shared.is_in_hurry.store(is_in_hurry, Ordering::Relaxed);
         }
     }
 
-    /// Waits for the end of the thread's round over the files, and has it begin the next.
+    /// Waits for the thread's current round of syncs, and starts the next.
     fn next_round(&self) {
         if let Some(shared) = self.shared.upgrade().filter(|shared| !shared.is_in_hurry.load(Ordering::Relaxed)) {
-            // The engine's own sync covers the file anyway.
+            // A timeout is harmless, since fjall's own sync covers the file.
             shared.call.send_timeout((), WAIT_MAX).ok();
         }
     }
@@ -108,7 +108,7 @@ fn run(folders: &mut [Folder], calls: &Receiver<()>) {
     while calls.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
         let mut synced = false;
         for folder in &mut *folders {
-            // The engine syncs the same files, and says what is wrong with them.
+            // fjall syncs the same files, and reports their errors.
             synced |= folder.sync().unwrap_or(false);
         }
         pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
@@ -119,7 +119,7 @@ fn run(folders: &mut [Folder], calls: &Receiver<()>) {
 struct Folder {
     path: PathBuf,
     files_max: usize,
-    /// When the directory was changed last, as of the last look at its entries.
+    /// The directory's mtime when it was last listed.
     changed: Option<SystemTime>,
     newest: Vec<Growing>,
 }
@@ -144,7 +144,7 @@ impl Folder {
         }
         let mut synced = false;
         for growing in &mut self.newest {
-            // A journal has its full length from the start, but takes no room before it is written.
+            // A journal has its full length from the start, but takes no blocks until it is written.
             let bytes = growing.file.metadata()?.blocks() * BLOCK_BYTES;
             if bytes >= growing.synced_bytes + GROWN_BYTES {
                 growing.file.sync_data()?;
@@ -169,7 +169,7 @@ impl Folder {
         }
         for (number, name) in numbers {
             if self.newest.iter().all(|growing| growing.number != number) {
-                // A file that went meanwhile is not missed.
+                // A file that was deleted meanwhile needs no sync.
                 let Ok(file) = File::options().write(true).open(self.path.join(name)) else { continue };
                 self.newest.push(Growing { number, file, synced_bytes: 0 });
             }
@@ -189,7 +189,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut folder = Folder::new(dir.path().to_owned(), 4);
         for name in ["8", "9", "10.jnl", "11", "12", "notes"] {
-            // The engine reserves room for a journal.
+            // fjall preallocates a journal.
             File::create(dir.path().join(name)).unwrap().set_len(64 * GROWN_BYTES).unwrap();
         }
         let grow = |name: &str, bytes: u64| {

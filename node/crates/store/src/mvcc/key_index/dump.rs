@@ -1,15 +1,15 @@
-//! Saves the index as a file, so that a start need not scan the store.
+//! The file format of the index checkpoint, which spares a start the scan of the store.
 //!
 //! ```text
 //! header = magic (8) | format version u32 | revision i64 | compacted i64 | number of keys u64 | crc32c u32
-//! block  = length u32 | xxh3 u64 | leaves        the last block is empty and ends the dump
+//! block  = length u32 | xxh3 u64 | leaves        the last block is empty and ends the file
 //! leaf   = varints: length of the page, length of the prefix, keys, 1 if there may be leases | bytes in the store u64 | page
 //! ```
 //!
-//! Numbers are little-endian. The pages are those of the leaves in memory, so neither a dump nor a load has work to do for each key.
-//! The checksum of a block covers its number too, so nobody can move blocks. A load takes at most one block into memory before it has
-//! checked the checksum. It refuses leaves that are out of order or miscounted, and bytes behind the end. For what is inside a page
-//! it trusts the checksum. A dump is only a copy. If it is refused, the caller builds the index from the store.
+//! Numbers are little-endian. The pages are copies of the leaves in memory, so neither writing nor loading works key by key.
+//! A block's checksum covers its number too, so reordered blocks are detected. A load holds at most one unverified block in
+//! memory. It refuses leaves that are out of order or miscounted, and trailing bytes. Inside a page it trusts the checksum.
+//! A checkpoint is only a cache. If it is refused, the caller builds the index from the store.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -24,7 +24,7 @@ use crate::mvcc::revision::Revision;
 
 const MAGIC: [u8; 8] = *b"kuorumki";
 
-/// The version of the format. It grows with every change, and a dump of another version is refused.
+/// The version of the format. It grows with every change, and a checkpoint of another version is refused.
 const FORMAT_VERSION: u32 = 2;
 
 const HEADER_BYTES: usize = 8 + 4 + 8 + 8 + 8 + 4;
@@ -36,10 +36,10 @@ const BLOCK_BYTES: usize = 64 << 10;
 /// The largest block. This is far above [`BLOCK_BYTES`] and the largest key in the store (60 KiB) together.
 const BLOCK_BYTES_MAX: usize = 1 << 20;
 
-/// The facts of the store from which a dump was taken.
+/// The state of the store when the checkpoint was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DumpHeader {
-    /// The store's revision at the time of the dump. The index holds every change up to it and none after.
+    /// The store's revision. The index holds every change up to it.
     pub revision: Revision,
     /// The store's compact revision at that time.
     pub compacted: Revision,
@@ -55,7 +55,7 @@ impl KeyIndex {
         dump.finish(header)
     }
 
-    /// Reads a dump. It must end where `r` ends.
+    /// Reads a checkpoint. It must end where `r` ends.
     pub fn load(r: &mut impl Read) -> Result<(DumpHeader, KeyIndex), DumpError> {
         let mut bytes = [0; HEADER_BYTES];
         read_whole(r, &mut bytes, 0)?;
@@ -120,25 +120,25 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     *bytes[at..].first_chunk().expect("a header holds all its fields")
 }
 
-/// Writes a dump block by block. The index may change between two blocks.
+/// Writes a checkpoint block by block. The index may change between two blocks.
 pub struct DumpWriter<W> {
     out: W,
     keys: usize,
-    /// The block under way: its number and its leaves.
+    /// The current block: its number and its leaves.
     number: u64,
     leaves: Vec<u8>,
-    /// The least key that may still come.
+    /// The lower bound of the keys that are not copied yet.
     next_key: Vec<u8>,
 }
 
 impl<W: Write + Seek> DumpWriter<W> {
     pub fn new(mut out: W) -> io::Result<Self> {
-        // The place of the header. What begins like this is no dump.
+        // A placeholder for the header. An unfinished file so has no magic number.
         out.write_all(&[0; HEADER_BYTES])?;
         Ok(DumpWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
     }
 
-    /// Copies the next keys, in memory alone. Returns true when [`DumpWriter::write_block`] is due, and false behind the last key.
+    /// Copies the next keys into the block, without I/O. Returns true when [`DumpWriter::write_block`] is due, false at the end.
     pub(crate) fn fill_block(&mut self, index: &KeyIndex) -> bool {
         let start = std::mem::take(&mut self.next_key);
         let mut copy = |leaf: &Leaf| {
@@ -170,12 +170,12 @@ impl<W: Write + Seek> DumpWriter<W> {
         Ok(bytes)
     }
 
-    /// Ends the dump. The caller syncs.
+    /// Finishes the checkpoint. The caller syncs.
     pub fn finish(mut self, header: &DumpHeader) -> io::Result<()> {
         if !self.leaves.is_empty() {
             self.write_block()?;
         }
-        // The empty one.
+        // The empty block that ends the file.
         self.write_block()?;
         self.out.seek(SeekFrom::Start(0))?;
         self.out.write_all(&encode_header(header, self.keys))?;
@@ -206,7 +206,7 @@ fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), Du
     })
 }
 
-/// The reason why a dump is not usable. Offsets say where in the file the header or the block begins.
+/// Why a checkpoint is not usable. An offset is the start of the header or of a block in the file.
 #[derive(Debug)]
 pub enum DumpError {
     Io(io::Error),
@@ -223,19 +223,19 @@ pub enum DumpError {
 impl fmt::Display for DumpError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DumpError::Io(error) => write!(f, "reading the index dump: {error}"),
-            DumpError::NotADump => write!(f, "the file is not an index dump"),
+            DumpError::Io(error) => write!(f, "reading the index checkpoint: {error}"),
+            DumpError::NotADump => write!(f, "the file is not an index checkpoint"),
             DumpError::Version(version) => {
-                write!(f, "index dump of format version {version}, this build reads {FORMAT_VERSION}")
+                write!(f, "the index checkpoint has format {version}, and this build reads format {FORMAT_VERSION}")
             }
-            DumpError::Truncated { offset } => write!(f, "the index dump ends too soon, behind offset {offset}"),
-            DumpError::Damaged { offset } => write!(f, "the index dump is damaged at offset {offset}"),
-            DumpError::Malformed { offset } => write!(f, "the index dump has no keys in the block at offset {offset}"),
-            DumpError::OutOfOrder { offset } => write!(f, "the index dump has keys out of order at offset {offset}"),
+            DumpError::Truncated { offset } => write!(f, "the index checkpoint is truncated after offset {offset}"),
+            DumpError::Damaged { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
+            DumpError::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
+            DumpError::OutOfOrder { offset } => write!(f, "the index checkpoint has unsorted keys at offset {offset}"),
             DumpError::Count { announced, found } => {
-                write!(f, "the index dump announces {announced} keys and holds {found}")
+                write!(f, "the index checkpoint declares {announced} keys and holds {found}")
             }
-            DumpError::Trailing => write!(f, "the index dump is followed by more bytes"),
+            DumpError::Trailing => write!(f, "the index checkpoint has trailing bytes"),
         }
     }
 }
@@ -297,7 +297,7 @@ mod tests {
         contents
     }
 
-    /// Makes a dump of these blocks. Everything is correct except the content of the blocks.
+    /// Makes a checkpoint of these blocks. Everything is correct except the content of the blocks.
     fn crafted(keys: usize, blocks: &[&[u8]]) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut writer = DumpWriter::new(io::Cursor::new(&mut bytes)).unwrap();

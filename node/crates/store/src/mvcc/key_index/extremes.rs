@@ -1,13 +1,12 @@
-//! The least and greatest values over many keys.
+//! The minimum and maximum of each field over many keys, for a transaction's compares on a range.
 //!
-//! Leaves and inner nodes compute their extremes on the first call and keep them until one of their keys changes. So
-//! a condition on a million keys costs a walk along the edges of the range. Requests without such conditions pay
-//! nothing.
+//! Leaves and inner nodes compute them on the first call, and cache them until one of their keys changes. So a compare on a
+//! million keys costs a walk along the edges of the range. Requests without such compares pay nothing.
 
 use super::KeyState;
 use crate::mvcc::revision::{ChangeId, Revision};
 
-/// The least and greatest value of each field. The values may come from different keys.
+/// The minimum and maximum of each field. The values may come from different keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extremes {
     pub least: KeyState,
@@ -15,7 +14,7 @@ pub struct Extremes {
 }
 
 impl Extremes {
-    /// Joins these extremes with others.
+    /// Merges two sets of bounds.
     pub fn and(self, others: Extremes) -> Extremes {
         Extremes {
             least: each(&self.least, &others.least, i64::min, u32::min),

@@ -52,7 +52,7 @@ impl Branch {
         Branch { count: node.count(), bytes: node.bytes(), node: Box::new(node), extremes: OnceLock::new() }
     }
 
-    /// Lends the node for a change. Forgets its extremes.
+    /// Borrows the node for a change, and invalidates its cached extremes.
     fn node_mut(&mut self) -> &mut Inner {
         self.extremes.take();
         &mut self.node
@@ -115,8 +115,7 @@ impl Inner {
         self.sum_before(key, Leaf::bytes, |branch| branch.bytes, |leaf, place| leaf.bytes_of(0..place))
     }
 
-    /// Sums something up over the keys that come before `key`: over whole leaves and branches, and over the first keys of
-    /// the leaf that `key` belongs to.
+    /// Sums a quantity over the keys before `key`: over whole leaves and branches, and over the first keys of `key`'s leaf.
     #[inline]
     fn sum_before<T: Sum + AddAssign + Default>(
         &self,
@@ -163,8 +162,7 @@ impl Inner {
         }))
     }
 
-    /// Calls `f` with the keys from `start` up to but not including `end`, in order. `key` is the buffer in which
-    /// they are put together.
+    /// Calls `f` with the keys from `start` up to but not including `end`, in order. `key` is the buffer for each key.
     pub(super) fn visit(
         &self,
         start: Option<&[u8]>,
@@ -191,7 +189,7 @@ impl Inner {
         ControlFlow::Continue(())
     }
 
-    /// Calls `f` with the leaf that `start` belongs to, and with all leaves behind it.
+    /// Calls `f` with the leaf that `start` belongs to, and with all leaves after it.
     pub(super) fn visit_leaves(&self, start: &[u8], f: &mut impl FnMut(&Leaf) -> ControlFlow<()>) -> ControlFlow<()> {
         let first = self.separators.route(start);
         match &self.children {
@@ -267,14 +265,13 @@ impl Inner {
         Some(previous)
     }
 
-    /// Removes the keys from `start` up to but not including `end`. Returns what they took. The node may have no child
-    /// afterwards.
+    /// Removes the keys from `start` up to but not including `end`. Returns their usage. The node may have no child afterwards.
     pub(super) fn remove_range(&mut self, start: Option<&[u8]>, end: Option<&[u8]>) -> Usage {
         let first = start.map_or(0, |start| self.separators.route(start));
         let last = end.map_or(self.len() - 1, |end| self.separators.route(end));
         let mut removed = Usage::default();
         for at in (first..=last).rev() {
-            // Children between the edges of the range go as a whole.
+            // Children between the edges of the range are removed whole.
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             let left = match &mut self.children {
@@ -298,7 +295,7 @@ impl Inner {
                         (start, end) => branch.node_mut().remove_range(start, end),
                     };
                     removed += gone;
-                    branch.count -= usize::try_from(gone.keys).expect("no more keys go than there are");
+                    branch.count -= usize::try_from(gone.keys).expect("no more keys are removed than exist");
                     branch.bytes -= gone.bytes;
                     branch.count
                 }
@@ -425,7 +422,7 @@ impl LeafParent<'_> {
         }
     }
 
-    /// Inserts a key beside the full leaf `at`. Works only if the key belongs before or behind all its keys.
+    /// Inserts a key next to the full leaf `at`. Works only if the key belongs before or after all its keys.
     fn insert_at_edge(&mut self, at: usize, slot: usize, entry: Entry<'_>) -> bool {
         let key = entry.key;
         if slot == self.leaves[at].len() {

@@ -1,11 +1,11 @@
-//! Fast comparisons of keys, by their common start and by their first bytes as a number.
+//! Fast key comparisons, by common prefix and by the first bytes as an integer (the head).
 //!
 //! A binary search over keys spends its time on calls that compare memory and on mispredicted branches. Comparing
 //! heads avoids both. Only keys with equal heads are compared in full.
 
 const HEAD_BYTES: usize = size_of::<u128>();
 
-/// The first bytes of `key` as a number. A smaller head means a smaller key, and equal heads say nothing.
+/// The first bytes of `key` as an integer. A smaller head means a smaller key, and equal heads decide nothing.
 pub(super) fn head(key: &[u8]) -> u128 {
     let mut bytes = [0; HEAD_BYTES];
     let len = key.len().min(HEAD_BYTES);
@@ -28,7 +28,7 @@ pub(super) fn shortest_separator<'a>(left: &[u8], right: &'a [u8]) -> &'a [u8] {
     &right[..=common_prefix_len(left, right)]
 }
 
-/// The number of bytes that `a` and `b` have in common at their start.
+/// The length of the common prefix of `a` and `b`.
 pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }

@@ -10,11 +10,10 @@
 //! a splice and a scan runs straight through the page. The offsets serve the binary search. They come last, because
 //! an append then moves only them.
 //!
-//! Dumps hold the pages as they are. Whoever changes their layout must raise the format version in `dump`.
+//! Index checkpoints hold the pages as they are. A change of their layout must raise the format version in `dump`.
 //!
 //! Invariant: a leaf of two keys or more is at most [`UPDATE_BYTES_MAX`] long. A key too large for that has a leaf to
-//! itself, so an offset always fits 16 bits. If a leaf has no room, it refuses the change and stays as it was.
-//! `inner` then splits it.
+//! itself, so an offset always fits 16 bits. A full leaf refuses the change and stays unchanged. `inner` then splits it.
 
 use std::cmp::Ordering;
 use std::ops::{ControlFlow, Range};
@@ -30,24 +29,23 @@ use crate::mvcc::row;
 /// splice more expensive, and smaller ones repeat the prefix and the separators more often.
 pub(super) const INSERT_BYTES_MAX: usize = 4096;
 
-/// The size up to which a leaf takes longer states for its keys. A full leaf has some 110 keys, and the first update
-/// of each needs 4 to 6 more bytes. The room above [`INSERT_BYTES_MAX`] is enough for that, so these updates split no
-/// leaf.
+/// The size up to which a leaf takes longer states for its keys. A full leaf has some 110 keys, and the first update of each
+/// needs 4 to 6 more bytes. The headroom above [`INSERT_BYTES_MAX`] covers that, so these updates split no leaf.
 pub(super) const UPDATE_BYTES_MAX: usize = INSERT_BYTES_MAX + 1024;
 
 /// Two neighbours are merged when they fit this size together. It is below the size at which a leaf splits. So a key
 /// that is removed and inserted again does not merge and split leaves each time.
 pub(super) const MERGE_BYTES_MAX: usize = INSERT_BYTES_MAX / 4 * 3;
 
-/// The size of the steps in which a page grows. On average 3 % of a full leaf lie idle.
+/// The size of the steps in which a page grows. On average 3 % of a full leaf is unused.
 const GROWTH_BYTES: usize = 256;
 
-/// The idle bytes at which a page shrinks.
+/// The unused capacity at which a page shrinks.
 const SPARE_BYTES_MAX: usize = 1024;
 
 const OFFSET_BYTES: usize = size_of::<u16>();
 
-/// A key on its way into a leaf.
+/// A key to insert into a leaf.
 #[derive(Clone, Copy)]
 pub(super) struct Entry<'a> {
     pub(super) key: &'a [u8],
@@ -64,7 +62,7 @@ pub(super) struct Leaf {
     bytes: u64,
     prefix_len: u32,
     len: u16,
-    /// The place right behind the last inserted key. The next key of an ascending run goes there.
+    /// The slot right after the last inserted key. The next key of an ascending run goes there.
     run_end: u16,
     /// False only if no key here has a lease.
     may_have_leases: bool,
@@ -92,7 +90,7 @@ impl Leaf {
         self.may_have_leases
     }
 
-    /// Appends the keys from index `first` on to a block of a dump. There must be some.
+    /// Appends the keys from index `first` on to a block of a checkpoint. There must be at least one.
     pub(super) fn dump(&self, first: usize, block: &mut Vec<u8>) {
         if first > 0 {
             let rest = first..self.len();
@@ -105,7 +103,7 @@ impl Leaf {
         block.extend_from_slice(&self.page);
     }
 
-    /// Takes a leaf off the start of a block of a dump. `None` if there is none. Looks only at its first and its last entry.
+    /// Decodes a leaf from the start of a checkpoint's block. `None` if there is none. Checks only its first and last entry.
     pub(super) fn load(block: &mut &[u8]) -> Option<Leaf> {
         let mut at = 0;
         let mut number = || varint::read(block, &mut at);
@@ -196,7 +194,7 @@ impl Leaf {
         of(start.map_or(0, |start| self.rank(start))..end.map_or(self.len(), |end| self.rank(end)))
     }
 
-    /// Calls `f` with the keys at `range`, in order. `key` is the buffer in which they are put together.
+    /// Calls `f` with the keys at `range`, in order. `key` is the buffer for each key.
     pub(super) fn visit(
         &self,
         range: Range<usize>,
@@ -214,7 +212,7 @@ impl Leaf {
         ControlFlow::Continue(())
     }
 
-    /// Inserts a key at the index from [`Leaf::search`]. Returns false and changes nothing when there is no room.
+    /// Inserts a key at the index from [`Leaf::search`]. Returns false and changes nothing when the leaf is full.
     #[must_use]
     pub(super) fn insert(&mut self, at: usize, entry: Entry<'_>) -> bool {
         if self.len == 0 {
@@ -239,7 +237,7 @@ impl Leaf {
         true
     }
 
-    /// Replaces the state at `at`. Returns the old one. `None` when there is no room, and then nothing changes.
+    /// Replaces the state at `at`. Returns the old one. Returns `None` and changes nothing when the leaf is full.
     #[must_use]
     pub(super) fn replace(&mut self, at: usize, entry: Entry<'_>) -> Option<Held> {
         let Entry { key, value, bytes } = entry;
@@ -307,7 +305,7 @@ impl Leaf {
 
     /// Makes one leaf of both, if it is small enough. `left` must come right before `right`.
     pub(super) fn merge(left: &Leaf, right: &Leaf) -> Option<Leaf> {
-        // Decides the common case without a look at either page.
+        // Decides the common case without reading either page.
         if left.body_len() + right.body_len() > MERGE_BYTES_MAX {
             return None;
         }
@@ -361,7 +359,7 @@ impl Leaf {
         }
     }
 
-    /// The number of bytes that the keys from `first` to `last` have in common at their start.
+    /// The length of the common prefix of the keys from `first` to `last`.
     fn common_len(&self, first: usize, last: usize) -> usize {
         self.prefix_len() + common_prefix_len(self.entry(first).0, self.entry(last).0)
     }
@@ -379,8 +377,7 @@ impl Leaf {
         self.page.len() - OFFSET_BYTES * self.len()
     }
 
-    /// The place in the page where entry `at` starts. For an index past the last entry, the place where the last one
-    /// ends.
+    /// The page offset at which entry `at` starts. For an index past the last entry, the end of the last one.
     fn position(&self, at: usize) -> usize {
         let slot = self.offsets_start() + OFFSET_BYTES * at;
         match self.page[slot..].first_chunk() {
@@ -398,8 +395,7 @@ impl Leaf {
     fn splice_in(&mut self, at: usize, suffix: &[u8], value: &[u8], entry_len: usize) {
         self.extremes.take();
         let start = self.position(at);
-        let offset =
-            u16::try_from(start - self.prefix_len()).expect("a leaf with room for another key is a few KiB long");
+        let offset = u16::try_from(start - self.prefix_len()).expect("a leaf that takes another key is a few KiB long");
         let page_len = self.page.len();
         let slot = self.offsets_start() + OFFSET_BYTES * at;
         self.grow(entry_len + OFFSET_BYTES);
@@ -412,7 +408,7 @@ impl Leaf {
         self.page[write + suffix.len()..][..value.len()].copy_from_slice(value);
         self.len += 1;
         self.may_have_leases |= has_lease(value);
-        self.run_end = u16::try_from(at + 1).expect("a place is at most the number of keys");
+        self.run_end = u16::try_from(at + 1).expect("a slot is at most the number of keys");
         self.shift_offsets(at + 1, entry_len, 0);
     }
 

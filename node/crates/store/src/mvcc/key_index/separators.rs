@@ -80,7 +80,7 @@ impl Separators {
         self.insert(at, separator);
     }
 
-    /// Keeps the separators before `at`. Returns the one at `at` and those behind it.
+    /// Keeps the separators before `at`. Returns the one at `at` and those after it.
     pub(super) fn split(&mut self, at: usize) -> (Box<[u8]>, Separators) {
         let separator = Box::from(self.get(at));
         let right = (at + 1..self.len()).map(|behind| self.get(behind)).collect();

@@ -1,6 +1,6 @@
-//! The facts of a key's current version, and their packed form in leaves and dumps.
+//! The metadata of a key's current version, and its packed form in leaves and checkpoints.
 //!
-//! The packed form has a byte of flags, the main revision, the optional fields and the row size. A field is left out
+//! The packed form has a byte of flags, the main revision, the optional fields and the record size. A field is left out
 //! if it has the value of a key that was just created, alone in its request and without a lease. Such a key typically
 //! takes 7 bytes, and an updated one 11.
 
@@ -16,11 +16,11 @@ pub struct KeyState {
     pub version: i64,
     /// 0 when the key has no lease.
     pub lease: i64,
-    /// The size of the key's stored row in bytes, for space accounting.
+    /// The size of the key's stored record in bytes, for space accounting.
     pub row_bytes: u32,
 }
 
-/// A state that leaves the index, with the bytes of the key and its value.
+/// A state that was replaced or removed, with the bytes of the key and its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Held {
     pub(super) state: KeyState,
@@ -55,8 +55,8 @@ pub(super) fn has_lease(packed: &[u8]) -> bool {
 }
 
 impl KeyState {
-    /// The bytes of the key and its value. The size of the row tells them, so the index need not keep them.
-    /// `escapes` is that of the key, see [`row::escapes`].
+    /// The bytes of the key and its value. They follow from the record's size, so the index need not store them.
+    /// `escapes` is the key's escape count, see [`row::escapes`].
     pub(crate) fn pair_bytes(&self, escapes: usize) -> u64 {
         let KeyState { created, version, lease, row_bytes, .. } = *self;
         row::pair_bytes(row_bytes, escapes, PutFacts { created, version, lease })
@@ -85,7 +85,7 @@ impl KeyState {
         Packed { bytes, len }
     }
 
-    /// Reads the packed state at `*at` and moves `*at` behind it. `None` when the bytes are not a packed state.
+    /// Reads the packed state at `*at` and advances `*at` past it. `None` when the bytes are not a packed state.
     #[inline]
     pub(super) fn unpack(bytes: &[u8], at: &mut usize) -> Option<KeyState> {
         let flags = *bytes.get(*at)?;

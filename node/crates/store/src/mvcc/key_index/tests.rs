@@ -111,7 +111,7 @@ fn check(ops: Vec<Op>) {
     assert_eq!((index.len(), index.resident_bytes()), (0, KeyIndex::new().resident_bytes()));
 }
 
-/// Makes keys that meet often and share much or nothing. Their size goes from empty to several pages.
+/// Makes keys that often repeat, and share a long prefix or none. Their size goes from empty to several pages.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     let binary = prop::collection::vec(prop_oneof![Just(0_u8), Just(0xff), any::<u8>()], 0..4);
     let path = (0..4_u8, 0..600_u16).prop_map(|(a, b)| format!("/registry/pods/ns-{a}/pod-{b:05}").into_bytes());
@@ -195,7 +195,7 @@ fn check_bytes_per_key(what: &str, index: &KeyIndex, bytes_max: f64) {
     assert!(bytes < bytes_max, "{what}: {bytes:.1} bytes a key");
 }
 
-// Neighbouring keys share at least 28 of their 32 bytes. The bounds are the measured sizes with a little room.
+// Neighbouring keys share at least 28 of their 32 bytes. The bounds are the measured sizes plus a small margin.
 #[test]
 fn million_keys_take_few_bytes_each() {
     let keys = 1_000_000;
@@ -237,7 +237,7 @@ fn ascending_runs_between_other_keys_leave_full_leaves() {
 fn memory_is_flat_under_churn() {
     let live = 20_000;
     let mut index = KeyIndex::new();
-    // Tests a window that moves on, keys that come and go in place, and a descending fill.
+    // Tests a sliding window, keys that are removed and inserted again, and a descending fill.
     for n in 0..10 * live {
         index.insert(&pod(n), fresh(10_000_000 + n as i64));
         if n >= live {

@@ -1,10 +1,9 @@
-//! Integers of variable length. They have seven bits a byte, low bits first, and the high bit is set on all bytes but
-//! the last.
+//! LEB128 varints: seven bits a byte, low bits first, with the high bit set on all bytes but the last.
 
 /// The most bytes that a `u64` takes.
 pub(super) const VARINT_BYTES_MAX: usize = 10;
 
-/// Writes `value` at `*at` and moves `*at` behind it.
+/// Writes `value` at `*at` and advances `*at` past it.
 #[inline]
 pub(super) fn write(out: &mut [u8], at: &mut usize, mut value: u64) {
     while value >= 0x80 {
@@ -23,7 +22,7 @@ pub(super) fn push(out: &mut Vec<u8>, value: usize) {
     out.extend_from_slice(&bytes[..len]);
 }
 
-/// Reads a value at `*at` and moves `*at` behind it. `None` when the bytes end too soon or hold more than 64 bits.
+/// Reads a value at `*at` and advances `*at` past it. `None` when the bytes are truncated or hold more than 64 bits.
 #[inline]
 pub(super) fn read(bytes: &[u8], at: &mut usize) -> Option<u64> {
     let first = *bytes.get(*at)?;

@@ -1,8 +1,8 @@
-//! Asks a plugin about a request that writes.
+//! Calls admission plugins for write requests.
 //!
-//! Instances are kept warm. One that has answered goes back to the pool of its plugin and answers the next request.
-//! That takes a microsecond, where a new instance takes ten to fifty. The pool is a row of places, each with a lock
-//! that nobody waits for. A thread begins its search at its own place, so shards do not meet.
+//! Instances are pooled and reused. A call on a warm instance takes a microsecond, and a new instance takes ten to fifty. The
+//! pool is an array of slots, each with a lock that calls only try. Each thread starts its search at its own slot, so I/O
+//! workers do not contend.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,18 +24,18 @@ use super::{Inner, Kind, Prepared};
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
 
-/// Instances of one plugin that are kept warm. A node has as many shards as cores, and each asks one at a time.
+/// Warm instances per plugin. A node has one I/O worker per core, and each makes one call at a time.
 const WARM_MAX: usize = 16;
-/// Memory that the warm instances of one plugin may take together, if each uses its whole limit. On small machines this part of
-/// their memory is less.
+/// The limit on the memory of one plugin's warm instances, assuming that each uses its whole limit. On small machines the limit
+/// is 1/[`WARM_PART`] of their memory.
 const WARM_BYTES_MAX: u64 = 1 << 30;
 const WARM_PART: u64 = 16;
 
-/// Operations, or bytes of keys and values, of a request that takes a plugin more than usual.
+/// A request with more operations, or more bytes of keys and values, counts as large.
 const LARGE_OPERATIONS: usize = 128;
 const LARGE_BYTES: usize = 64 << 10;
 
-/// A request that a plugin may be asked about.
+/// The input of an admission call.
 pub struct Question<'a> {
     /// The host sets its deadline.
     pub ctx: Ctx,
@@ -47,7 +47,7 @@ pub struct Question<'a> {
     /// Whether the operations come from a transaction with compares.
     pub conditional: bool,
     pub space: Space,
-    /// All operations of the request, in order. The plugin is shown those that its rules match.
+    /// All operations of the request, in order. The plugin sees those that its rules match.
     pub ops: &'a [Op<'a>],
 }
 
@@ -123,7 +123,7 @@ pub struct Judged {
     pub spent: Spent,
 }
 
-/// An instance that is ready for the next question.
+/// An instance that is ready for the next call.
 pub(super) struct Warm {
     store: Store<State>,
     guest: Guest,
@@ -153,7 +153,7 @@ impl Pool {
         self.places().find_map(|place| place.try_lock().and_then(|mut place| place.take()))
     }
 
-    /// Puts an instance back. Drops it if every place is taken, or if memory is scarce and the plugin has another one.
+    /// Returns an instance to the pool. Drops it if all slots are taken, or if memory is scarce and the pool has another.
     fn give_back(&self, warm: Warm) {
         let is_free = |place: &Mutex<Option<Warm>>| place.try_lock().is_some_and(|place| place.is_none());
         if warm.store.data().ceiling.is_memory_scarce() && !self.0.iter().all(is_free) {
@@ -169,7 +169,7 @@ impl Pool {
         }
     }
 
-    /// All places, beginning with that of the calling thread.
+    /// All slots, beginning with that of the calling thread.
     fn places(&self) -> impl Iterator<Item = &Mutex<Option<Warm>>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
@@ -179,7 +179,7 @@ impl Pool {
         from.iter().chain(before)
     }
 
-    /// Keeps an instance that is already configured.
+    /// Adds a configured instance.
     pub(super) fn add(&self, template: &Template, started: Started) -> Result<(), Failure> {
         self.give_back(warm(template, started)?);
         Ok(())
@@ -200,15 +200,14 @@ fn warm(template: &Template, mut started: Started) -> Result<Warm, Failure> {
 }
 
 impl Prepared {
-    /// Whether the plugin has to judge a request with this operation. Costs two comparisons.
+    /// Whether the plugin must be called for a request with this operation. Costs two comparisons.
     #[inline]
     pub fn matches(&self, op: &Op<'_>) -> bool {
         self.0.rules.match_op(op)
     }
 
-    /// Whether a call may take more than some ten milliseconds, so that other clients of the asking thread should not
-    /// wait for it. That includes the start of a new instance, if the last one broke. The plugin's limits decide, and
-    /// how long it took lately.
+    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a new instance
+    /// after a trap. Based on the plugin's limits and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
         self.0.may_take_long || self.0.template.plugin.pace.is_slow()
@@ -220,25 +219,25 @@ impl Prepared {
         self.0.reads_values || shown as usize > bytes
     }
 
-    /// Frees the warm instances of a plugin that is not asked for now. They may have much memory.
+    /// Frees the warm instances of an inactive plugin, which may hold much memory.
     pub fn free_spares(&self) {
         self.0.pool.clear();
     }
 
-    /// Asks the plugin, on a thread for which nobody else waits. At least one operation should match.
+    /// Calls the plugin on a thread that may block. At least one operation should match.
     pub fn admission(&self, question: &Question<'_>) -> Result<Judged, Failure> {
         self.admission_after(question, |template| template.start(SETUP))
     }
 
-    /// Asks the plugin on a shard.
+    /// Calls the plugin on an I/O worker.
     ///
     /// # Errors
-    /// `StartsSlowly` if it has to be asked on another thread.
+    /// `StartsSlowly` if the call has to move to a thread pool.
     pub fn admission_on_shard(&self, question: &Question<'_>) -> Result<Judged, Failure> {
         self.admission_after(question, Template::start_on_shard)
     }
 
-    /// Asks the plugin. `start` makes a new instance if none is warm.
+    /// Calls the plugin through its circuit breaker. `start` makes a new instance if none is warm.
     fn admission_after(
         &self,
         question: &Question<'_>,
@@ -258,12 +257,12 @@ impl Prepared {
             return outcome;
         }
         let lacks_memory = matches!(outcome, Err(Failure::OutOfMemory { .. }));
-        // Not written at each call, since all shards read it.
+        // Written only on change, since all I/O workers read it.
         if inner.lacks_memory.load(Ordering::Relaxed) != lacks_memory {
             inner.lacks_memory.store(lacks_memory, Ordering::Relaxed);
         }
         match &outcome {
-            // Any client can make a request that is too much for a plugin. Others need not pay for it.
+            // Any client can send a request that is too large for a plugin. That must not open the circuit breaker.
             Err(failure @ (Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } | Failure::Trapped { .. }))
                 if is_large(question.ops) =>
             {
@@ -286,12 +285,12 @@ impl Prepared {
             return judged;
         }
         let mut started = start(template);
-        // Where others keep the memory, a row of waiting calls would hold all threads on which other plugins are asked.
+        // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first waits.
         let waits = !lacks_memory.load(Ordering::Relaxed);
         let patience_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
         let (began, patience) = (engine::now(), Duration::from_millis(patience_ms.into()));
-        // Other calls may have the memory, and end soon. Nobody tells when, since that would cost every call. No shard
-        // waits here, because `start_on_shard` does not fail this way.
+        // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O worker never
+        // waits here, because `start_on_shard` does not return `OutOfMemory`.
         while matches!(started, Err(Failure::OutOfMemory { .. })) && began.elapsed() < patience {
             std::thread::sleep(engine::TICK);
             if let Some(judged) = self.judge_warm(question) {
@@ -302,7 +301,7 @@ impl Prepared {
         self.judge_with(warm(template, started?)?, question)
     }
 
-    /// Asks a warm instance. `None` if there is none, or if it was worn out.
+    /// Calls a warm instance. `None` if there is none, or if it was worn out ([`is_worn_out`]).
     fn judge_warm(&self, question: &Question<'_>) -> Option<Result<Judged, Failure>> {
         let warm = self.0.pool.take()?;
         let has_answered = warm.has_answered;
@@ -310,7 +309,7 @@ impl Prepared {
         (!is_worn_out(has_answered, &judged)).then_some(judged)
     }
 
-    /// Asks this instance, and keeps it unless it broke.
+    /// Calls this instance, and returns it to the pool unless the call faulted.
     fn judge_with(&self, mut warm: Warm, question: &Question<'_>) -> Result<Judged, Failure> {
         let judged = self.judge_in(&mut warm.store, &warm.guest, question);
         if judged.as_ref().err().is_none_or(|failure| !failure.is_breakage()) {
@@ -321,7 +320,7 @@ impl Prepared {
         judged
     }
 
-    /// Asks this instance.
+    /// Calls the instance in `store`.
     pub(super) fn judge_in(
         &self,
         store: &mut Store<State>,
@@ -362,7 +361,7 @@ impl Prepared {
 
 impl Verdict {
     fn of_plugin(verdict: wit::Verdict) -> Verdict {
-        // Clients print the text as it is, so nothing in it may steer a terminal.
+        // Clients print the text verbatim, so control characters are removed.
         match verdict {
             wit::Verdict::Allow => Verdict::Allow,
             wit::Verdict::Warn(text) => Verdict::Warn(one_line(&text)),
@@ -371,8 +370,8 @@ impl Verdict {
     }
 }
 
-/// Whether a new instance may answer where this one trapped. Some languages free no memory, and what fills up with the answers before
-/// is no fault of the request.
+/// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an instance
+/// through no fault of this request.
 pub(super) fn is_worn_out(has_answered: bool, judged: &Result<Judged, Failure>) -> bool {
     has_answered && matches!(judged, Err(Failure::Trapped { .. } | Failure::OutOfMemory { .. }))
 }

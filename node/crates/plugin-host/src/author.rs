@@ -1,8 +1,8 @@
-//! The host for authors of plugins. It makes a component from a core module and a manifest, describes it, asks
-//! instances of it one by one, and gives them a store to read.
+//! Tools for plugin authors: build a component from a core module and a manifest, describe it, and call single instances of it
+//! against an in-memory store.
 //!
-//! Only the commands of `cli::plugin` call this, never a running node. The rules are those of a node. So no member
-//! refuses the form of a plugin that passes here.
+//! Only the commands of `cli::plugin` use this, never a running node. The checks are a node's own, so no member rejects the
+//! format of a plugin that passes here.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ use super::{Kind, Prepared, check_interfaces, compile, inspect};
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
 
-/// Makes a component with a manifest, from a core module that has the interface embedded or from a component without one. Tools of
-/// some languages make components.
+/// Adds a manifest to a core module with the interface embedded, or to a component without a manifest, which some toolchains
+/// emit. Returns the component.
 pub fn make_component(module: &[u8], manifest: &str) -> Result<Vec<u8>, String> {
     let mut component = match module {
         component if Parser::is_component(component) => match inspect::inspect(component) {
@@ -68,7 +68,7 @@ pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind>), Str
     Ok((manifest, kinds))
 }
 
-/// An instance that the author of a plugin asks as often as they like. Nothing that it does quarantines the plugin.
+/// An instance for testing a plugin. Its calls bypass the circuit breaker.
 pub struct Trial<'a> {
     prepared: &'a Prepared,
     started: Started,
@@ -112,12 +112,12 @@ impl Trial<'_> {
         self.prepared.judge_in(&mut self.started.store, &guest, question)
     }
 
-    /// Asks for a plan. A node would ask a new instance each time.
+    /// Calls the plugin for a compaction plan. A node would use a new instance each time.
     pub fn compaction(&mut self, input: &Input<'_>) -> Result<Planned, Failure> {
         self.prepared.plan_in(&mut self.started, input)
     }
 
-    /// Asks for a plan of backups.
+    /// Calls the plugin for a backup plan.
     pub fn backup_schedule(
         &mut self,
         input: &backup_schedule::Input<'_>,
@@ -125,13 +125,13 @@ impl Trial<'_> {
         self.prepared.plan_backup_in(&mut self.started, input)
     }
 
-    /// Asks for a decision about the quota. A node would ask a new instance each time.
+    /// Calls the plugin for a quota decision. A node would use a new instance each time.
     pub fn quota(&mut self, input: &quota::Input<'_>) -> Result<Decided, Failure> {
         self.prepared.decide_in(&mut self.started, input)
     }
 }
 
-/// A store of a few keys, the same at every revision.
+/// An in-memory store that is the same at every revision.
 #[derive(Default)]
 pub struct Keys(BTreeMap<Vec<u8>, KvRow>);
 
@@ -215,7 +215,7 @@ mod tests {
         }
     }
 
-    /// The plugin of this test denies from the second question on.
+    /// This plugin denies from the second call on.
     #[test]
     fn a_plugin_that_remembers_is_seen_through_by_new_instances() {
         let test = TestHost::new();

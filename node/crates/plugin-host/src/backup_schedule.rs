@@ -1,4 +1,4 @@
-//! Asks a plugin when to back up and which backups to delete. Each question goes to a new instance, as for compactions.
+//! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
 use super::engine;
 use super::instance::{self, CallKind, Failure, Spent, Started};
@@ -9,11 +9,11 @@ pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Back
 
 /// Backups that a plan may delete at a time.
 const DELETE_MAX: usize = 1_024;
-/// Bytes of a plan. It may name all backups that are there.
+/// The size limit of a plan, which may name every existing backup.
 const PLAN_BYTES_MAX: usize = 8 << 20;
 
 impl Prepared {
-    /// Asks the plugin for a plan. The caller applies the guard rails.
+    /// Calls the plugin for a plan. The caller applies the guard rails.
     pub fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
         let inner = &*self.0;
         if inner.template.backup_schedule.is_none() {
@@ -29,7 +29,7 @@ impl Prepared {
         outcome
     }
 
-    /// Asks this instance.
+    /// Calls this instance.
     pub(super) fn plan_backup_in(&self, started: &mut Started, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
         let template = &self.0.template;
         let indices = template.backup_schedule.as_ref().ok_or(Failure::NotAsked)?;

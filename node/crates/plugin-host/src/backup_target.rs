@@ -1,10 +1,10 @@
-//! Hands backups to plugins that keep them, and takes them back.
+//! Uploads, downloads, lists and deletes backups through backup target plugins.
 //!
-//! Each upload, download and question has an instance of its own, so one that breaks costs nothing else. The fuel and the
-//! deadline of the plugin count for each piece of a backup anew. Time that the host takes for servers and disks is not part
-//! of the deadline, and has a bound of its own.
+//! Each operation has its own instance, so a trap affects no other. The plugin's fuel and deadline apply to each piece of a
+//! backup separately. Time that the host spends on network and disk I/O does not count against the deadline, and has its own
+//! limit.
 //!
-//! A call may take minutes. It belongs on a thread for which nobody waits.
+//! A call may block for minutes, so it must run on a background thread.
 
 use std::time::Duration;
 
@@ -22,25 +22,25 @@ use super::{Kind, Prepared};
 
 pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 
-/// Bytes that one call may copy between the plugin and the host: a part of a backup on its way to a server, or a list. Each
-/// backup in a list takes some 250.
+/// Bytes that one call may copy between plugin and host: one part of an upload, or a listing. Each backup in a listing takes
+/// about 250.
 const CALL_BYTES_MAX: usize = 64 << 20;
-/// The largest piece of a backup that a plugin is handed or asked for.
+/// The largest piece of a backup that one call writes or reads.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// Pauses before a call that failed for the moment is made again. A restore needs thousands of calls.
+/// Pauses before the retries of a call that failed transiently. A restore needs thousands of calls.
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
-/// A backup in a plugin's list.
+/// A backup in a plugin's listing.
 pub type KeptBackup = Object;
 
-/// An instance that keeps backups.
+/// An instance of a backup target plugin.
 struct Keeper {
     prepared: Prepared,
     started: Started,
     guest: Guest,
 }
 
-/// A backup on its way to a plugin. If it is dropped before it is finished, the plugin is told to forget it.
+/// A backup upload through a plugin. Dropping it unfinished aborts the upload.
 pub struct PluginUpload {
     keeper: Keeper,
     id: String,
@@ -49,7 +49,7 @@ pub struct PluginUpload {
     bytes: u64,
 }
 
-/// A backup on its way back.
+/// A backup download through a plugin.
 pub struct PluginDownload {
     keeper: Keeper,
     download: ResourceAny,
@@ -57,12 +57,12 @@ pub struct PluginDownload {
 }
 
 impl Prepared {
-    /// Lists the backups that the plugin keeps.
+    /// Lists the backups at the target.
     pub fn list_backups(&self) -> Result<Vec<KeptBackup>, Failure> {
         self.keeper()?.ask_with_retries(|store, guest| guest.call_list_objects(store))
     }
 
-    /// Has the plugin delete a backup.
+    /// Deletes a backup at the target.
     pub fn remove_backup(&self, id: &str) -> Result<(), Failure> {
         self.keeper()?.ask_with_retries(|store, guest| guest.call_remove(store, id))
     }
@@ -104,8 +104,8 @@ impl Prepared {
 }
 
 impl Keeper {
-    /// Makes a call that is safe to repeat, and repeats it after a transient failure. A plugin that has retried by itself is not
-    /// asked again, so that retries do not multiply.
+    /// Makes an idempotent call, and retries after a transient failure. If the plugin has already retried, the host does not, so
+    /// that retries do not multiply.
     fn ask_with_retries<R>(
         &mut self,
         call: impl Fn(&mut Store<State>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
@@ -124,7 +124,7 @@ impl Keeper {
         }
     }
 
-    /// Makes one call, and tells the breaker how it went.
+    /// Makes one call, and reports the outcome to the circuit breaker.
     fn ask<R>(
         &mut self,
         call: impl FnOnce(&mut Store<State>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
@@ -142,7 +142,7 @@ impl Keeper {
     }
 }
 
-/// Adds to a plugin's failure why its last request had no answer. The plugin was told only the kind of trouble.
+/// Adds the cause of the last failed HTTP request to a plugin's failure. The plugin itself learns only the error kind.
 fn explained(mut failure: types::Failure, trouble: Option<&Trouble>) -> Failure {
     if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(trouble)) =
         (&mut failure, trouble)
@@ -153,7 +153,7 @@ fn explained(mut failure: types::Failure, trouble: Option<&Trouble>) -> Failure 
 }
 
 impl PluginUpload {
-    /// Hands over the next bytes.
+    /// Writes the next bytes.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         for piece in bytes.chunks(PIECE_BYTES_MAX) {
             let (upload, offset) = (self.upload, self.bytes);
@@ -163,7 +163,7 @@ impl PluginUpload {
         Ok(())
     }
 
-    /// Ends the backup, which is durable then as far as the plugin says. Returns where it is, for people.
+    /// Completes the upload, which the plugin then reports as durable. Returns the backup's location, for display.
     pub fn finish(mut self, sha256: &[u8; 32]) -> Result<String, Failure> {
         let upload = self.upload;
         let Stored { id, bytes, sha256: kept, location } =
@@ -172,7 +172,7 @@ impl PluginUpload {
         match id == self.id && bytes == self.bytes && kept == sha256 {
             true => Ok(one_line(&location)),
             false => {
-                // Others must not go on from it. If this fails, it is found to be of no use when it is tried.
+                // No increment may build on it. If the removal fails, verification finds the backup unusable.
                 let id = self.id.clone();
                 self.keeper.ask(|store, guest| guest.call_remove(store, &id)).ok();
                 Err(Failure::Permanent("it says that it keeps something else than it was handed".to_owned()))
@@ -185,7 +185,7 @@ impl Drop for PluginUpload {
     fn drop(&mut self) {
         if !self.is_finished {
             let upload = self.upload;
-            // A plugin that fails here leaves a part behind, which it has to find itself.
+            // If the abort fails, the plugin has to clean up the partial upload itself.
             self.keeper.ask(|store, guest| guest.upload().call_abort(store, upload).map(Ok)).ok();
         }
     }

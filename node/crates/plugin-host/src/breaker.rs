@@ -1,37 +1,37 @@
-//! The breaker: after a row of failures a plugin rests, and then one call tries it again.
+//! The circuit breaker: after consecutive failures a plugin is quarantined for a cooldown, and then one call probes it.
 //!
-//! A plugin that traps costs a new instance each time, and one that runs into its deadline costs its whole budget. A
-//! member that goes on asking it serves nobody. While the plugin rests, every question is answered as its manifest says
-//! for failures. Callers hand in the time.
+//! Each trap costs a new instance, and each missed deadline costs the whole budget, so calling a broken plugin only slows the
+//! member down. During the quarantine, every call fails at once, and the manifest's `on_failure` applies. Callers pass in the
+//! time.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Failures in a row that open the breaker.
+/// Consecutive failures that open the breaker.
 const FAILURES_MAX: u32 = 5;
-/// How long the plugin rests before a call tries it.
+/// How long the breaker stays open before a probe.
 const REST: Duration = Duration::from_secs(5);
-/// When a plugin that nobody has asked since then counts as healthy again. Some are asked once a minute.
+/// A plugin that has not been probed for this long is reported as healthy again. Some are called only once a minute.
 const FORGOTTEN_AFTER: Duration = Duration::from_mins(2);
 
-/// The state of the breaker of one plugin on this member, the best one first.
+/// The state of one plugin's circuit breaker on this member, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// The plugin is asked as usual. `failures` counts those in a row so far.
+    /// Closed: the plugin is called as usual. `failures` counts the consecutive failures so far.
     Asked { failures: u32 },
-    /// One call is trying it.
+    /// Half-open: one call is probing the plugin.
     Tried,
-    /// The plugin rests and is not asked.
+    /// Open: the plugin is not called.
     Quarantined,
 }
 
 #[derive(Default)]
 pub(super) struct Breaker {
-    /// Failures in a row. From `FAILURES_MAX` on the breaker is open, and `rest` says since when.
+    /// Consecutive failures. From `FAILURES_MAX` on the breaker is open.
     failures: AtomicU32,
-    /// A lock, since both fields change together. No call takes it while nothing fails.
+    /// A lock, since both fields change together. Calls take it only after a failure.
     rest: Mutex<Rest>,
 }
 
@@ -42,8 +42,7 @@ struct Rest {
 }
 
 impl Breaker {
-    /// Whether to ask now. After `true` the caller must report how the call went. The clock is read only if the breaker
-    /// is open.
+    /// Whether a call is allowed. After `true` the caller must report the outcome. Reads the clock only if the breaker is open.
     #[inline]
     pub(super) fn permits(&self, now: impl FnOnce() -> Instant) -> bool {
         self.failures.load(Ordering::Relaxed) < FAILURES_MAX || self.begin_trial(now())
@@ -58,12 +57,12 @@ impl Breaker {
                 rest.is_tried = true;
                 true
             }
-            // The breaker was closed between the two looks.
+            // The breaker closed after the count was read.
             None => true,
         }
     }
 
-    /// Notes a success. Returns whether the breaker was open until now.
+    /// Records a success. Returns whether that closed the breaker.
     #[inline]
     pub(super) fn note_success(&self) -> bool {
         self.failures.load(Ordering::Relaxed) > 0 && self.close()
@@ -72,17 +71,17 @@ impl Breaker {
     #[cold]
     fn close(&self) -> bool {
         let mut rest = self.rest.lock();
-        // Set under the lock. A failure in between would leave a rest that nobody ends, because the count would be 0.
+        // Reset under the lock. A concurrent failure could otherwise leave the breaker open with a count of 0, forever.
         self.failures.store(0, Ordering::Relaxed);
         std::mem::take(&mut *rest).since.is_some()
     }
 
-    /// Notes that a permitted call was not made. If it was the trial, a later call can be.
+    /// Withdraws a permitted call without an outcome. If it was the probe, a later call may probe.
     pub(super) fn put_off(&self) {
         self.rest.lock().is_tried = false;
     }
 
-    /// Notes a failure. Returns whether it opened the breaker.
+    /// Records a failure. Returns whether it opened the breaker.
     #[cold]
     pub(super) fn note_failure(&self, now: Instant) -> bool {
         let mut rest = self.rest.lock();
@@ -100,7 +99,7 @@ impl Breaker {
         match rest.since {
             None => Health::Asked { failures },
             Some(_) if rest.is_tried => Health::Tried,
-            // It may be asked again, though nobody has.
+            // The cooldown is long over, but no call has probed the plugin.
             Some(since) if now.saturating_duration_since(since) >= FORGOTTEN_AFTER => Health::Asked { failures },
             Some(_) => Health::Quarantined,
         }
@@ -141,7 +140,7 @@ mod tests {
         assert!(!breaker.permits(|| now + REST + REST / 2));
         assert!(breaker.permits(|| now + 2 * REST));
         breaker.put_off();
-        assert!(breaker.permits(|| now + 2 * REST), "the trial was not made");
+        assert!(breaker.permits(|| now + 2 * REST), "the probe was withdrawn");
         breaker.note_success();
         assert!(breaker.permits(|| now + 2 * REST));
         assert_eq!(breaker.health(now), Health::Asked { failures: 0 });

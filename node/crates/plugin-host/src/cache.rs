@@ -1,13 +1,13 @@
-//! Compiled code on this member's disk, so that a restart does not compile anew.
+//! The on-disk cache of compiled code, which saves recompiling after a restart.
 //!
 //! ```text
 //! <data-dir>/member/plugins/<key>.code    magic, sha256 of what follows, compiled code
 //! ```
 //!
-//! The key is the sha256 over the plugin's file and the engine's fingerprint, so code of another wasmtime, processor or
-//! configuration is never found. Nothing here comes from another member. Code is checked against its sum before it
-//! runs. An entry that does not fit is removed, and its plugin is compiled again. A cache that can't be written only
-//! costs time. Entries appear by a rename. They are not synced, because the sum exposes a torn one.
+//! The key is the SHA-256 of the engine's fingerprint and the plugin's file. So code for another wasmtime version, CPU or
+//! configuration is never found. Nothing here comes from another member. Code is verified against its checksum before it runs.
+//! A corrupt entry is removed, and its plugin is recompiled. An unwritable cache only costs time. Entries are renamed into
+//! place without an fsync, because the checksum detects a torn write.
 
 use std::fs;
 use std::io;
@@ -24,10 +24,10 @@ const MAGIC: &[u8; 8] = b"KUOCODE1";
 const SUM_BYTES: usize = 32;
 const ENDING: &str = "code";
 const HALF_WRITTEN: &str = "new";
-/// Entries that are kept: the current and the previous revision of all plugins that a cluster can have.
+/// The capacity: the current and the previous revision of as many plugins as a cluster can have.
 const ENTRIES_MAX: usize = 64;
 const BYTES_MAX: u64 = 2 << 30;
-/// The file time that stands for the moment at which it is set.
+/// Tells `utimensat` to use the current time.
 const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
 
 pub(super) struct Cache {
@@ -36,18 +36,17 @@ pub(super) struct Cache {
     fingerprint: [u8; 32],
 }
 
-/// The result of a look into the cache.
+/// The result of a cache lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Lookup {
     Found(Vec<u8>),
     Missing,
-    /// The entry was damaged and is removed.
+    /// The entry was corrupt and has been removed.
     Damaged,
 }
 
 impl Cache {
-    /// Opens the cache and removes files that a crash left half written. While the directory can't be used, nothing is
-    /// kept.
+    /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is unusable.
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Cache {
         let cache = Cache { dir: dir.to_owned(), fingerprint };
         if let Err(error) = cache.clear() {
@@ -82,7 +81,7 @@ impl Cache {
             Err(error) => return Err(error),
         };
         if is_whole(&bytes) {
-            // An entry that is used counts as new. If its time can't be set, it is only dropped sooner.
+            // The mtime orders the LRU eviction. If it cannot be set, the entry is only evicted sooner.
             let now = Timestamps { last_access: NOW, last_modification: NOW };
             utimensat(CWD, &path, &now, AtFlags::empty()).ok();
             bytes.drain(..MAGIC.len() + SUM_BYTES);
@@ -92,7 +91,7 @@ impl Cache {
         Ok(Lookup::Damaged)
     }
 
-    /// Keeps the compiled code, and drops the oldest entries beyond the bound.
+    /// Stores compiled code, and evicts the least recently used entries beyond the limits.
     pub(super) fn put(&self, file: &[u8], code: &[u8]) -> io::Result<()> {
         let path = self.path(file);
         let half = path.with_extension(HALF_WRITTEN);
@@ -103,14 +102,14 @@ impl Cache {
         bytes.extend_from_slice(&Sha256::digest(code));
         bytes.extend_from_slice(code);
         if let Err(error) = fs::write(&half, bytes).and_then(|()| fs::rename(&half, path)) {
-            // A half written file would take room that is short already.
+            // A partial file would waste disk space, which may be short already.
             fs::remove_file(half).ok();
             return Err(error);
         }
         self.trim()
     }
 
-    /// Removes code that the engine did not take.
+    /// Removes code that the engine rejected.
     pub(super) fn remove(&self, file: &[u8]) -> io::Result<()> {
         fs::remove_file(self.path(file))
     }
@@ -128,7 +127,7 @@ impl Cache {
         let mut bytes: u64 = entries.iter().map(|(_, bytes, _)| bytes).sum();
         let mut left = entries.len();
         for (_, entry_bytes, path) in entries {
-            // The newest entry stays whatever its size, because it was just put.
+            // The newest entry stays whatever its size, because it was just stored.
             if (left <= ENTRIES_MAX && bytes <= BYTES_MAX) || left == 1 {
                 break;
             }
@@ -204,7 +203,7 @@ mod tests {
         for number in 0..ENTRIES_MAX {
             cache.put(&number.to_be_bytes(), b"code").unwrap();
         }
-        // Longer than the file system's clock takes to go on.
+        // Longer than the file system's timestamp granularity.
         std::thread::sleep(std::time::Duration::from_millis(20));
         assert_ne!(cache.get(&0_usize.to_be_bytes()).unwrap(), Lookup::Missing);
         for number in ENTRIES_MAX..2 * ENTRIES_MAX - 1 {
@@ -231,7 +230,7 @@ mod tests {
     fn what_can_not_be_written_leaves_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let cache = cache(dir.path());
-        // Nothing can be renamed to what is a directory with something in it.
+        // A rename onto a non-empty directory fails.
         fs::create_dir_all(cache.path(b"file").join("taken")).unwrap();
         cache.put(b"file", b"code").unwrap_err();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);

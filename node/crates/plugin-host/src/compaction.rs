@@ -1,4 +1,4 @@
-//! Asks a plugin what to compact and which members to defragment.
+//! Calls compaction plugins, which decide what to compact and which members to defragment.
 
 use super::instance::{self, CallKind, Failure, Spent, Started};
 use super::{Kind, Prepared};
@@ -17,13 +17,13 @@ pub struct Planned {
 const DEFRAGMENT_MAX: usize = 64;
 
 impl Prepared {
-    /// Asks the plugin for a plan.
+    /// Calls the plugin for a plan.
     pub fn compaction(&self, input: &Input<'_>) -> Result<Planned, Failure> {
         let calls = &self.0.template.plugin.counts.compactions;
         self.ask_anew(Kind::Compaction, calls, |started| self.plan_in(started, input))
     }
 
-    /// Asks this instance.
+    /// Calls this instance.
     pub(super) fn plan_in(&self, started: &mut Started, input: &Input<'_>) -> Result<Planned, Failure> {
         let template = &self.0.template;
         let indices = template.compaction.as_ref().ok_or(Failure::NotAsked)?;

@@ -1,13 +1,13 @@
-//! The compiler of plugins, in a process of its own. The node starts its own program again as `kuorum plugin-compile`,
-//! writes the plugin's file to it and reads the compiled code back.
+//! Compiles plugins in a child process. The node runs its own binary as `kuorum plugin-compile`, pipes the plugin's file to it,
+//! and reads the compiled code back.
 //!
-//! A compiler is a large program fed by strangers, and some inputs cost it far more than their size (see `inspect`). So
-//! it runs where it can be stopped. Its address space, processor time and files are limited from its first line on. It
-//! dies with the node, and is killed when its time is over. An error in the plugin comes back as one line.
+//! The compiler handles untrusted input, and some files cost it far more than their size suggests (see `inspect`). So the child
+//! first sets rlimits on address space, CPU time and file size. It dies with the node, and is killed at its timeout. An error
+//! in the plugin comes back as one line.
 //!
-//! The process takes only idle processor time, because even a nicer process keeps requests waiting for some
-//! milliseconds. On a machine without idle time it would never end. So after a while it begins again, merely nicer.
-//! Code that requests wait for is compiled with the node's own priority.
+//! The child runs under SCHED_IDLE, because even a niced process delays requests by some milliseconds. On a machine without idle
+//! time it would never finish, so after a while it is restarted with only a higher nice value. Code that requests are waiting
+//! for is compiled at the node's own priority.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read, Write};
@@ -27,43 +27,41 @@ use super::inspect::{self, FILE_BYTES_MAX, Form};
 
 /// The hidden first argument.
 pub(super) const ARGUMENT: &str = "plugin-compile";
-/// The hidden second argument of a process that runs when nothing else does.
+/// The hidden second argument for SCHED_IDLE.
 const WHEN_IDLE: &str = "when-idle";
-/// The hidden second argument of a process that lets others go first.
+/// The hidden second argument for a higher nice value.
 const NICER: &str = "nicer";
-/// The path of the running program. It works even after the file was replaced.
+/// The path of the running binary. It works even after the file was replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
-/// How often the node looks whether the process has ended. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
+/// How often the node polls for the child's exit. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Address space of the process. Components of 18 MB, made from Python, need some 1.5 GiB, also on small machines. Where
-/// memory runs out, the system ends this process first.
+/// The child's address space limit. An 18 MB Python component needs about 1.5 GiB, on small machines too. If memory runs out,
+/// the OOM killer picks the child first.
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
 const MEMORY_PART: u64 = 2;
-/// Processor time for any file, and for each MiB of it. A component of 100 KB takes a tenth of a second, one of 18 MB
-/// fifteen.
+/// The CPU time limit: a base, plus an amount per MiB of the file. A component of 100 KB takes 0.1 s, one of 18 MB takes 15 s.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 4;
-/// The wall time leaves room for what else the machine does.
+/// The wall-clock timeout is longer, to allow for other load on the machine.
 const WALL_SECONDS_PER_CPU_SECOND: u64 = 3;
-/// The wall time divided by this is how long the process uses only idle processors. That is three seconds for a small
-/// component.
+/// The SCHED_IDLE attempt gets the timeout divided by this. That is three seconds for a small component.
 const IDLE_PART: u32 = 10;
-/// Bytes of compiled code, which is some five times its source.
+/// The size limit of compiled code, which is about five times the size of its source.
 pub(super) const COMPILED_BYTES_MAX: usize = 512 << 20;
 const ERROR_BYTES_MAX: u64 = 2 * 1024;
-/// How much nicer the process gets. Beside one process that never rests, this leaves it a quarter of a processor.
+/// The nice increment. Next to one CPU-bound process, the child then gets a quarter of a core.
 const NICER_BY: i32 = 5;
 
-/// Why there is no compiled code.
+/// Why compilation failed.
 #[derive(Debug)]
 pub(super) enum CompileError {
-    /// The compiler refused the file. The text is its sentence.
+    /// The compiler rejected the file, with this message.
     Refused(String),
-    /// The compiler met a limit. The text says which.
+    /// The compiler exceeded a limit. The text says which.
     Stopped(String),
-    /// The compiler did not finish, for a reason that may pass.
+    /// The compiler did not finish, for a reason that may be transient.
     Hindered(String),
     /// The compiler could not be run.
     Io(io::Error),
@@ -72,24 +70,24 @@ pub(super) enum CompileError {
 /// How soon code is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Urgency {
-    /// The node's clients go first.
+    /// In the background, at lower priority than client requests.
     Whenever,
     /// Requests wait for the code, or the plugin's author does.
     Now,
 }
 
-/// The place where plugins are compiled.
+/// Where plugins are compiled.
 #[derive(Clone, Debug)]
 pub enum Compiler {
-    /// In a process. Without a `program` it runs the node's own.
+    /// In a child process. Without a `program` it runs the node's own binary.
     Process { program: Option<PathBuf>, arguments: Vec<String>, wall: Option<Duration> },
-    /// On the calling thread, without limits. The programs of the unit tests have no `plugin-compile`.
+    /// On the calling thread, without limits. Unit test binaries have no `plugin-compile` subcommand.
     #[cfg(any(test, feature = "testing"))]
     InProcess,
 }
 
 impl Compiler {
-    /// Compiles with the node's own program.
+    /// Compiles with the node's own binary.
     pub fn own() -> Compiler {
         Compiler::Process { program: None, arguments: vec![ARGUMENT.to_owned()], wall: None }
     }
@@ -124,7 +122,7 @@ fn cpu_seconds(file_bytes: usize) -> u64 {
     CPU_SECONDS_BASE + CPU_SECONDS_PER_MIB * (file_bytes as u64 >> 20)
 }
 
-/// Lets the process compile the file. Returns `None` if it was killed when its time was over.
+/// Runs the child on the file. Returns `None` if it was killed at the timeout.
 fn run(mut command: Command, file: &[u8], wall: Duration) -> Result<Option<Vec<u8>>, CompileError> {
     command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(CompileError::Io)?;
@@ -135,7 +133,7 @@ fn run(mut command: Command, file: &[u8], wall: Duration) -> Result<Option<Vec<u
         let output = scope.spawn(move || drain(stdout, COMPILED_BYTES_MAX as u64));
         let errors = scope.spawn(move || drain(stderr, ERROR_BYTES_MAX));
         let ended = wait(&mut child, wall);
-        // A child that does not read its input to the end has said why, or was stopped.
+        // A write error adds nothing: the child has reported its own error, or was killed.
         drop(input.join());
         let output = join_reader(output).map_err(CompileError::Io)?;
         let errors = join_reader(errors).map_err(CompileError::Io)?;
@@ -144,7 +142,7 @@ fn run(mut command: Command, file: &[u8], wall: Duration) -> Result<Option<Vec<u
     })
 }
 
-/// Waits for a thread that reads a pipe. It only reads, so it does not panic.
+/// Joins a thread that reads a pipe. It only reads, so it does not panic.
 fn join_reader(thread: ScopedJoinHandle<'_, io::Result<Vec<u8>>>) -> io::Result<Vec<u8>> {
     thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread that reads from the compiler ended")))
 }
@@ -158,12 +156,11 @@ fn drain(pipe: Option<impl Read>, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Waits for the end of the child, kills it when the time is over, and reaps it in any case. Returns `None` if it was
-/// killed.
+/// Waits for the child, kills it at the timeout, and reaps it in any case. Returns `None` if it was killed.
 fn wait(child: &mut Child, wall: Duration) -> io::Result<Option<ExitStatus>> {
     let ended_in_time = wait_for_end(child, wall);
     if !matches!(ended_in_time, Ok(true)) {
-        // It may have ended just now.
+        // It may have just exited.
         child.kill().ok();
     }
     let status = child.wait()?;
@@ -203,7 +200,7 @@ fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<V
             let words = format!(
                 "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {said}"
             );
-            // Members with more memory may be able to.
+            // Transient if this member's limit is reduced: members with more memory may succeed.
             Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Hindered } else { CompileError::Stopped }(words))
         }
         Some(signal) => Err(CompileError::Stopped(format!("the compiler was ended by signal {}", signal.as_raw()))),
@@ -222,8 +219,7 @@ pub(super) fn one_line(text: &str) -> String {
     line
 }
 
-/// Runs the process that compiles. It limits itself, reads the file to its end, compiles it and writes the code.
-/// Nothing else of the node runs in it.
+/// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to stdout.
 pub(super) fn child(mut words: impl Iterator<Item = OsString>) -> ExitCode {
     let yields = yield_to_others(words.next().as_deref().and_then(OsStr::to_str));
     let outcome = yields.and_then(|()| limit_itself()).map_err(|error| error.to_string()).and_then(|()| {
@@ -248,7 +244,7 @@ fn yield_to_others(word: Option<&str>) -> io::Result<()> {
         rustix::process::nice(NICER_BY)?;
     }
     if word == Some(WHEN_IDLE) {
-        // If that is forbidden, being nicer has to do.
+        // If SCHED_IDLE is not permitted, the nice value has to do.
         run_when_idle().ok();
     }
     Ok(())
@@ -282,7 +278,7 @@ fn limit_time(seconds: u64) -> io::Result<()> {
     limit(Resource::Cpu, seconds)
 }
 
-/// Sets a soft limit. The hard limit stays, so that the processor time can be raised once the file's size is known.
+/// Sets a soft limit. The hard limit stays, so that the CPU limit can be raised once the file's size is known.
 fn limit(resource: Resource, most: u64) -> io::Result<()> {
     let hard = rustix::process::getrlimit(resource).maximum;
     let current = hard.map_or(most, |hard| hard.min(most));
@@ -354,7 +350,7 @@ mod tests {
 
     #[test]
     fn it_does_not_wait_for_idle_processors_when_it_is_needed_now() {
-        // Without a further word, a script is called as the process is.
+        // Without a further argument, `$0` is the process name.
         let code = shell_by(Urgency::Now, r#"case $0 in kuorum) cat ;; *) exec sleep 3600 ;; esac"#, LONG).unwrap();
         assert_eq!(code, vec![7; 1 << 20]);
     }

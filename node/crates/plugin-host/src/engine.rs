@@ -1,8 +1,8 @@
-//! The engine: how code is compiled and run, the clock of deadlines, and the test that the clock works.
+//! The wasmtime engine: its configuration, the epoch ticker that enforces deadlines, and a self-test of that ticker.
 //!
-//! A process has one engine. Compiled code counts fuel and checks the epoch at every loop and call. A thread raises the
-//! epoch each millisecond while plugins are asked. It sleeps once no plugin was asked for longer than the longest call
-//! lasts, so it never wakes an idle member.
+//! A process has one engine, with fuel metering and epoch interruption: compiled code checks both at every loop and call. A
+//! thread increments the epoch each millisecond while plugins are in use. It parks once no call can still be running, so it never
+//! wakes an idle member.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,13 +19,13 @@ use super::limits::{
 };
 
 pub(super) const TICK: Duration = Duration::from_millis(1);
-/// Ticks without a question after which the clock sleeps: three times the longest call.
+/// Ticks without a call after which the ticker parks: three times the longest deadline.
 const IDLE_TICKS: u32 = 3 * DEADLINE_MS_MAX;
-/// Part of the caller's stack that a plugin may use. Shards and the node's other threads have far more.
+/// How much of the caller's stack a plugin may use. All of the node's threads have far more.
 const STACK_BYTES: usize = 512 * 1024;
 
-/// Instances of all plugins at one time. 32 plugins with three revisions each and 16 warm instances of each revision
-/// make 1,536. The rest is for calls under way. An unused one costs address space, but no memory.
+/// The size of the pooling allocator. 32 plugins with three revisions each and 16 warm instances per revision make 1,536. The
+/// rest is for calls in flight. An unused slot costs address space, but no memory.
 const INSTANCES_MAX: u32 = 2_048;
 const INSTANCE_BYTES_MAX: usize = 4 << 20;
 
@@ -33,22 +33,22 @@ const INSTANCE_BYTES_MAX: usize = 4 << 20;
 const ENDLESS_LOOP: &[u8] = b"\0asm\x01\0\0\0\x01\x04\x01\x60\0\0\x03\x02\x01\0\x07\x07\x01\x03run\0\0\
       \x0a\x09\x01\x07\0\x03\x40\x0c\0\x0b\x0b";
 const SELF_TEST_DEADLINE_MS: u64 = 10;
-/// The longest time until the loop is stopped. A busy machine may delay the clock, but not by a second.
+/// The loop must be interrupted within this time. A busy machine may delay the ticker, but not by a second.
 const SELF_TEST_MAX: Duration = Duration::from_secs(1);
 const SELF_TESTS: usize = 3;
-/// Fuel that ends the loop within some seconds if the clock does not.
+/// Fuel that ends the loop within some seconds if the ticker does not.
 const SELF_TEST_FUEL: u64 = 5_000_000_000;
 
-/// The engine with the clock of its deadlines.
+/// The engine with its epoch ticker.
 pub(super) struct Runtime {
     engine: Engine,
     clock: Arc<Clock>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Shared by the callers of plugins and the thread that ticks.
+/// The state that plugin callers share with the ticker thread.
 pub(super) struct Clock {
-    /// Set by every call, taken back by the thread.
+    /// Set by every call, and cleared by the thread.
     asked: AtomicBool,
     ticking: AtomicBool,
     stopped: AtomicBool,
@@ -56,12 +56,12 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Keeps the clock ticking until the longest call is over. Must be called before each call of a plugin, and when a
-    /// call goes on that has waited for a server or a disk.
+    /// Keeps the ticker running for at least the longest deadline. Must be called before each plugin call, and whenever a call
+    /// resumes after network or disk I/O.
     #[inline]
     pub(super) fn wake(&self) {
-        // Both accesses are sequentially consistent. So either the thread sees the call before it sleeps, or the call
-        // sees that it sleeps.
+        // Both accesses are sequentially consistent. So either the thread sees the call before it parks, or the call sees that
+        // it is parked.
         self.asked.store(true, Ordering::SeqCst);
         if !self.ticking.load(Ordering::SeqCst) {
             self.resume();
@@ -98,8 +98,8 @@ impl Clock {
 
 impl Runtime {
     pub(super) fn start() -> wasmtime::Result<Runtime> {
-        // The pool reserves address space ahead, which an operator may have limited. Without the pool, instances are
-        // made one by one. That takes longer and works as well.
+        // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand allocator
+        // is the fallback. It is slower, but works the same.
         let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
         let clock = Arc::new(Clock {
             asked: AtomicBool::new(false),
@@ -123,8 +123,8 @@ impl Runtime {
         Arc::clone(&self.clock)
     }
 
-    /// Checks that an endless loop is stopped at its deadline. Tries again if a busy machine was late. The error says
-    /// what happened instead.
+    /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late. The error says what
+    /// happened instead.
     pub(super) fn self_test(&self) -> Result<Duration, String> {
         let mut tested = self.test();
         for _ in 1..SELF_TESTS {
@@ -169,13 +169,13 @@ impl Drop for Runtime {
     }
 }
 
-/// The engine of the process that compiles. It has no pool, since it makes no instance and its address space is
+/// The engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its address space is
 /// limited.
 pub(super) fn compiler() -> wasmtime::Result<Engine> {
     Engine::new(&configuration(false))
 }
 
-/// A hash of everything that compiled code and engine must agree on, such as wasmtime's version and the processor.
+/// A hash of everything that compiled code and engine must agree on, such as the wasmtime version and CPU features.
 pub(super) fn fingerprint(engine: &Engine) -> [u8; 32] {
     struct Sink(Sha256);
     impl std::hash::Hasher for Sink {
@@ -194,10 +194,9 @@ pub(super) fn fingerprint(engine: &Engine) -> [u8; 32] {
 fn configuration(pooled: bool) -> Config {
     let mut config = Config::new();
     config.wasm_component_model(true).consume_fuel(true).epoch_interruption(true).max_wasm_stack(STACK_BYTES);
-    // A plugin's answers may depend only on its input. So NaNs have one form, and instructions that differ between
-    // processors are off.
+    // A plugin must be deterministic. So NaNs are canonicalized, and relaxed SIMD, whose results depend on the CPU, is off.
     config.cranelift_nan_canonicalization(true).wasm_relaxed_simd(false);
-    // No language that plugins are written in needs these features, and code that is not compiled has no faults.
+    // No plugin language needs these features, and turning them off reduces the attack surface.
     config.wasm_memory64(false).wasm_gc(false);
     if pooled {
         let mut pool = PoolingAllocationConfig::new();

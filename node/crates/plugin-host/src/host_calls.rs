@@ -1,8 +1,8 @@
-//! The calls that a plugin can make to the host, with a file for each interface, as in the SDK.
+//! The host functions that plugins import, with one file per interface, as in the SDK.
 //!
-//! Every host call is counted, because the work of the host costs no fuel. Too many of them end the plugin's call. A
-//! host call waits for nothing but a read of the store. Plugins of backups also wait for servers and disks. That time is not
-//! the plugin's, and has a bound of its own.
+//! Host calls consume no fuel, so they are counted, and too many trap the plugin. They block only on reads of the store, except
+//! that backup target plugins also wait for network and disk I/O. That time does not count against the plugin's deadline, and
+//! has its own limit.
 
 pub(super) mod files;
 mod kv_read;
@@ -24,16 +24,16 @@ use super::compile::one_line;
 use super::engine;
 use super::instance::{CallKind, State};
 
-/// Host calls in one call of a plugin. Each costs a microsecond at least.
+/// Host calls per plugin call. Each costs at least a microsecond.
 const HOST_CALLS_MAX: u32 = 10_000;
 /// Bytes that the host calls of one call may copy, in both directions. That takes some milliseconds. Reads of the store
 /// have a budget of their own.
 const HANDED_BYTES_MAX: usize = 16 << 20;
-/// The same for plugins of backups, for which nobody waits. They send a backup in parts of some megabytes.
+/// The same limit for backup target plugins, which run in the background and upload parts of some megabytes.
 const HANDED_BYTES_OF_BACKUPS_MAX: usize = 64 << 20;
-/// Time that the host calls of one call may take with servers and disks, beside the one that passes it.
+/// The network and disk time of one plugin call. The host call that crosses the limit still completes.
 const OUTSIDE_MAX: Duration = Duration::from_secs(300);
-/// Bytes that each text in a list counts for, beside its own.
+/// The overhead that is charged for each string in a list.
 const TEXT_BYTES: usize = 32;
 
 impl types::Host for State {}
@@ -62,8 +62,8 @@ impl State {
         Ok(())
     }
 
-    /// Does work that waits for a server or a disk, and takes its time off the plugin's. Returns `None` without doing it in
-    /// calls for which somebody may be waiting.
+    /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this is
+    /// a backup target call.
     fn outside<T>(&mut self, work: impl FnOnce(&mut State) -> T) -> wasmtime::Result<Option<T>> {
         if self.call.kind != CallKind::BackupTarget {
             return Ok(None);
@@ -77,12 +77,12 @@ impl State {
         let took = engine::now().saturating_duration_since(began);
         self.call.outside += took;
         self.call.outside_unused += took;
-        // The clock may have gone to sleep meanwhile.
+        // The epoch ticker may have parked meanwhile.
         self.plugin.clock.wake();
         Ok(Some(done))
     }
 
-    /// Logs why a plugin got no further outside of the store. The plugin itself is told less.
+    /// Logs the details of a network or disk error. The plugin learns only its kind.
     fn tell_trouble(&self, message: &str, text: &str) {
         let plugin = &self.plugin;
         if plugin.may_log() {
@@ -92,7 +92,7 @@ impl State {
     }
 }
 
-/// The bytes that a list of pairs of texts counts for.
+/// The bytes that are charged for a list of string pairs.
 fn bytes_of(pairs: &[(String, String)]) -> usize {
     pairs.iter().map(|(name, value)| name.len() + value.len() + 2 * TEXT_BYTES).sum()
 }

@@ -1,11 +1,9 @@
-//! A look at a plugin's file without compiling it: its form, its manifest, and whether it is too much work for a
-//! compiler.
+//! Inspects a plugin's file without compiling it: its format, its manifest, and its complexity.
 //!
-//! The look is one pass over the bytes, in time and memory bounded by their number. Some small files keep a compiler
-//! busy for long. A loop has to carry every local that is used in it, so a few thousand uses inside a thousand nested
-//! loops take half a minute, though they are only 20 KB. Such a file is refused here, with a sentence about the function. The
-//! limits of the process that compiles stop whatever gets past (see `compile`). The compiler decides whether the code
-//! is valid.
+//! This is one pass over the bytes, linear in time and memory. Some small files keep a compiler busy for long. A loop has to
+//! carry every local that is used in it, so a few thousand uses inside a thousand nested loops take half a minute, in only 20 KB.
+//! Such a compile bomb is refused here, with a message that names the function. The limits of the compiler process stop whatever
+//! gets past (see `compile`). Validating the code is left to the compiler.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +31,7 @@ const INTERFACES_MAX: usize = 64;
 /// The size of a page in Wasm.
 const PAGE_BYTES: u64 = 64 * 1024;
 
-/// Parameters of a function or a block. Each branch to it hands over as many values. Compilers emit a dozen.
+/// Parameters of a function or a block. Each branch to it passes as many values. Compilers emit a dozen.
 const PARAMETERS_MAX: usize = 100;
 /// Results of a function or a block. Compilers emit one.
 const RESULTS_MAX: usize = 32;
@@ -44,11 +42,11 @@ const LOOPED_USES_FREE: u64 = 50_000;
 /// Further uses for each byte of the function's body. The output of compilers stays below 3.
 const LOOPED_USES_PER_BYTE: u64 = 16;
 
-/// The form of a plugin's file.
+/// The format of a plugin's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Component,
-    /// A core module with the interface in a section of its own, to be made a component.
+    /// A core module with the interface in a custom section. It is converted to a component.
     CoreModule,
 }
 
@@ -75,7 +73,7 @@ struct Totals {
     interfaces: BTreeSet<String>,
 }
 
-/// Looks at the file. The error is one sentence.
+/// Inspects the file. The error is one sentence.
 pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("the file has {} bytes, {FILE_BYTES_MAX} at most", bytes.len()));
@@ -98,7 +96,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     Ok(Inspected { form, manifest, interfaces: totals.interfaces })
 }
 
-/// wasmparser's sentences say what and where ("unexpected end-of-file (at offset 0x1f)").
+/// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
 pub(super) fn broken(error: &BinaryReaderError) -> String {
     format!("the file is damaged or cut short: {error}")
 }
@@ -196,8 +194,8 @@ impl Totals {
     }
 }
 
-/// Accepts only plain function types. Subtypes came with Wasm's garbage collection, which plugins do not have. A host
-/// that compiled them all the same could be made to abort (CVE-2026-140416).
+/// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host that
+/// compiled them anyway could be made to abort (CVE-2026-140416).
 fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String> {
     for ty in group.map_err(|error| broken(&error))?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
@@ -212,7 +210,7 @@ fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String>
     Ok(())
 }
 
-/// Checks how complex a function is. The error is the part of a sentence behind the function's number.
+/// Checks a function's complexity. The caller prefixes the error with the function's number.
 fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
     let excess = |what: &str, count: u64, max: u64| Err(format!("{count} {what}, {max} at most"));
     let bytes = body.range().len();
@@ -270,7 +268,7 @@ fn flow_of(body: &FunctionBody<'_>) -> Result<Flow, String> {
     Ok(flow)
 }
 
-/// The names of a component's imports and exports. Imports of types alone are left out, since they ask for nothing.
+/// The names of a component's imports and exports. Type imports are left out, since they need nothing from the host.
 #[derive(Default)]
 pub struct Interfaces {
     pub imports: Vec<String>,

@@ -1,7 +1,7 @@
-//! Instances of a plugin: how one is made, what it carries, how a call of it is bounded, and what its end means.
+//! Plugin instances: instantiation, host state, the limits of a call, and its failures.
 //!
-//! An instance is a store with the component in it, configured. Each call gets its fuel and its deadline anew. A call that
-//! traps leaves the plugin's memory in any state, so its store is dropped; the next call gets a new one.
+//! An instance is a wasmtime store with the configured component in it. Each call gets fresh fuel and a fresh deadline. A trap
+//! leaves the plugin's memory in an undefined state, so the store is dropped, and the next call gets a new one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -33,11 +33,11 @@ use super::rules::Prefixes;
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
 /// Files that an instance may write at a time.
 const WRITERS_MAX: usize = 4;
-/// Pieces of time beyond the deadline (see [`Grace`]), and how long each is at most. They are two seconds in all.
+/// The number of deadline extensions (see [`Grace`]), and the limit on each. They add up to two seconds.
 const GRACE_PIECES: u32 = 20;
 const GRACE_PIECE_MS_MAX: u32 = 100;
 
-/// The parts that all instances of a revision share.
+/// The state that all instances of a revision share.
 pub(super) struct Plugin {
     pub(super) name: String,
     /// The number of the revision.
@@ -66,30 +66,30 @@ pub(super) enum CallKind {
     #[default]
     Setup,
     Admission,
-    /// The only calls that may wait for servers and disks.
+    /// The only calls that may wait for network and disk I/O.
     BackupTarget,
-    /// A question of any other kind. It goes to a new instance.
+    /// A compaction, quota or backup schedule call. Each gets a new instance.
     Rare,
 }
 
-/// The state of a call, for the host calls that are made in it.
+/// The per-call state that host functions use.
 #[derive(Default)]
 pub(super) struct CallState {
     pub(super) kind: CallKind,
     /// The revision that reads see.
     pub(super) revision: i64,
     pub(super) reads: Vec<ReadKey>,
-    /// Values of the request's puts, by the number of the operation. Empty for other operations.
+    /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
     pub(super) host_calls: u32,
     pub(super) handed_bytes: usize,
     pub(super) read_bytes: usize,
-    /// Time that the host took for servers and disks.
+    /// Time that the host has spent on network and disk I/O.
     pub(super) outside: Duration,
-    /// The part of that time that the plugin's deadline was not moved by yet.
+    /// The part of that time by which the deadline is not extended yet.
     pub(super) outside_unused: Duration,
     pub(super) backoff: Backoff,
-    /// Why the last request to a server has no answer.
+    /// Why the last HTTP request got no response.
     pub(super) trouble: Option<Trouble>,
 }
 
@@ -104,7 +104,7 @@ impl CallState {
     }
 }
 
-/// The host's data in a store, beside the plugin's own memory.
+/// The host's data in a wasmtime store.
 pub(super) struct State {
     pub(super) plugin: Arc<Plugin>,
     pub(super) call: CallState,
@@ -129,7 +129,7 @@ impl State {
         }
     }
 
-    /// Decides whether a call goes on whose deadline is over. Time that the host took for servers and disks is given back.
+    /// The epoch deadline callback. Extends the deadline by the host's I/O time, or else applies [`Grace`].
     fn past_deadline(&mut self) -> UpdateDeadline {
         match u64::try_from(std::mem::take(&mut self.call.outside_unused).as_millis()) {
             Ok(ms @ 1..) => UpdateDeadline::Continue(ms),
@@ -138,13 +138,13 @@ impl State {
     }
 }
 
-/// Extra time for a call whose deadline is over. The deadline goes by the wall clock, so on a busy machine it can be
-/// over before the plugin has run for a moment. Such a call goes on for a while. A call that was running is stopped.
+/// Extends the deadline of a call that was not scheduled. Deadlines use wall-clock time, so on a busy machine one can pass before
+/// the plugin has run at all. A call that did get the CPU is interrupted.
 #[derive(Default)]
 struct Grace {
     piece_ms: u32,
     pieces_left: u32,
-    /// Processor time that the thread had used when the current piece began.
+    /// The thread's CPU time when the current extension began.
     cpu: Option<Duration>,
 }
 
@@ -153,7 +153,7 @@ impl Grace {
         Grace { piece_ms: deadline_ms.min(GRACE_PIECE_MS_MAX), pieces_left: GRACE_PIECES, cpu: None }
     }
 
-    /// Decides at the end of a piece whether the call goes on. `cpu` is the processor time that the thread has used.
+    /// Decides whether to grant another extension. `cpu` is the thread's CPU time.
     fn more(&mut self, cpu: Duration) -> UpdateDeadline {
         let half = Duration::from_millis(u64::from(self.piece_ms)) / 2;
         let was_running = self.cpu.is_some_and(|began| cpu.saturating_sub(began) >= half);
@@ -165,12 +165,12 @@ impl Grace {
     }
 }
 
-/// Processor time that the calling thread has used.
+/// The CPU time of the calling thread.
 fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Does some work. Returns also how many milliseconds of processor time it took. Waits for others do not count.
+/// Runs `work`, and also returns the CPU time that it took on this thread, in milliseconds.
 pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let began = thread_cpu_time();
     let done = work();
@@ -178,12 +178,12 @@ pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
     (done, u64::try_from(worked.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Why a question has no answer.
+/// Why a plugin call has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The plugin failed too often, and rests.
+    /// The circuit breaker is open.
     Quarantined,
-    /// The plugin needs a new instance, which takes too long for a shard. It has to be asked on another thread.
+    /// The plugin needs a new instance, which takes too long for an I/O worker. The call has to move to a thread pool.
     StartsSlowly,
     OutOfFuel {
         fuel: u64,
@@ -191,26 +191,26 @@ pub enum Failure {
     OutOfTime {
         deadline_ms: u32,
     },
-    /// All plugins together have as much memory as they may. Later there may be some again.
+    /// The memory limit for all plugins together is reached. This may be transient.
     OutOfMemory {
         bytes_max: usize,
     },
     /// The plugin trapped, or could not be started.
     Trapped {
         cause: String,
-        /// The place in the plugin, for its author. Empty if unknown.
+        /// The Wasm backtrace, for the plugin's author. Empty if unknown.
         place: String,
     },
-    /// The plugin says that something in it is broken.
+    /// The plugin reports an internal error.
     Internal(String),
-    /// The plugin says that it can't answer now.
+    /// The plugin reports a transient failure.
     Transient {
         text: String,
         retry_ms: u32,
     },
-    /// The plugin says that it can't answer.
+    /// The plugin reports a permanent failure.
     Permanent(String),
-    /// The plugin does not answer this kind of question.
+    /// The plugin does not export this interface.
     NotAsked,
 }
 
@@ -244,7 +244,7 @@ impl Failure {
         }
     }
 
-    /// The failure without the details for the plugin's author.
+    /// The message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
             Failure::Trapped { cause, .. } => format!("it trapped: {cause}"),
@@ -252,7 +252,7 @@ impl Failure {
         }
     }
 
-    /// Whether the plugin broke instead of answering. Then its store is dropped, and the breaker counts it.
+    /// Whether the call faulted. Then its store is dropped, and the circuit breaker counts it.
     pub(super) fn is_breakage(&self) -> bool {
         match self {
             Failure::OutOfFuel { .. }
@@ -301,14 +301,14 @@ impl std::ops::Add for Spent {
     }
 }
 
-/// A field of the configuration that the plugin does not take.
+/// A configuration field that the plugin rejects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldProblem {
     pub path: String,
     pub message: String,
 }
 
-/// Field problems that are reported of one configuration.
+/// Field problems that are reported per configuration.
 const FIELD_PROBLEMS_MAX: usize = 16;
 
 /// The template from which the instances of a revision are made.
@@ -324,7 +324,7 @@ pub(super) struct Template {
     pub(super) config: String,
 }
 
-/// An instance in a store of its own.
+/// An instance in its own store.
 pub(super) struct Started {
     pub(super) store: Store<State>,
     pub(super) instance: Instance,
@@ -333,8 +333,8 @@ pub(super) struct Started {
 }
 
 impl Template {
-    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once
-    /// where there is less memory than the last one needed.
+    /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once if less
+    /// memory is free than the last instance needed.
     pub(super) fn start(&self, budget: Budget) -> Result<Started, Failure> {
         let room = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
         room.map_err(|NoMemoryLeft { bytes_max }| Failure::OutOfMemory { bytes_max })?;
@@ -343,10 +343,10 @@ impl Template {
         Ok(started)
     }
 
-    /// Makes a configured instance within the time that a shard has.
+    /// Makes a configured instance within the budget for an I/O worker.
     ///
     /// # Errors
-    /// `StartsSlowly` if that time is not enough, or if it would have to wait for memory.
+    /// `StartsSlowly` if that budget is not enough, or if it would have to wait for memory.
     pub(super) fn start_on_shard(&self) -> Result<Started, Failure> {
         self.start(SETUP_ON_SHARD).map_err(|failure| match failure {
             Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } => {
@@ -368,7 +368,7 @@ impl Template {
         Ok(Started { store, instance: instance?, spent })
     }
 
-    /// Asks the plugin whether it takes its configuration. The outer error means that it could not say.
+    /// Calls `validate-config`. The outer error means that the call itself failed.
     pub(super) fn validate_config(&self, started: &mut Started) -> Result<Result<(), Vec<FieldProblem>>, Failure> {
         let (outcome, _) = self.run(&mut started.store, SETUP, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
@@ -393,7 +393,7 @@ impl Template {
         Ok(())
     }
 
-    /// Checks that the functions of its kinds have the types of the interface.
+    /// Type-checks the exported functions of each kind.
     pub(super) fn check_exports(&self, kinds: &[Kind], started: &mut Started) -> Result<(), String> {
         let Started { store, instance, .. } = started;
         let before = &self.before;
@@ -415,7 +415,7 @@ impl Template {
         Ok(())
     }
 
-    /// Makes one call within its budget. Returns the result and the cost. The plugin's answer may still be a failure.
+    /// Makes one call within its budget. Returns the result and the cost. The plugin's own result may still be a failure.
     pub(super) fn run<R>(
         &self,
         store: &mut Store<State>,
@@ -441,7 +441,7 @@ impl Template {
         (outcome, Spent { elapsed, fuel })
     }
 
-    /// Asks a question in a store that [`begin`] made ready for it. The time is recorded even if the call fails.
+    /// Makes a policy call in a store that [`begin`] has reset. The duration is recorded even if the call fails.
     pub(super) fn ask<R>(
         &self,
         store: &mut Store<State>,
@@ -457,7 +457,7 @@ impl Template {
     }
 }
 
-/// Makes the state ready for a call about `revision`.
+/// Resets the per-call state for a call at `revision`.
 pub(super) fn begin(store: &mut Store<State>, kind: CallKind, revision: i64) -> &mut CallState {
     let call = &mut store.data_mut().call;
     call.begin(kind, revision);
@@ -469,13 +469,13 @@ fn trapped(store: &mut Store<State>, error: &wasmtime::Error) -> Failure {
         return Failure::OutOfMemory { bytes_max: *bytes_max };
     }
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
-        // As when memory is short. Later there may be enough.
+        // An OS error, such as a lack of memory, may be transient.
         return Failure::Transient {
             text: one_line(&format!("the system gives this member nothing: {error:#}")),
             retry_ms: 0,
         };
     }
-    // The cause comes last in the chain, behind where in the plugin it happened.
+    // The cause is last in the error chain, after the Wasm backtrace.
     let cause = error.root_cause().to_string();
     let whole = format!("{error:#}");
     let place = whole.strip_suffix(&cause).unwrap_or_default().trim_end().trim_end_matches(':');

@@ -1,12 +1,12 @@
-//! The seam through which `kv-read` reads the store. The node gives it to the host.
+//! The trait through which `kv-read` reads the store. The node implements it.
 
 use bytes::Bytes;
 
-/// A key as of a revision.
+/// A KV pair at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KvRow {
     pub key: Bytes,
-    /// Empty where only keys were asked for.
+    /// Empty in a keys-only scan.
     pub value: Bytes,
     pub create_revision: i64,
     pub mod_revision: i64,
@@ -22,7 +22,7 @@ pub enum KvError {
     Failed(String),
 }
 
-/// Reads the store as of a revision. The caller has checked the grants.
+/// Reads the store at a revision. The caller has checked the grants.
 pub trait KvReader: Send + Sync {
     fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvRow>, KvError>;
 

@@ -1,18 +1,17 @@
-//! The host of plugins: makes a revision of a plugin ready to be asked, and asks it. The only module that names wasmtime.
+//! The plugin host: compiles, instantiates and calls Wasm plugins. The only crate that uses wasmtime.
 //!
 //! ```text
-//!             prepare: inspect -> cache or compile (a process of its own) -> link -> start -> validate-config -> configure
-//!  revision ------------------------------------------------------------------------------------------------> Prepared
-//!                                                                       admission: a warm instance   |  others: a new one
-//!                                                  breaker -> budget -> call -> answer or failure <--+
+//!             prepare: inspect -> cache or compile (child process) -> link -> start -> validate-config -> configure
+//!  revision -----------------------------------------------------------------------------------------------> Prepared
+//!                                                                      admission: a warm instance   |  others: a new one
+//!                                         circuit breaker -> budget -> call -> result or failure <--+
 //! ```
 //!
-//! A plugin is a stranger's program. It gets no more than its limits, can't wait for anything, and sees only what a
-//! call hands in and what it was granted. Every call ends in bounded time, with an answer or with a [`Failure`]. A
-//! plugin that goes on failing is not asked for a while. The caller decides what a failure means for the request.
+//! A plugin is untrusted code. Fuel, epoch interruption and a memory limit bound it, and it sees only its input and its grants.
+//! Every call ends in bounded time, with a result or a [`Failure`]. A circuit breaker quarantines a plugin that keeps failing.
 //!
-//! Callers ask on their own threads and wait for the answer. The host itself has one thread, the clock of deadlines. It
-//! changes no replicated state and knows nothing of modes, epochs or other members.
+//! Calls are synchronous, on the caller's thread. The host's only permanent thread is the epoch ticker. The host changes no
+//! replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a request.
 
 mod admission;
 mod author;
@@ -58,7 +57,7 @@ use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 pub use self::admission::{Code, Ctx, Judged, Op, Question, Space, Verdict};
 pub use self::author::{Keys, Trial, describe_component, make_component};
 pub use self::backup_target::{BackupMeta, KeptBackup, PluginDownload, PluginUpload};
-/// Questions about backups and their answers.
+/// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
@@ -90,19 +89,19 @@ use self::outside::Reach;
 use self::pace::Pace;
 use self::rules::Prefixes;
 
-/// The package of the interface, and its version.
+/// The WIT package of the plugin interface, and its version.
 const PACKAGE: &str = "kuorum:policy/";
 const VERSION: &str = "@0.1.0";
 
-/// The first argument that makes the program a compiler of plugins (see `compile`).
+/// The first argument that makes the binary run as the plugin compiler.
 pub const COMPILE_ARGUMENT: &str = compile::ARGUMENT;
 
-/// Runs the process that compiles a plugin. `words` are its arguments after the first.
+/// Runs the plugin compiler in this process. `words` are the arguments after the first.
 pub fn compile_child(words: impl Iterator<Item = OsString>) -> ExitCode {
     compile::child(words)
 }
 
-/// The kinds of questions that a plugin can answer.
+/// The policy interfaces that a plugin can export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Compaction,
@@ -129,7 +128,7 @@ impl Kind {
     }
 }
 
-/// One revision of a plugin, as the host prepares it: the file, and the settings that decide what it answers.
+/// One revision of a plugin, as input for the host: its file, configuration, grants and limits.
 pub struct PluginSource {
     pub name: String,
     pub number: u64,
@@ -141,32 +140,32 @@ pub struct PluginSource {
     pub grants: Vec<Vec<u8>>,
     /// Servers and directories that the plugin may reach.
     pub outside: PluginOutside,
-    /// Limits that the operator sets. They replace those that the manifest asks for.
+    /// Limits that the operator sets. They override those of the manifest.
     pub limits: AskedLimits,
     /// How soon the revision is needed, if it has to be compiled.
     pub urgency: Urgency,
 }
 
-/// Why a revision can't be asked on this member. Shown as one line for the operator.
+/// Why a revision cannot be prepared on this member. Displayed as one line for the operator.
 #[derive(Debug)]
 pub enum PrepareError {
-    /// The file is damaged, too complex, or does not compile.
+    /// The file is corrupt, too complex, or does not compile.
     File(String),
     /// The manifest is wrong, or the name, the grants or the limits do not fit it.
     Manifest(String),
-    /// The component is made for another host. An import or an export does not fit.
+    /// The component targets another WIT world: an import or an export does not fit.
     World(String),
-    /// The plugin could not be started, or did not say whether it takes its configuration.
+    /// Instantiation, `validate-config` or `configure` failed.
     Start(Failure),
     Config(Vec<FieldProblem>),
-    /// This member can't serve a grant. It may be able to later.
+    /// This member cannot provide a granted server or directory. This may be transient.
     Grant(String),
-    /// This member could not do its part. It may be able to later.
+    /// Compiling or loading failed for a local reason. This may be transient.
     Member(String),
 }
 
 impl PrepareError {
-    /// Whether the reason is this member's own, so that requests wait for another try.
+    /// Whether the cause is local to this member, so that requests wait for a retry.
     pub fn is_members(&self) -> bool {
         matches!(
             self,
@@ -174,9 +173,9 @@ impl PrepareError {
         )
     }
 
-    /// Whether another try can go well.
+    /// Whether a retry may succeed.
     pub fn may_pass(&self) -> bool {
-        // On a busy machine a plugin may need more time to start than it has.
+        // On a busy machine a plugin may miss its startup deadline.
         let is_late = matches!(self, PrepareError::Start(Failure::OutOfTime { .. } | Failure::Transient { .. }));
         is_late || self.is_members()
     }
@@ -208,8 +207,7 @@ impl fmt::Display for PrepareError {
 
 impl std::error::Error for PrepareError {}
 
-/// The host of a process. It is kept as long as any plugin that it prepared is asked, because its clock enforces their
-/// deadlines.
+/// The plugin host of a process. It must outlive the calls of its plugins, because its epoch ticker enforces their deadlines.
 pub struct Host {
     runtime: Runtime,
     linker: Linker<State>,
@@ -220,16 +218,15 @@ pub struct Host {
     outside: Outside,
     /// The memory of all instances.
     memory: Arc<TotalMemory>,
-    /// Revisions that were prepared, by the hash of their file. Those of one file share their code, which may be large.
-    // A lock, so that only one plugin is compiled at a time. A compiler may take gigabytes.
+    /// Prepared revisions, by the hash of their file. Revisions with the same file share its compiled code, which may be large.
+    // The lock also ensures that only one plugin is compiled at a time, since the compiler may take gigabytes.
     prepared: Mutex<Vec<(Digest, Weak<Inner>)>>,
 }
 
 type Digest = [u8; 32];
 
 impl Host {
-    /// Starts the engine and makes sure that its deadlines hold. `cache_dir` is where compiled code is kept. The error is
-    /// for the operator.
+    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the operator.
     pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Host, String> {
         let runtime = Runtime::start().map_err(|error| format!("the engine of plugins does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the engine of plugins is not safe: {problem}"))?;
@@ -243,17 +240,17 @@ impl Host {
         Ok(Host { runtime, linker, cache, compiler, reader, listener, outside, memory, prepared })
     }
 
-    /// Sets the servers and directories that plugins can be granted, for all that are prepared from now on.
+    /// Sets the credentials and directories for the grants of plugins that are prepared afterwards.
     pub fn set_outside(&mut self, outside: Outside) {
         self.outside = outside;
     }
 
-    /// Hands the log lines of all plugins that are prepared from now on to a listener.
+    /// Sets the listener for the log lines of plugins that are prepared afterwards.
     pub fn set_listener(&mut self, listener: Arc<dyn LineListener>) {
         self.listener = Some(listener);
     }
 
-    /// Makes a revision ready to be asked. That takes as long as its component takes to compile, within a bound.
+    /// Prepares a revision for calls. Blocks for a bounded time while its component compiles.
     pub fn prepare(&self, revision: &PluginSource) -> Result<Prepared, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
@@ -271,13 +268,13 @@ impl Host {
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
         template.configure(&mut first, SETUP).map_err(PrepareError::Start)?;
         template.check_exports(&kinds, &mut first).map_err(PrepareError::World)?;
-        // Later instances are not asked about the configuration, and may start faster or slower. There may be no memory
-        // for two.
+        // Later instances skip `validate-config`, and may start faster or slower, so one is tried here. The first is the
+        // fallback, for example when there is no memory for two.
         let started = match template.start_on_shard() {
             Err(Failure::StartsSlowly) => first,
             later => later.map_err(PrepareError::Start)?,
         };
-        // A long deadline counts as well as much fuel, because host calls cost time but no fuel.
+        // A long deadline matters as much as a high fuel limit, because host calls cost time but no fuel.
         let may_take_long = limits.fuel > limits::FUEL_DEFAULT || limits.deadline_ms > limits::DEADLINE_MS_DEFAULT;
         let pool = Pool::new(limits.memory_bytes);
         if template.admission.is_some() {
@@ -323,7 +320,7 @@ impl Host {
         info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
         let is_systems = |error: &wasmtime::Error| error.is::<std::io::Error>() || error.is::<rustix::io::Errno>();
         let component = self.load_code(&code).map_err(|error| match is_systems(&error) {
-            // Such as a lack of memory.
+            // An OS error, such as a lack of memory.
             true => PrepareError::Member(format!("{error:#}")),
             false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
         })?;
@@ -366,7 +363,7 @@ impl Host {
         let ty = component.component_type();
         let exported: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
         let kinds = kinds_of(&exported).map_err(PrepareError::World)?;
-        // An import of types alone asks for nothing.
+        // A type import needs nothing from the host.
         let foreign = ty.imports(engine).find(|(name, import)| {
             let asks = !matches!(import.ty, ComponentItem::Type(_));
             asks && !is_ours(name)
@@ -434,7 +431,7 @@ fn foreign_import(name: &str) -> String {
     format!("the component imports {name}, which this host does not have{advice}")
 }
 
-/// The kinds that a component with these exports answers.
+/// The kinds that a component with these exports implements.
 fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
     let exports = |name: &str| exported.iter().any(|exported| *exported == interface(name));
     if !exports("lifecycle") {
@@ -449,7 +446,7 @@ fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
 }
 
 impl Manifest {
-    /// Reads the manifest of a component or a core module, without compiling it. Checks what a component answers and needs. The
+    /// Reads the manifest of a component or a core module without compiling it. Checks a component's imports and exports too. The
     /// error is one sentence.
     pub fn of_file(file: &[u8]) -> Result<Manifest, String> {
         let inspected = inspect::inspect(file)?;
@@ -460,8 +457,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that the manifest has this name and asks for every prefix that is granted. Returns the limits in force.
-    /// The error is one sentence.
+    /// Checks that the manifest has this name and requests every granted prefix. Returns the effective limits. The error is one
+    /// sentence.
     pub fn allow(&self, name: &str, grants: &[impl AsRef<[u8]>], limits: &AskedLimits) -> Result<Limits, String> {
         if self.name != name {
             return Err(format!("the manifest names the plugin {}, and it was loaded as {name}", self.name));
@@ -474,7 +471,7 @@ impl Manifest {
         Limits::resolve(limits, &self.limits)
     }
 
-    /// Prefixes that the manifest asks to read and that these grants do not cover fully.
+    /// Prefixes that the manifest requests and that these grants do not fully cover.
     pub fn not_granted(&self, grants: &[impl AsRef<[u8]>]) -> Vec<&[u8]> {
         let granted = Prefixes::of(grants.iter().map(AsRef::as_ref));
         self.kv_read.iter().map(|prefix| prefix.0.as_slice()).filter(|prefix| !granted.cover(prefix)).collect()
@@ -503,9 +500,9 @@ fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
     }
 }
 
-/// The requests that a plugin wants to judge, as its file says before it is compiled.
+/// The requests and kinds that a plugin handles, as known from its file before it is compiled.
 pub struct Scope {
-    /// The rules of admission. `None` if the plugin judges no requests.
+    /// The admission rules. `None` if this is no admission plugin.
     rules: Option<Rules>,
     on_failure: OnFailure,
     /// The kinds whose interfaces the file exports.
@@ -526,27 +523,27 @@ impl Scope {
         })
     }
 
-    /// Whether the plugin answers this kind, as far as its file says.
+    /// Whether the file declares this kind.
     pub fn may_answer(&self, kind: Kind) -> bool {
         match kind {
-            // The manifest decides about admission. It also says whether requests pass meanwhile.
+            // For admission the manifest decides, since it also says whether requests pass until the plugin is ready.
             Kind::Admission => self.rules.is_some(),
             kind => self.kinds.contains(&kind),
         }
     }
 
-    /// Whether the plugin has to judge a request with this operation.
+    /// Whether the plugin must be called for a request with this operation.
     pub fn matches(&self, op: &Op<'_>) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.match_op(op))
     }
 
-    /// Whether requests pass that the plugin can't judge.
+    /// Whether matching requests pass when the plugin cannot be called.
     pub fn fails_open(&self) -> bool {
         self.on_failure == OnFailure::Open
     }
 }
 
-/// A revision that can be asked. Cheap to clone. The last clone to go frees the instances.
+/// A revision that is ready for calls. Cheap to clone. Dropping the last clone frees the instances.
 #[derive(Clone)]
 pub struct Prepared(Arc<Inner>);
 
@@ -556,14 +553,14 @@ struct Inner {
     kinds: Vec<Kind>,
     rules: Rules,
     value_shown: ValueShown,
-    /// Whether values have to be kept at hand during a call.
+    /// Whether the plugin imports `request-values`, so that values must be kept during a call.
     reads_values: bool,
     /// See [`Prepared::may_take_long`].
     may_take_long: bool,
     /// One for each kind, in the order of [`Kind::ALL`].
     breakers: [Breaker; Kind::ALL.len()],
     pool: Pool,
-    /// Whether the last call of admission failed for lack of memory. The next one then does not wait for any.
+    /// Whether the last admission call failed for lack of memory. The next one then does not wait for memory.
     lacks_memory: AtomicBool,
 }
 
@@ -572,12 +569,12 @@ impl Prepared {
         &self.0.manifest
     }
 
-    /// Every kind that the component answers, also those that this release does not ask.
+    /// Every kind that the component exports, including any that this release does not call.
     pub fn kinds(&self) -> &[Kind] {
         &self.0.kinds
     }
 
-    /// The limits in force.
+    /// The effective limits.
     pub fn limits(&self) -> Limits {
         self.0.template.plugin.limits
     }
@@ -586,12 +583,12 @@ impl Prepared {
         &self.0.template.plugin.counts
     }
 
-    /// Takes a line from what the plugin may log in a second. Returns false if none is left.
+    /// Takes a line from the plugin's log rate limit. Returns false if none is left.
     pub fn may_log(&self) -> bool {
         self.0.template.plugin.may_log()
     }
 
-    /// Whether the plugin is asked, or rests after failures. The kind that fares worst counts.
+    /// The worst state among the circuit breakers of all kinds.
     pub fn health(&self) -> Health {
         let now = engine::now();
         let healths = self.0.breakers.iter().map(|breaker| breaker.health(now));
@@ -602,8 +599,7 @@ impl Prepared {
         &self.0.breakers[kind as usize]
     }
 
-    /// Puts a question to a new instance, so that the plugin keeps nothing from one answer to the next. For questions that
-    /// are rare.
+    /// Calls a new instance, so that the plugin keeps no state between calls. For infrequent calls.
     fn ask_anew<R>(
         &self,
         kind: Kind,
@@ -619,7 +615,7 @@ impl Prepared {
         outcome
     }
 
-    /// Tells the breaker how a call went. Logs it when that changes whether the plugin is asked.
+    /// Reports a call's outcome to the circuit breaker, and logs when that opens or closes it.
     fn settle(&self, kind: Kind, failure: Option<&Failure>) {
         let breaker = self.breaker(kind);
         let plugin = &self.0.template.plugin;
@@ -628,7 +624,7 @@ impl Prepared {
             failure.count(&plugin.counts);
         }
         if matches!(failure, Some(Failure::OutOfMemory { .. })) {
-            // Others have the memory. Whoever gives some back must not find the plugin at rest.
+            // Other plugins hold the memory. This one must not be quarantined when they release it.
             return breaker.put_off();
         }
         match breakage {

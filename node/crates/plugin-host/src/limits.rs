@@ -1,8 +1,7 @@
-//! The limits of a plugin: those that it asks for, those that it gets, and the ceiling over the memory of its
-//! instances.
+//! A plugin's resource limits: requested, effective, and the `ResourceLimiter` that enforces the memory limit.
 //!
-//! Fuel is the budget of processor time, the same on every machine. The deadline stops work that costs time but no
-//! fuel. Both are per call. Memory is per instance, and the instances of all plugins together have a limit too.
+//! Fuel measures CPU work, the same on every machine. The deadline stops work that costs time but no fuel. Both are per call.
+//! Memory is limited per instance, and for the instances of all plugins together.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,24 +11,22 @@ use kuorum_base::files::memory::memory_bytes;
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
 
-/// About 10 ms of a slow plugin. A check written in Rust uses some thousands.
+/// About 10 ms of a slow plugin. A check written in Rust uses a few thousand.
 pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
 /// Some seconds. Interpreted languages need a hundred times the fuel of compiled ones.
 const FUEL_MAX: u64 = 5_000_000_000;
 const MEMORY_BYTES_DEFAULT: u64 = 32 << 20;
 /// Components made from Python and JavaScript need 64 to 128 MiB.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
-/// All plugins together may take one part in so many of the memory of the machine or the container.
+/// All plugins together may use the memory of the machine or container, divided by this.
 const MEMORY_PART: u64 = 4;
-/// Far longer than the default fuel lasts. An innocent plugin must not fail because the machine kept its thread
-/// waiting.
+/// Far longer than the default fuel lasts, so that a plugin does not fail only because its thread was not scheduled.
 pub(super) const DEADLINE_MS_DEFAULT: u32 = 100;
 pub(super) const DEADLINE_MS_MAX: u32 = 10_000;
 
-/// Budget of each call that is made once for an instance: its start functions, `validate-config` and `configure`. Only
-/// for threads for which nobody else waits.
+/// The budget of each setup call: start functions, `validate-config` and `configure`. Only for threads that may block.
 pub(super) const SETUP: Budget = Budget { fuel: FUEL_MAX, deadline_ms: DEADLINE_MS_MAX };
-/// The same budget on a shard, as much as a question may use there.
+/// The setup budget on an I/O worker, the same as for any call there.
 pub(super) const SETUP_ON_SHARD: Budget = Budget { fuel: FUEL_DEFAULT, deadline_ms: DEADLINE_MS_DEFAULT };
 
 /// Elements of all tables of an instance. CPython has some 10,000.
@@ -41,7 +38,7 @@ pub(super) const CORE_INSTANCES_MAX: u32 = 64;
 pub(super) const TABLES_MAX: u32 = 32;
 pub(super) const MEMORIES_MAX: u32 = 8;
 
-/// Limits that a manifest asks for, or that an operator sets when loading a plugin. A missing limit means the default.
+/// Limits that a manifest requests, or that an operator sets when loading a plugin. A missing limit means the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AskedLimits {
@@ -54,19 +51,19 @@ pub struct AskedLimits {
 }
 
 impl AskedLimits {
-    /// The limits that an operator sets. 0 stands for none.
+    /// The limits that an operator sets. 0 means unset.
     pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> AskedLimits {
         let set = |limit: u64| (limit != 0).then_some(limit);
         AskedLimits {
             fuel: set(fuel),
             memory_bytes: set(memory_bytes),
-            // A value that does not fit is beyond the allowed one anyway.
+            // A value that overflows is out of range anyway.
             deadline_ms: set(deadline_ms).map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
         }
     }
 }
 
-/// The limits in force.
+/// The effective limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Fuel of one call.
@@ -85,8 +82,7 @@ pub(super) struct Budget {
 }
 
 impl Limits {
-    /// Combines both. A limit of the operator replaces that of the manifest. The error names the limit that is out of
-    /// range.
+    /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
     pub(super) fn resolve(operator: &AskedLimits, manifest: &AskedLimits) -> Result<Limits, String> {
         let asked = |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
         let deadline_ms = asked(
@@ -119,13 +115,13 @@ fn within(name: &str, asked: u64, max: u64) -> Result<u64, String> {
     }
 }
 
-/// The memory of all instances of a host, and the most that they may have together.
+/// The memory of all instances of a host, and its limit.
 pub(super) struct TotalMemory {
     bytes_max: usize,
     bytes: AtomicUsize,
 }
 
-/// The reason why an instance gets no more memory: all of them together have as much as they may.
+/// The error when the memory limit for all instances together is reached.
 #[derive(Debug)]
 pub(super) struct NoMemoryLeft {
     pub(super) bytes_max: usize,
@@ -140,7 +136,7 @@ impl fmt::Display for NoMemoryLeft {
 impl std::error::Error for NoMemoryLeft {}
 
 impl TotalMemory {
-    /// Allows a part of the memory that this process may use.
+    /// Allows a fraction of the memory that this process may use.
     pub(super) fn of_machine() -> TotalMemory {
         TotalMemory::new(usize::try_from(memory_bytes() / MEMORY_PART).unwrap_or(usize::MAX))
     }
@@ -149,7 +145,7 @@ impl TotalMemory {
         TotalMemory { bytes_max, bytes: AtomicUsize::new(0) }
     }
 
-    /// Checks that there are so many bytes now. Another instance may take them first.
+    /// Checks that this many bytes are free, without reserving them.
     pub(super) fn check(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
         match self.sum(self.bytes.load(Ordering::Relaxed), bytes) {
             Some(_) => Ok(()),
@@ -157,7 +153,7 @@ impl TotalMemory {
         }
     }
 
-    /// `None` if the instances may not have as much together.
+    /// `None` if the sum exceeds the limit.
     fn sum(&self, taken: usize, bytes: usize) -> Option<usize> {
         taken.checked_add(bytes).filter(|sum| *sum <= self.bytes_max)
     }
@@ -174,7 +170,7 @@ impl TotalMemory {
     }
 }
 
-/// Counts the memory and the table elements of one store, and refuses growth beyond the limits. Gives the memory back
+/// Counts the memory and table elements of one store, and refuses growth beyond the limits. Releases the memory from the total
 /// when it is dropped with the store.
 pub(super) struct Ceiling {
     total: Arc<TotalMemory>,
@@ -196,7 +192,7 @@ impl Ceiling {
         self.memory_bytes
     }
 
-    /// Whether all plugins together have more than half of the memory that they may have.
+    /// Whether all plugins together use more than half of their memory limit.
     pub(super) fn is_memory_scarce(&self) -> bool {
         self.total.bytes.load(Ordering::Relaxed) > self.total.bytes_max / 2
     }
@@ -212,13 +208,13 @@ impl Drop for Ceiling {
     }
 }
 
-/// Whether the module allows itself to grow so far. The engine refuses more only afterwards, when it would be counted.
+/// Whether the module's declared maximum allows this size. wasmtime checks that only after the limiter has counted the growth.
 fn is_allowed(desired: usize, max: Option<usize>) -> bool {
     max.is_none_or(|max| desired <= max)
 }
 
 impl ResourceLimiter for Ceiling {
-    /// An error ends the call. So a plugin does not go on without memory that others may give back soon.
+    /// At the total limit this traps instead of failing the growth, so a plugin does not run on after a transient shortage.
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
         let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
         if bytes > self.memory_bytes_max {

@@ -1,4 +1,4 @@
-//! The manifest: what a plugin says about itself, in its custom section `kuorum-manifest`.
+//! The manifest: a plugin's name, rules and requested grants, in its custom section `kuorum-manifest`.
 
 mod outside;
 
@@ -21,10 +21,10 @@ const TEXT_BYTES_MAX: usize = 1024;
 const RULES_MAX: usize = 64;
 const PREFIXES_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 1024;
-/// Bytes of a value that travel with a request. The rest is read on demand.
+/// Bytes of a value that are passed inline with a request. The rest is read on demand.
 pub(super) const VALUE_INLINE_BYTES_MAX: u32 = 8 * 1024;
 
-/// A plugin's name, the kinds it is made for, and what it asks for.
+/// A plugin's name, its settings for each kind, and the grants and limits that it requests.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -63,11 +63,11 @@ pub struct AdmissionManifest {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaManifest {
-    /// Prefixes whose usage the plugin is told.
+    /// Prefixes whose usage is passed to the plugin.
     pub prefixes: Vec<Key>,
 }
 
-/// A rule that selects the operations that a plugin judges.
+/// A rule that selects the operations that a plugin is called for.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
@@ -85,7 +85,7 @@ pub enum OpKind {
     LeaseGrant,
 }
 
-/// How much of a value comes with the request.
+/// How much of a value is passed inline with the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ValueShown {
@@ -97,7 +97,7 @@ pub enum ValueShown {
 }
 
 impl ValueShown {
-    /// How many bytes come at most. `None` if the value does not come at all.
+    /// The limit on inline bytes. `None` if no value is passed.
     pub(super) fn bytes_max(self) -> Option<u32> {
         match self {
             ValueShown::None => None,
@@ -107,7 +107,7 @@ impl ValueShown {
     }
 }
 
-/// The fate of a matched request if the plugin does not answer. `Closed` refuses it, `Open` lets it pass.
+/// What happens to a matched request if the call fails. `Closed` refuses it, `Open` lets it pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {
@@ -127,7 +127,7 @@ impl fmt::Debug for Key {
 }
 
 impl Key {
-    /// Reads a key as it stands in manifests.
+    /// Parses a key in manifest notation.
     pub fn parse(text: &str) -> Result<Key, String> {
         let Some(digits) = text.strip_prefix("hex:") else {
             return Ok(Key(text.as_bytes().to_vec()));
@@ -189,7 +189,7 @@ impl Manifest {
         Ok((manifest, section.to_string()))
     }
 
-    /// Prefixes whose usage the plugin is told when it is asked about the quota.
+    /// Prefixes whose usage is passed to quota calls.
     pub fn quota_prefixes(&self) -> &[Key] {
         self.quota.as_ref().map_or(&[][..], |quota| &quota.prefixes)
     }

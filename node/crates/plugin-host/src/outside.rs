@@ -1,15 +1,15 @@
-//! What plugins reach outside of the store: servers and directories, each under a name of the plugin's own.
+//! External resources of plugins: HTTP servers and directories, each under a name that the plugin chooses.
 //!
 //! ```text
-//!  the manifest asks            an operator grants                    this member has
+//!  the manifest requests        an operator grants                    this member has
 //!  [[http]]  name = "store"     --http store=https://s3.example/b     the credentials "s3"  (--plugin-credentials)
 //!                               --credentials store=s3
 //!  [[files]] name = "backups"   --files backups=archive               the path of "archive" (--plugin-dirs)
 //! ```
 //!
-//! Grants are replicated. Secrets and paths never are, and a plugin never sees them. A member that lacks a part of a grant
-//! says so when it prepares the plugin. Only plugins of backups reach anything, and only in calls on a thread for which no
-//! client waits: servers and disks may take minutes.
+//! Grants are replicated. Secrets and paths are not, and a plugin never sees them. A member that cannot provide a grant reports
+//! that when it prepares the plugin. Only backup target plugins have access, and only on background threads, since network and
+//! disk I/O may take minutes.
 
 mod ahead;
 mod aws;
@@ -39,15 +39,15 @@ pub(super) use self::server::Server;
 use self::credentials::Credentials;
 use super::manifest::Manifest;
 
-/// Looks up an environment variable. Tests hand in their own.
+/// Looks up an environment variable. Tests pass their own.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// A variable of this process, without blanks around it. An empty one counts as not set.
+/// Reads an environment variable, trimmed. An empty one counts as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// The servers and directories that this member can offer. Cheap to clone.
+/// The credentials and directories that this member can provide. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Outside {
     credentials: Option<Credentials>,
@@ -55,12 +55,12 @@ pub struct Outside {
 }
 
 impl Outside {
-    /// Reads the file of credentials, if there is one. The error names the file and what is wrong with it.
+    /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
     pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Outside, String> {
         Ok(Outside { credentials: credentials.map(Credentials::open).transpose()?, directories })
     }
 
-    /// Finds what a plugin was granted. The error is a sentence about the first grant that this member can't serve.
+    /// Resolves a plugin's grants. The error describes the first grant that this member cannot provide.
     pub(super) fn reach(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<Reach, String> {
         let server = |grant: &PluginHttpGrant| Ok((grant.name.clone(), Arc::new(self.server(grant, manifest)?)));
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
@@ -99,7 +99,7 @@ impl Outside {
     }
 }
 
-/// The servers and directories that a revision of a plugin reaches, by the plugin's names for them.
+/// The resolved servers and directories of a plugin revision, by the plugin's names for them.
 #[derive(Default)]
 pub(super) struct Reach {
     servers: BTreeMap<String, Arc<Server>>,

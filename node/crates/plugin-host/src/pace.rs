@@ -1,20 +1,18 @@
-//! Whether a plugin of admission holds up the threads that it is asked on.
+//! Detects admission plugins that are too slow for an I/O worker.
 //!
-//! Fuel and deadline bound a call, but allow it a tenth of a second. That is too long for a shard, where the clients of
-//! all its connections wait. A plugin that takes so long again and again is asked on another thread, until it has been
-//! quick for a while.
+//! The default limits allow a call a tenth of a second. That is too long for an I/O worker, where all its connections wait. So a
+//! plugin that is repeatedly slow is called in a thread pool, until it has been fast for a while.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// A call or a start that takes longer counts as slow. The default fuel lasts about as long.
 const QUICK_MAX: Duration = Duration::from_millis(10);
-/// Quick calls that make up for a slow one. A busy machine makes innocent calls slow, so a single slow one changes
-/// nothing.
+/// Fast calls that offset one slow call. A busy machine can make any call slow, so a single one changes nothing.
 const SLOW_COST: u32 = 1_000;
-/// From this debt on the plugin is slow.
+/// At this debt the plugin counts as slow.
 const DEBT_MAX: u32 = 3 * SLOW_COST;
-/// The greatest debt. It bounds the number of quick calls after which the plugin has another chance on a shard.
+/// The maximum debt. It bounds the number of fast calls before the plugin returns to the I/O workers.
 const DEBT_CAP: u32 = 10 * SLOW_COST;
 
 /// The debt of a plugin for its slow calls.
@@ -39,7 +37,7 @@ impl Pace {
         }
     }
 
-    /// Notes that the plugin could not start in the time that a shard has.
+    /// Records that the plugin could not start within an I/O worker's budget.
     pub(super) fn note_slow_start(&self) {
         self.0.store(DEBT_CAP, Ordering::Relaxed);
     }

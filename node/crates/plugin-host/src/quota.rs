@@ -1,4 +1,4 @@
-//! Asks a plugin how full the cluster is: which alarm holds, and what may lie below which prefix.
+//! Calls quota plugins, which decide the alarm level and the limits on prefixes.
 
 use kuorum_base::bounds;
 
@@ -17,13 +17,13 @@ pub struct Decided {
 }
 
 impl Prepared {
-    /// Asks the plugin for a decision.
+    /// Calls the plugin for a decision.
     pub fn quota(&self, input: &Input<'_>) -> Result<Decided, Failure> {
         let calls = &self.0.template.plugin.counts.quotas;
         self.ask_anew(Kind::Quota, calls, |started| self.decide_in(started, input))
     }
 
-    /// Asks this instance. A decision with too many limits is no answer: nobody could say which of them it means.
+    /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
     pub(super) fn decide_in(&self, started: &mut Started, input: &Input<'_>) -> Result<Decided, Failure> {
         let template = &self.0.template;
         let indices = template.quota.as_ref().ok_or(Failure::NotAsked)?;

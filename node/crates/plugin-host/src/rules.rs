@@ -1,5 +1,5 @@
-//! The rules of a plugin's manifest, which select the operations that it is asked about. An operation that matches none
-//! costs two comparisons of short byte strings and no allocation.
+//! The manifest rules that select the operations that a plugin is called for. An operation that matches none costs two
+//! comparisons of short byte strings and no allocation.
 
 use super::admission::Op;
 use super::manifest::{OpKind, Rule};
@@ -47,8 +47,8 @@ impl Rules {
 #[derive(Debug, Default)]
 pub(super) struct Prefixes {
     sorted: Vec<Box<[u8]>>,
-    /// Whether one of them is empty. This is not left to the comparison, which took 200 ns for no bytes. The processor
-    /// stumbled over the address of an empty slice.
+    /// Whether one of them is empty. A special case, because comparing an empty slice takes 200 ns: the CPU is slow on its dangling
+    /// address.
     cover_all: bool,
 }
 
@@ -65,7 +65,7 @@ impl Prefixes {
         Prefixes { cover_all: kept.first().is_some_and(|first| first.is_empty()), sorted: kept }
     }
 
-    /// Whether a prefix is the beginning of `key`.
+    /// Whether `key` begins with one of the prefixes.
     #[inline]
     pub(super) fn cover(&self, key: &[u8]) -> bool {
         if self.cover_all {
@@ -75,8 +75,8 @@ impl Prefixes {
         after > 0 && key.starts_with(&self.sorted[after - 1])
     }
 
-    /// Whether a key from `start` on and below `end` can have one of the prefixes. An `end` of one zero byte is etcd's sign
-    /// for all keys from `start` on.
+    /// Whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of one zero byte means
+    /// all keys from `start` on.
     fn meet(&self, start: &[u8], end: &[u8]) -> bool {
         if self.cover(start) {
             return true;

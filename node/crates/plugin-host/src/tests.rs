@@ -1,5 +1,5 @@
-//! Plugins made by hand, good ones and hostile ones, against the whole host. Their core modules are text. The host makes
-//! components of them, as it does of the files that authors upload.
+//! Tests of the whole host with well-behaved and hostile plugins, written in WebAssembly text. The host converts their core
+//! modules to components, as it does for uploaded files.
 
 pub(super) mod guest;
 mod hostile;
@@ -136,7 +136,7 @@ fn a_plugin_plans_compactions() {
     assert_eq!(ask(&prepared).unwrap_err(), Failure::NotAsked);
 }
 
-/// A question about a cluster of one member, which is nearly full.
+/// The quota input for a cluster of one member, which is nearly full.
 fn nearly_full() -> quota::Input<'static> {
     let members = &[quota::MemberUsage { member: 1, db_bytes: 9, in_use_bytes: 8, disk_free_bytes: 7 }];
     let prefixes = &[quota::PrefixUsage { prefix: b"/a/", keys: 1, bytes: 6 }];
@@ -211,7 +211,7 @@ fn what_is_read_in_vain_is_bounded_too() {
     let names = ["/quota/a", "/quota/b", "/quota/c", "/quota/d"];
     let value = vec![b'v'; 3 << 19];
     let test = TestHost::with(Keys::of(names.map(|name| (name.as_bytes(), &value[..], 42))));
-    // Each value is too long to be handed over, and is read all the same. The fourth is not.
+    // Each value is too large to return, but reading it is charged. So the fourth is not read.
     let guest = Guest::new("reads-long").check(&names.map(guest::get).join("\n")).kv_read(&["/quota/"]);
     let read_set = ask(&test.prepare(&guest).unwrap()).unwrap().read_set;
     assert_eq!(read_set.iter().map(|read| &read.key[..]).collect::<Vec<_>>(), [b"/quota/a", b"/quota/b", b"/quota/c"]);
@@ -230,7 +230,7 @@ fn nothing_is_read_without_a_grant() {
 fn values_are_shown_as_the_manifest_asks() {
     let test = TestHost::new();
     let value = Bytes::from_static(b"0123456789");
-    // The part of the value that the plugin was handed comes back as the message of its denial.
+    // The plugin returns the inline part of the value as the message of its denial.
     for (asked, expected) in [("\"none\"", ""), ("\"all\"", "0123456789"), ("{\"first\":4}", "0123")] {
         let guest = Guest::new("values").value(asked).check(guest::DENY_WITH_VALUE);
         let judged = test.prepare(&guest).unwrap().admission(&question(&[put("/a/key", &value)])).unwrap();
@@ -251,7 +251,7 @@ fn a_second_preparation_takes_the_compiled_code_from_the_cache() {
     let entries: Vec<PathBuf> =
         std::fs::read_dir(test.dir.path().join("plugins")).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(entries.len(), 1);
-    // An entry that is written anew is another file. Kept open, so that its number is not given to that one.
+    // A rewritten entry would have another inode. The file is kept open, so that its inode is not reused.
     let kept = std::fs::File::open(&entries[0]).unwrap();
     test.prepare(&guest).unwrap();
     assert_eq!(std::fs::metadata(&entries[0]).unwrap().ino(), kept.metadata().unwrap().ino());

@@ -10,13 +10,13 @@ use crate::outside::Directory;
 #[expect(unreachable_pub, reason = "the generated code exports it again, from a module that nobody else sees")]
 pub struct Writer(Option<crate::outside::Writer>);
 
-/// Bytes that an entry of a list counts for, beside its path.
+/// The overhead that is charged for each entry of a listing.
 const ENTRY_BYTES: usize = 32;
 
 type FsResult<T> = wasmtime::Result<Result<T, FsError>>;
 
 impl State {
-    /// Does work in a granted directory. It is denied if there is no such grant.
+    /// Runs an operation in a granted directory. It is denied if there is no such grant.
     fn in_directory<T>(
         &mut self,
         grant: &str,
@@ -45,7 +45,7 @@ impl State {
 impl Host for State {
     fn create(&mut self, grant: String, path: String) -> FsResult<Resource<Writer>> {
         match self.in_directory(&grant, &path, |directory| directory.create(&path))? {
-            // The table has a bound. A plugin that goes beyond it is stopped.
+            // The resource table is bounded. Exceeding it traps the plugin.
             Ok(writer) => Ok(Ok(self.writers.push(Writer(Some(writer)))?)),
             Err(error) => Ok(Err(error)),
         }

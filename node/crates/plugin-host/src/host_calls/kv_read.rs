@@ -1,4 +1,4 @@
-//! `kv-read`: keys below the prefixes that a plugin was granted, as of the revision that its call is about.
+//! `kv-read`: reads keys under the prefixes that a plugin was granted, at the revision of its call.
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
 
@@ -7,19 +7,19 @@ use crate::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
 use crate::instance::{CallKind, State};
 use crate::kv::{KvError, KvRow};
 
-/// Keys that one admission may read, and their bytes. They travel with the write, and are compared when it is applied.
+/// The limits of an admission call's read set, in keys and bytes. It is proposed with the write, and validated in apply.
 const READ_SET_MAX: usize = 64;
 const READ_SET_BYTES_MAX: usize = 128 << 10;
 const KV_VALUE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of keys and values that one call may read in all.
 const READ_BYTES_MAX: usize = 4 << 20;
 const SCAN_KEYS_MAX: usize = 1_000;
-/// Keys that a scan reads before it checks its budget. With the largest values they have some 24 MiB.
+/// Keys that a scan reads between two checks of its budget. With the largest values that is about 24 MiB.
 const SCAN_PIECE: usize = 16;
 
 impl State {
     fn is_granted(&self, key: &[u8]) -> bool {
-        // Only questions with a revision can be answered from the store.
+        // Only these kinds of call have a revision to read at.
         matches!(self.call.kind, CallKind::Admission | CallKind::Rare) && self.plugin.grants.cover(key)
     }
 
@@ -27,7 +27,7 @@ impl State {
         self.call.read_bytes <= READ_BYTES_MAX
     }
 
-    /// Whether the read set has the key already, or has room for it.
+    /// Whether the key is in the read set already, or fits into it.
     fn may_remember(&self, key: &[u8]) -> bool {
         let reads = &self.call.reads;
         let bytes: usize = reads.iter().map(|read| read.key.len()).sum();
@@ -35,7 +35,7 @@ impl State {
             || reads.iter().any(|read| read.key[..] == *key)
     }
 
-    /// Charges a row to the call's budget, and converts it for the plugin.
+    /// Charges a KV pair to the call's budget, and converts it for the plugin.
     fn take(&mut self, row: KvRow) -> Result<Kv, ReadError> {
         self.call.read_bytes += row.key.len() + row.value.len();
         if !self.may_read() {
@@ -60,7 +60,7 @@ impl State {
     }
 }
 
-/// Converts a read error. The plugin learns that a revision is compacted. A store that can't be read ends the call.
+/// Converts a read error. A compacted revision is returned to the plugin. A storage error traps it.
 fn read_error(error: KvError) -> wasmtime::Result<ReadError> {
     match error {
         KvError::Compacted => Ok(ReadError::Compacted),
@@ -74,11 +74,11 @@ impl Host for State {
         if !self.is_granted(&key) {
             return Ok(Err(ReadError::Denied));
         }
-        // No key of this length can be written. So it does not exist, and the read set need not remember that.
+        // A key of this length cannot exist, so it needs no entry in the read set.
         if key.len() > KEY_BYTES_MAX {
             return Ok(Ok(None));
         }
-        // Checked before the read, since a read in vain takes as long.
+        // Checked first, since a read costs time even if its result is discarded.
         let is_remembered = self.call.kind == CallKind::Admission;
         if !self.may_read() || is_remembered && !self.may_remember(&key) {
             return Ok(Err(ReadError::Budget));
@@ -105,7 +105,7 @@ impl Host for State {
         keys_only: bool,
     ) -> wasmtime::Result<Result<Vec<Kv>, ReadError>> {
         self.count_host_call(prefix.len() + after.as_ref().map_or(0, Vec::len))?;
-        // The result of a scan can't be compared when the write is applied, so no verdict may depend on it.
+        // Apply cannot validate the result of a scan, so no verdict may depend on one.
         if self.call.kind == CallKind::Admission || !self.is_granted(&prefix) {
             return Ok(Err(ReadError::Denied));
         }

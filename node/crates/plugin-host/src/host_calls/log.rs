@@ -1,4 +1,4 @@
-//! `log`: lines of a plugin in the node's log, with the plugin's name and revision.
+//! `log`: writes a plugin's log lines to the node's log, with the plugin's name and revision.
 
 use std::time::{Duration, Instant};
 
@@ -16,14 +16,14 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 /// Fields that the member writes itself.
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
-/// A listener to the log lines of plugins. It also hears those below the level of the node's own log.
+/// A subscriber to the log lines of plugins. It also gets those below the node's log level.
 pub trait LineListener: Send + Sync {
     fn is_listening(&self) -> bool;
     fn hear(&self, plugin: &str, revision: u64, level: &'static str, text: String);
 }
 
-/// The lines that a plugin may still write in this second.
-// A lock, since several threads ask the same plugin. It is held for a comparison.
+/// Rate-limits a plugin's log lines per second.
+// A lock, since several threads call the same plugin. It is held for one comparison.
 #[derive(Default)]
 pub struct LogBudget(Mutex<Option<Second>>);
 
@@ -50,7 +50,7 @@ impl LogBudget {
 }
 
 impl Plugin {
-    /// Takes a line from what the plugin may log in a second. Returns false, and counts that, if none is left.
+    /// Takes a line from the plugin's rate limit. Returns false, and counts a dropped line, if none is left.
     pub fn may_log(&self) -> bool {
         let may = self.lines.take(engine::now());
         if !may {
@@ -102,15 +102,15 @@ impl Host for State {
     }
 }
 
-/// The name of a plugin's field in the log. It can't be taken for a field of the member.
+/// Prefixes a plugin's field name if it could be mistaken for one of the member's.
 fn own_name(name: &str) -> String {
-    // The log removes quotes around names, and some readers ignore the case.
+    // The logger strips quotes from names, and some log parsers ignore case.
     let name = name.trim_matches('"');
     let is_reserved = RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name));
     if is_reserved { format!("plugin-{name}") } else { name.to_owned() }
 }
 
-/// Cuts `text` to the bytes that are left, between letters, and subtracts its length from them.
+/// Truncates `text` to the remaining bytes at a character boundary, and subtracts its length from them.
 fn cut<'a>(text: &'a str, bytes_left: &mut usize) -> &'a str {
     let shown = &text[..text.floor_char_boundary(text.len().min(*bytes_left))];
     *bytes_left -= shown.len();

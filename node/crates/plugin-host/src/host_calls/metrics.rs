@@ -1,4 +1,4 @@
-//! `metrics`: series of a plugin's own, shown as `plugin_user_<name>` with the plugin's name as a label.
+//! `metrics`: a plugin's own series, exported as `plugin_user_<name>` with the plugin's name as a label.
 
 use std::collections::HashMap;
 
@@ -18,12 +18,12 @@ const LABEL_BYTES_MAX: usize = 128;
 type Labels = Vec<(String, String)>;
 
 /// The series of one plugin.
-// A lock, since several threads ask the same plugin. It is held for a look at a table of 64.
+// A lock, since several threads call the same plugin. It is held for one lookup among at most 64 series.
 #[derive(Default)]
 pub struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
 
 impl UserMetrics {
-    /// Changes a series, and makes it first if there is room. Returns false if the plugin can't have it.
+    /// Updates a series, creating it if the limit allows. Returns false if the series is refused.
     fn record(&self, kind: UserKind, plugin: &str, key: (String, Labels), moved: impl FnOnce(&UserSeries)) -> bool {
         let mut table = self.0.lock();
         if let Some(series) = table.get(&key) {
@@ -50,13 +50,12 @@ fn is_name(text: &str) -> bool {
         && text.bytes().all(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'_')
 }
 
-/// Whether a series can have this name. The endings are those that a histogram gives its own lines.
+/// Whether a series name is valid. The excluded suffixes are those of a histogram's own series.
 fn is_series(name: &str) -> bool {
     is_name(name) && !["_bucket", "_count", "_sum"].iter().any(|ending| name.ends_with(ending))
 }
 
-/// Whether a series can have these labels. One that can't be read, or that is there twice, would make the whole page of
-/// metrics unreadable.
+/// Whether these labels are valid. One invalid or duplicate label would make the whole `/metrics` response unparsable.
 fn are_labels(labels: &Labels) -> bool {
     let is_label = |(name, value): &(String, String)| {
         is_name(name)

@@ -9,7 +9,7 @@ impl Host for State {
     fn send(&mut self, request: Request) -> wasmtime::Result<Result<Response, HttpError>> {
         let pause = self.call.backoff.before(&request);
         let texts = request.grant.len() + request.method.len() + request.path.len();
-        // The pauses bound the retries. Their bodies do not count, or a large part could be sent only a few times.
+        // Backoff bounds the retries. Their bodies are not charged, or a large part could be retried only a few times.
         let is_free = self.call.backoff.is_retry() && self.call.kind == CallKind::BackupTarget;
         self.count_host_call(if is_free { 0 } else { texts + bytes_of(&request.headers) + request.body.len() })?;
         let answer = self.outside(|state| {

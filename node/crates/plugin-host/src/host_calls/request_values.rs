@@ -1,4 +1,4 @@
-//! `request-values`: the values that an admission check was not handed.
+//! `request-values`: reads put values beyond what an admission call gets inline.
 
 use crate::bindings::kuorum::policy::request_values::Host;
 use crate::instance::State;

@@ -1,4 +1,4 @@
-//! The servers and directories that a plugin asks for, and whether a grant fits.
+//! The servers and directories that a manifest requests, and the check that grants match them.
 
 use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
 use kuorum_proto::kuorum::v1::PluginOutside;
@@ -7,10 +7,10 @@ use serde::Deserialize;
 use super::{Manifest, check_name};
 use crate::outside::Place;
 
-/// The methods that a plugin may ask for. None of them makes a tunnel or reflects headers.
+/// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 
-/// A server that a plugin asks to reach. The operator decides about all that is missing here.
+/// A server that a plugin requests. The operator's grant decides the fields that are missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServerAsked {
@@ -23,12 +23,12 @@ pub struct ServerAsked {
     pub host: Option<String>,
     #[serde(default)]
     pub port: Option<u16>,
-    /// The beginning of all paths there.
+    /// The required prefix of all paths.
     #[serde(default)]
     pub(crate) path_prefix: Option<String>,
 }
 
-/// A directory that a plugin asks for.
+/// A directory that a plugin requests.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DirectoryAsked {
@@ -54,7 +54,7 @@ impl Manifest {
         }
     }
 
-    /// Checks that the manifest asks for every server and directory that is granted. The error is one sentence.
+    /// Checks that the manifest requests every granted server and directory. The error is one sentence.
     pub fn allow_outside(&self, granted: &PluginOutside) -> Result<(), String> {
         for grant in &granted.http {
             let asked = self.http.iter().find(|asked| asked.name == grant.name);
@@ -73,7 +73,7 @@ impl Manifest {
         }
     }
 
-    /// The names of the servers and directories that the manifest asks for and that are not granted.
+    /// The names of the requested servers and directories that are not granted.
     pub fn outside_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
         let servers = self.http.iter().map(|asked| asked.name.as_str());
         let servers = servers.filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
@@ -109,7 +109,7 @@ impl ServerAsked {
         }
     }
 
-    /// Checks that a granted place is one that the plugin is made for.
+    /// Checks that a granted URL meets the manifest's constraints.
     fn admits(&self, place: &Place) -> Result<(), String> {
         let told = |what: &str, asked: &str| Err(format!("the server {:?} must have the {what} {asked}", self.name));
         match self {
@@ -122,7 +122,7 @@ impl ServerAsked {
     }
 }
 
-/// An address of IPv6 may have its brackets.
+/// Compares hosts. An IPv6 address may be in brackets.
 fn is_host(host: &str, place: &Place) -> bool {
     host.trim_matches(['[', ']']).eq_ignore_ascii_case(place.host())
 }

@@ -12,14 +12,14 @@ use super::client::{Trouble, header};
 use super::server::Server;
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
-/// Pieces that one download has under way. With 1 MiB each and a round trip of 30 ms, that allows 280 MB a second.
+/// Prefetched ranges in flight per download. With 1 MiB each and a round trip of 30 ms, that allows 280 MB a second.
 pub(super) const PIECES_MAX: usize = 8;
 /// Threads that prefetch from one server, for all instances. Those of a dropped download count until they end.
 const THREADS_MAX: usize = 4 * PIECES_MAX;
 
 type Outcome = Result<Response, Trouble>;
 
-/// The download that an instance has under way, if it has one.
+/// An instance's current download, if any.
 #[derive(Default)]
 pub struct ReadAhead(Option<Download>);
 
@@ -36,12 +36,12 @@ struct Download {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Range {
     start: u64,
-    /// The first byte behind the range.
+    /// Exclusive.
     end: u64,
 }
 
 impl ReadAhead {
-    /// Answers a request, from a prefetched response if there is one.
+    /// Sends a request, or returns its prefetched response.
     pub fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
         let before = self.0.take();
         let Some((bare, range)) = split(request) else { return server.send(request) };
@@ -56,7 +56,7 @@ impl ReadAhead {
             }
             _ => Download { request: bare, last: range, window: 0, pending: VecDeque::new() },
         };
-        // After a network failure the download begins anew with one piece at a time. The link may be too slow for more.
+        // A network failure resets the window, since the link may be too slow for parallel requests.
         let response = download.take(range).unwrap_or_else(|| server.send(request))?;
         if let Some(object_bytes) = object_bytes(&response) {
             download.prefetch(server, object_bytes);
@@ -67,7 +67,7 @@ impl ReadAhead {
 }
 
 impl Download {
-    /// Waits for a prefetched range. `None` if it is not under way.
+    /// Waits for a prefetched range. `None` if it is not in flight.
     fn take(&mut self, range: Range) -> Option<Outcome> {
         let (next, _) = self.pending.front()?;
         if *next == range {

@@ -1,7 +1,7 @@
 //! The `aws` table of the credentials file: which access key signs requests, and for which region.
 //!
-//! The key stands in the file, or `from` names its one source. No source is tried unless the file names it, so a member never
-//! uses the identity of its pod or machine by accident. EC2 instance metadata (IMDS) is not supported.
+//! The key is in the file, or `from` names its one source. There is no default provider chain, so a member never uses the
+//! identity of its pod or machine by accident. EC2 instance metadata (IMDS) is not supported.
 
 mod temporary;
 
@@ -49,7 +49,7 @@ enum Source {
     Container,
 }
 
-/// Signs requests with a key that is valid at the time.
+/// Signs requests with SigV4, using the current access key.
 pub(super) struct Signer {
     scope: Scope,
     key: Key,
@@ -108,7 +108,7 @@ impl Aws {
         }
     }
 
-    /// Finds what the source needs, and sends nothing yet. `entry` holds this table. The error is a sentence.
+    /// Resolves the key source without sending a request. `entry` holds this table. The error is a sentence.
     pub(super) fn signer(&self, entry: &Credential, variables: Variables<'_>) -> Result<Signer, String> {
         let region =
             self.region.clone().or_else(|| variables("AWS_REGION")).or_else(|| variables("AWS_DEFAULT_REGION"));
@@ -137,7 +137,7 @@ fn required(name: &str, variables: Variables<'_>) -> Result<String, String> {
 }
 
 impl Signer {
-    /// Returns the headers that make a request valid. May have to fetch a key first.
+    /// Returns the SigV4 headers for a request. May have to fetch a key first.
     pub(super) fn sign(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, Trouble> {
         let key = match &self.key {
             Key::Fixed(key) => Arc::clone(key),
@@ -146,7 +146,7 @@ impl Signer {
         Ok(key.sign(&self.scope, request, clock::unix_ms()))
     }
 
-    /// Looks at a response. A temporary key that the server calls expired is replaced, whatever this member's clock says.
+    /// Discards a temporary key that the server reports as expired, whatever this member's clock says.
     pub(super) fn note(&self, response: &Response) {
         if let (Key::Temporary(temporary), 400 | 401 | 403) = (&self.key, response.status)
             && element(&String::from_utf8_lossy(&response.body), "Code").is_some_and(|code| EXPIRED.contains(&code))

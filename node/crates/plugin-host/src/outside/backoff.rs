@@ -23,16 +23,16 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 pub struct Backoff {
     /// The hash of the last request.
     last: Option<u64>,
-    /// The least pause that the last response calls for, if the server was busy.
+    /// The minimum pause that the last response calls for, if the server was busy.
     busy: Option<Duration>,
-    /// Pauses in a row.
+    /// Consecutive pauses.
     pauses: u32,
     is_retry: bool,
     has_retried: bool,
 }
 
 impl Backoff {
-    /// Notes a request, and returns how long to wait before it is sent.
+    /// Records a request, and returns how long to wait before sending it.
     pub fn before(&mut self, request: &Request) -> Duration {
         let Request { grant, method, path, headers, body } = request;
         let mut hasher = Xxh3::new();
@@ -66,7 +66,7 @@ impl Backoff {
         self.is_retry
     }
 
-    /// Whether any request was.
+    /// Whether any request of this call was a retry.
     pub(crate) fn has_retried(&self) -> bool {
         self.has_retried
     }

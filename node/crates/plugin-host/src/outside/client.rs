@@ -20,7 +20,7 @@ use super::proxy::AbsoluteForm;
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of an answer. The parts of a backup are read in pieces of 1 MiB, and a list of 1,000 objects has about half of that.
+/// The size limit of a response. Backups are read in pieces of 1 MiB, and a listing of 1,000 objects is about half of that.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 
@@ -31,24 +31,24 @@ pub(super) struct Client {
     origin: String,
     /// Headers that each request has.
     headers: Vec<(String, String)>,
-    /// The end of each message about a failure. It names the proxy, if there is one.
+    /// The suffix of each error message. It names the proxy, if there is one.
     via: String,
 }
 
-/// How a server is reached.
+/// The proxy, CAs and timeout for a server.
 pub(super) struct Route<'a> {
     pub(super) proxy: Option<Proxy>,
-    /// CAs in PEM. They take the place of the system's.
+    /// CAs in PEM. They replace the OS's trust store.
     pub(super) ca_file: Option<&'a Path>,
-    /// Whether the system's CAs count beside those of the file.
+    /// Whether the OS's trust store is used in addition to the file.
     pub(super) keeps_system_cas: bool,
     pub(super) timeout: Duration,
 }
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Debug)]
 pub struct Trouble {
-    /// The part that the plugin is told.
+    /// The error kind, which is all that the plugin learns.
     pub error: HttpError,
     /// A sentence for the operator.
     pub text: String,
@@ -63,7 +63,7 @@ impl Trouble {
 }
 
 impl Client {
-    /// Connects to nothing yet. The error is a sentence.
+    /// Builds the client without connecting. The error is a sentence.
     pub(super) fn new(place: &Place, route: &Route<'_>) -> Result<Client, String> {
         let is_https = place.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
@@ -102,12 +102,12 @@ impl Client {
         })
     }
 
-    /// The headers that the client adds by itself. One of them may be the login for the proxy.
+    /// The headers that the client adds by itself. One of them may be `Proxy-Authorization`.
     pub(super) fn headers(&self) -> &[(String, String)] {
         &self.headers
     }
 
-    /// Sends a request and waits for the whole answer, whatever its status.
+    /// Sends a request and waits for the whole response, whatever its status.
     pub(super) fn send(
         &self,
         method: &str,

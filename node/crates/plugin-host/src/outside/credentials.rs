@@ -1,4 +1,4 @@
-//! The file of credentials: what the host adds to the requests of plugins, so that no plugin sees it.
+//! The credentials file: secrets that the host adds to the requests of plugins, so that no plugin sees them.
 //!
 //! ```toml
 //! [s3]
@@ -10,8 +10,8 @@
 //! bearer = "..."
 //! ```
 //!
-//! Credentials go to their own server only, whatever a grant says. The file is read again when it changes. A change that
-//! can't be read is logged, and the credentials stay as they were.
+//! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the new
+//! content is invalid, that is logged, and the previous credentials stay in use.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -43,18 +43,18 @@ pub(super) struct Credentials(Arc<Kept>);
 
 struct Kept {
     path: PathBuf,
-    // A lock, since plugins are prepared on one thread and asked on another. It is held while a small file is read.
+    // A lock, since plugins are prepared on one thread and called on another. It is held while a small file is read.
     read: Mutex<Read>,
 }
 
 struct Read {
     stamp: Stamp,
-    /// The last content that could not be read. It is logged once.
+    /// The last version that failed to load, so that it is logged only once.
     refused: Option<Stamp>,
     entries: BTreeMap<String, Arc<Credential>>,
 }
 
-/// Tells one content of the file from the next.
+/// Identifies a version of the file by inode, size and ctime.
 #[derive(PartialEq, Eq)]
 struct Stamp {
     file: (u64, u64),
@@ -66,12 +66,12 @@ struct Stamp {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct Credential {
-    /// The only server that gets them. One that begins with `http://` may be reached without TLS.
+    /// The only server that gets these credentials. An `http://` URL here allows plaintext.
     server: String,
-    /// Authorities to believe instead of the system's, in PEM.
+    /// CAs to trust instead of the OS's, in PEM.
     #[serde(default)]
     pub(super) ca_file: Option<PathBuf>,
-    /// The longest time of one request.
+    /// The timeout of one request.
     #[serde(default)]
     pub(super) timeout_seconds: Option<NonZeroU16>,
     /// The URL of an HTTP proxy, or `none`. It overrides the environment.
@@ -99,7 +99,7 @@ impl Credentials {
         Ok(Credentials(Arc::new(Kept { path: path.to_owned(), read: Mutex::new(read) })))
     }
 
-    /// The entry of this name, as the file has it now. The error is a sentence.
+    /// Returns an entry, after reloading the file if it has changed. The error is a sentence.
     pub(super) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
         let Kept { path, read: kept } = &*self.0;
         let mut kept = kept.lock();
@@ -150,7 +150,7 @@ fn read(path: &Path) -> Result<Read, String> {
     Ok(Read { stamp: Stamp::of(&metadata), refused: None, entries })
 }
 
-/// Says where a file is wrong, and why. The parser's own words may quote a value, which may be a secret. That part is left out.
+/// Describes a parse error. The parser's own message may quote a secret value, so that part is left out.
 fn mistake(text: &str, error: &toml::de::Error) -> String {
     let span = error.span().unwrap_or_default();
     let (before, marked) = (text.get(..span.start).unwrap_or_default(), text.get(span).unwrap_or_default());
@@ -174,7 +174,7 @@ fn mistake(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// Refuses a value that no server can take, as a template or `echo` leaves it. The error is a sentence without the value.
+/// Refuses a value with control characters, such as the newline that a template or `echo` leaves. The error omits the value.
 pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), String> {
     match value {
         Some(value) if value.contains(char::is_control) => {
@@ -207,7 +207,7 @@ impl Credential {
             || self.aws.as_ref().is_some_and(Aws::has_secret)
     }
 
-    /// Checks that these credentials may go to a place. The error is a sentence.
+    /// Checks that these credentials may be sent to a URL. The error is a sentence.
     pub(super) fn check(&self, place: &Place) -> Result<(), String> {
         match Place::parse(&self.server)?.is_same_server(place) {
             true => Ok(()),

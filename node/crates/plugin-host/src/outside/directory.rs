@@ -1,10 +1,10 @@
-//! The files of a plugin, beneath a directory that it was granted.
+//! File access for plugins, confined to a granted directory.
 //!
-//! Each part of a path is opened by itself, beneath the part before, and no link is followed. So a path can't leave the
-//! directory, whoever else changes it meanwhile. A file is written beside its place and appears there whole, or never.
+//! Each path component is opened with `openat` below its parent, and symlinks are never followed. So a path cannot escape the
+//! directory, even under concurrent changes. A file is written under a temporary name and renamed atomically.
 //!
-//! A file on its way has a name that begins with a dot, which plugins can neither use nor see, and a lock. What a killed
-//! process left has no lock, and goes with the next file that is begun in its directory.
+//! A temporary file is locked, and its name begins with a dot, which plugins can neither use nor see. One that a killed process
+//! left has no lock, and is removed when the next file is created in its directory.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,18 +25,18 @@ use rustix::io::Errno;
 
 use crate::bindings::kuorum::policy::files::{Entry, FsError};
 
-/// Parts of a path.
+/// Components of a path.
 const DEPTH_MAX: usize = 8;
-/// Bytes of one part, the most that file systems take, less those that are added to the name of a file on its way.
+/// Bytes of one path component: the file system limit, less what a temporary name adds.
 const NAME_BYTES_MAX: usize = 220;
-/// Files in one list, and the bytes of their paths together. Where there is more, see [`Last`].
+/// Files in one listing, and the total bytes of their paths. [`Last`] chooses what to drop beyond that.
 const ENTRIES_MAX: usize = 100_000;
 const PATHS_BYTES_MAX: usize = 48 << 20;
 /// Bytes of one read.
 const READ_BYTES_MAX: u32 = 1 << 20;
-/// Space that plugins leave on the disk, which may be the one that the store is on.
+/// Disk space that plugins must leave free, since the store may be on the same disk.
 const FREE_BYTES_MIN: u64 = 256 << 20;
-/// The beginning and the end of the names of files on their way.
+/// The prefix and suffix of temporary file names.
 const PART: (&str, &str) = (".", ".part");
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o700);
@@ -47,12 +47,12 @@ type FsResult<T> = Result<T, FsError>;
 #[derive(Clone)]
 pub struct Directory(Arc<Path>);
 
-/// A file on its way. If it is dropped before it is committed, it leaves nothing behind.
+/// A file that is being written. Dropping it uncommitted removes it.
 pub struct Writer {
     directory: OwnedFd,
     file: File,
     unsynced: Unsynced,
-    /// The name while the file is on its way. Empty once it is committed.
+    /// The temporary name. Empty once the file is committed.
     part: String,
     name: String,
 }
@@ -65,7 +65,7 @@ impl Directory {
         }
     }
 
-    /// Begins a file. Makes the directories in its path.
+    /// Creates a file and its parent directories.
     pub fn create(&self, path: &str) -> FsResult<Writer> {
         let (parents, name) = parse(path)?;
         let mut directory = self.top()?;
@@ -101,7 +101,7 @@ impl Directory {
     pub fn remove(&self, path: &str) -> FsResult<()> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
-        // Makes sure that it is a file, and no link to one.
+        // Checks that it is a regular file, not a symlink.
         drop(open_file(directory.as_fd(), name)?);
         unlinkat(&directory, name, AtFlags::empty()).and_then(|()| rustix::fs::fsync(&directory)).map_err(of_errno)
     }
@@ -113,7 +113,7 @@ impl Directory {
         Ok(last.into_entries())
     }
 
-    /// Opens the directory anew each time. Another disk may have been mounted there.
+    /// Opens the directory again each time, since another disk may have been mounted there.
     fn top(&self) -> FsResult<OwnedFd> {
         File::open(&self.0).map(OwnedFd::from).map_err(|error| of_io(&error))
     }
@@ -131,7 +131,7 @@ impl Writer {
         self.unsynced.write(chunk, &self.file).map_err(|error| of_io(&error))
     }
 
-    /// Makes the file durable and gives it its name.
+    /// Syncs the file and renames it to its final name.
     pub fn commit(mut self) -> FsResult<()> {
         self.file.sync_all().map_err(|error| of_io(&error))?;
         renameat(&self.directory, &self.part, &self.directory, &self.name).map_err(of_errno)?;
@@ -143,16 +143,16 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if !self.part.is_empty() {
-            // If this fails, the file goes with the next that is begun.
+            // If this fails, creating the next file cleans it up.
             unlinkat(&self.directory, &self.part, AtFlags::empty()).ok();
         }
     }
 }
 
-/// The files that a list keeps, with their sizes and times. Backups are named by time, so the last in order are the newest.
-/// Where the directory is shared, foreign names are dropped first, and then the backups in deeper folders.
+/// A bounded listing of files, with sizes and mtimes. It keeps the last in name order, which for backups are the newest. In a
+/// shared directory, other files are dropped first, and then the backups in deeper folders.
 struct Last {
-    /// The key has whether a file is named like a backup, its depth, and its path.
+    /// Keyed by whether a file is named like a backup, its depth, and its path.
     entries: BTreeMap<(bool, Reverse<usize>, String), (u64, u64)>,
     entries_max: usize,
     paths_bytes: usize,
@@ -182,7 +182,7 @@ impl Last {
     }
 }
 
-/// Parts a path into directories and a name. Refuses all that could lead out, and names that begin with a dot.
+/// Splits a path into directories and a name. Refuses anything that could escape, and names that begin with a dot.
 fn parse(path: &str) -> FsResult<(Vec<&str>, &str)> {
     let mut parts: Vec<&str> = path.split('/').collect();
     let is_fit = |part: &&str| {
@@ -200,7 +200,7 @@ fn enter(directory: BorrowedFd<'_>, name: &str) -> FsResult<OwnedFd> {
     openat(directory, name, flags, Mode::empty()).map_err(of_errno)
 }
 
-/// Opens a file, and nothing else: no link, device, pipe or directory.
+/// Opens a regular file. Refuses symlinks, devices, pipes and directories.
 fn open_file(directory: BorrowedFd<'_>, name: &str) -> FsResult<File> {
     let is_file = |mode| FileType::from_raw_mode(mode) == FileType::RegularFile;
     let found = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(of_errno)?;
@@ -209,26 +209,26 @@ fn open_file(directory: BorrowedFd<'_>, name: &str) -> FsResult<File> {
     }
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = openat(directory, name, flags, Mode::empty()).map_err(of_errno)?;
-    // It may have been replaced between the two.
+    // It may have been replaced between stat and open.
     match is_file(fstat(&file).map_err(of_errno)?.st_mode) {
         true => Ok(file.into()),
         false => Err(FsError::Denied),
     }
 }
 
-/// Makes the file that is written, with a name that no other has, and locks it.
+/// Creates and locks a temporary file with a unique name.
 fn create_part(directory: BorrowedFd<'_>, name: &str) -> FsResult<(String, File)> {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let part = format!("{}{name}.{}-{number}{}", PART.0, std::process::id(), PART.1);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let file = openat(directory, &part, flags, FILE_MODE).map_err(of_errno)?;
-    // A file system without locks keeps what killed processes leave.
+    // On a file system without locks, files of killed processes are never cleaned up.
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok();
     Ok((part, file.into()))
 }
 
-/// Removes the files of processes that were killed while they wrote them. Errors are left to the next time.
+/// Removes the temporary files of killed processes. After an error, the next call tries again.
 fn remove_left_parts(directory: BorrowedFd<'_>) {
     let Ok(entries) = Dir::read_from(directory) else { return };
     for entry in entries.flatten() {
@@ -247,7 +247,7 @@ fn is_left(directory: BorrowedFd<'_>, part: &str) -> bool {
 fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, last: &mut Last) -> FsResult<()> {
     for entry in Dir::read_from(directory).map_err(of_errno)? {
         let entry = entry.map_err(of_errno)?;
-        // Names that plugins can't use are none of theirs.
+        // A name that plugins cannot use is not one of their files.
         let Ok(name) = entry.file_name().to_str() else { continue };
         let path = format!("{path}{name}");
         let may_match = path.starts_with(under) || under.starts_with(&path);
@@ -284,7 +284,7 @@ fn of_errno(error: Errno) -> FsError {
         Errno::EXIST => FsError::Exists,
         Errno::NOSPC | Errno::DQUOT => FsError::NoSpace,
         Errno::FBIG => FsError::TooLarge,
-        // The first is how a link shows that is not followed, the next a file in the place of a directory.
+        // ELOOP is a symlink under NOFOLLOW, and ENOTDIR is a file where a directory was expected.
         Errno::LOOP | Errno::NOTDIR | Errno::ISDIR | Errno::ACCESS | Errno::PERM | Errno::ROFS => FsError::Denied,
         _ => FsError::Io,
     }

@@ -1,4 +1,4 @@
-//! TLS for the HTTP client. It replaces ureq's own, so that servers are checked by the same rules as members.
+//! TLS for the HTTP client. It replaces ureq's own, so that servers are verified by the same rules as members.
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;

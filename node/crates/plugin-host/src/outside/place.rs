@@ -1,24 +1,24 @@
-//! The place that a grant names: scheme, host, port and the beginning of the paths there.
+//! The base URL of a grant: scheme, host, port and path prefix.
 //!
-//! What is checked must be what the server sees. So a path has one form only, in which it is compared, signed and sent, and a
-//! path that a server could read in another way is refused.
+//! The server must see exactly the path that was checked. So a path is compared, signed and sent in one canonical form, and an
+//! ambiguous path is refused.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 const HOST_BYTES_MAX: usize = 253;
 
-/// A server, and the beginning of the paths there.
+/// A server and a path prefix on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     is_https: bool,
-    /// In small letters, without a dot at the end, and without the brackets of an IPv6 address.
+    /// In lower case, without a trailing dot, and without the brackets of an IPv6 address.
     host: String,
     port: u16,
     /// Empty, or segments that each begin with a slash.
     prefix: String,
 }
 
-/// The path and the query of a request, in the form in which they are signed and sent.
+/// The canonical path and query of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) path: String,
@@ -27,7 +27,7 @@ pub(super) struct Target {
 }
 
 impl Place {
-    /// Reads a URL as operators write it. The error is a sentence.
+    /// Parses a base URL. The error is a sentence.
     pub fn parse(url: &str) -> Result<Place, String> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
@@ -48,7 +48,7 @@ impl Place {
         Ok(Place { is_https, host, port, prefix })
     }
 
-    /// Reads the URL of a single request, which may have a query.
+    /// Parses the URL of a single request, which may have a query.
     pub(super) fn parse_whole(url: &str) -> Result<(Place, Target), String> {
         let host_start = url.find("://").map_or(0, |at| at + "://".len());
         let (origin, rest) = url.split_at(url[host_start..].find(['/', '?']).map_or(url.len(), |at| host_start + at));
@@ -69,7 +69,7 @@ impl Place {
         self.port
     }
 
-    /// Whether all paths of this place begin with `prefix`.
+    /// Whether this URL's path prefix lies below `prefix`.
     pub(crate) fn is_below(&self, prefix: &str) -> bool {
         canonical_path(prefix).is_some_and(|prefix| begins_with(&self.prefix, prefix.trim_end_matches('/')))
     }
@@ -79,7 +79,7 @@ impl Place {
         (self.is_https, &self.host, self.port) == (other.is_https, &other.host, other.port)
     }
 
-    /// Whether what is sent there can be read by nobody else.
+    /// Whether traffic is safe from eavesdropping: TLS or loopback.
     pub(super) fn is_private(&self) -> bool {
         self.is_https || self.is_loopback()
     }
@@ -97,7 +97,7 @@ impl Place {
         }
     }
 
-    /// The path and the query that a plugin asks for. `None` if the grant does not cover them.
+    /// Canonicalizes the path and query of a plugin's request. `None` if the grant does not cover them.
     pub(super) fn target(&self, asked: &str) -> Option<Target> {
         let (path, query) = asked.split_once('?').unwrap_or((asked, ""));
         let path = canonical_path(path)?;
@@ -110,7 +110,7 @@ fn begins_with(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Parts a host from its port. `None` if the port is no number from 1 up.
+/// Splits host and port. `None` if the port is invalid or 0.
 fn split_port(authority: &str) -> Option<(&str, Option<u16>)> {
     let Some((host, port)) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) else {
         return Some((authority, None));
@@ -130,7 +130,7 @@ fn host_of(text: &str) -> Option<String> {
     (host.len() <= HOST_BYTES_MAX && host.split('.').all(is_label)).then_some(host)
 }
 
-/// A path in its one form. `None` if it does not begin with a slash, or could mean another place than it seems to.
+/// Canonicalizes a path. `None` if it does not begin with a slash, or could allow path traversal.
 fn canonical_path(path: &str) -> Option<String> {
     let segments: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
     let mut canonical = String::with_capacity(path.len());
@@ -152,7 +152,7 @@ fn is_plain(segment: &[u8]) -> bool {
     segment != b"." && segment != b".." && !segment.iter().any(|byte| matches!(byte, b'/' | b'\\' | 0..0x20 | 0x7f))
 }
 
-/// A query in its one form: names and values encoded, in order.
+/// Canonicalizes a query: names and values are percent-encoded and sorted.
 fn canonical_query(query: &str) -> Option<String> {
     let mut pairs = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -166,7 +166,7 @@ fn canonical_query(query: &str) -> Option<String> {
     Some(pairs.iter().map(|[name, value]| format!("{name}={value}")).collect::<Vec<_>>().join("&"))
 }
 
-/// Takes the escapes out of a text. `None` if one is broken, or a letter stands there that has to be escaped.
+/// Percent-decodes a text. `None` for an invalid escape, or for a character that must be escaped.
 fn decoded(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut letters = text.iter();
@@ -184,7 +184,7 @@ fn decoded(text: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Escapes all but the letters that never need it, as AWS demands it of what is signed.
+/// Percent-encodes all but the unreserved characters, as SigV4 requires.
 pub(super) fn encode(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         match byte {

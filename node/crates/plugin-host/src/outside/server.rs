@@ -1,8 +1,8 @@
 //! Requests of plugins to a server that they were granted.
 //!
 //! The plugin chooses method, path, most headers and the body. The host checks them against the grant, adds credentials, and
-//! sends the request to that server and no other: it follows no redirect. A request is over within
-//! a bounded time, however slowly the server answers.
+//! sends the request to that server only: redirects are not followed. A total timeout bounds each request, however slowly the
+//! server responds.
 
 #[path = "../../../../../plugin-sdk/src/testing/headers.rs"]
 mod headers;
@@ -20,7 +20,7 @@ use super::signature::Unsigned;
 use super::{proxy, variable};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
-/// The longest time of a request, unless its credentials say otherwise. A part of a backup has some megabytes.
+/// The request timeout, unless the credentials set one. A part of a backup has some megabytes.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HEADERS_MAX: usize = 32;
 /// Headers that end with a secret.
@@ -30,18 +30,18 @@ const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-am
 pub struct Server {
     place: Place,
     methods: Vec<String>,
-    /// The file of credentials, and the entry in it that belongs to this server.
+    /// The credentials file, and the name of this server's entry in it.
     secrets: Option<(Credentials, String)>,
-    // A lock, since a plugin may be asked on several threads. It is held while a client is made, which waits for no server.
+    // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no network.
     session: Mutex<Option<Arc<Session>>>,
 }
 
-/// The client and the signer for a server, made by the credentials as they were at the time.
+/// The client and signer for a server, built from one version of the credentials.
 struct Session {
     client: Client,
     signer: Option<Signer>,
     credential: Option<Arc<Credential>>,
-    /// When the CA file was last changed.
+    /// The mtime of the CA file.
     authorities_of: Option<SystemTime>,
 }
 
@@ -67,7 +67,7 @@ impl Server {
         self.place.authority()
     }
 
-    /// Sends a request and waits for the answer.
+    /// Sends a request and waits for the response.
     pub fn send(&self, request: &Request) -> Result<Response, Trouble> {
         let target = self.check(request)?;
         let session = self.session().map_err(|text| Trouble { lacks_credentials: true, ..Trouble::denied(text) })?;
@@ -76,7 +76,7 @@ impl Server {
         let added = session.headers(&Unsigned { method, authority: &authority, target: &target, headers, body })?;
         let mut response = session.client.send(method, &target, &[&headers[..], &added].concat(), body)?;
         session.signer.iter().for_each(|signer| signer.note(&response));
-        // A backup that comes back must stay as it is, even if a client has stored the secret in it.
+        // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
         if response.status >= 300 || is_late_error(&response) {
             let sent = added.iter().chain(session.client.headers());
             sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
@@ -125,7 +125,7 @@ impl Server {
 }
 
 impl Session {
-    /// The headers that make a request valid.
+    /// The authentication headers for a request.
     fn headers(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, Trouble> {
         if let Some(signer) = &self.signer {
             return signer.sign(request);
@@ -142,7 +142,7 @@ fn is_late_error(response: &Response) -> bool {
     is_xml && std::str::from_utf8(body).is_ok_and(|text| text.contains("<Error"))
 }
 
-/// Takes a secret out of a refusal. S3 repeats the request there, as text and as hexadecimal bytes.
+/// Redacts a secret from an error response. S3 echoes the request there, as text and as hexadecimal bytes.
 fn hide(secret: &str, response: &mut Response) {
     let bytes = secret.bytes().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
     let hidden = |text: &str| text.replace(&bytes, "*").replace(secret, "*");

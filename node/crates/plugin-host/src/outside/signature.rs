@@ -1,4 +1,4 @@
-//! Signatures of requests in the manner of AWS (Signature Version 4), which servers that speak S3 ask for.
+//! AWS Signature Version 4 (SigV4), which S3-compatible servers require.
 
 use hmac::{Hmac, KeyInit, Mac as _};
 use sha2::{Digest as _, Sha256};
@@ -12,11 +12,11 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 pub(super) struct AccessKey {
     pub(super) id: String,
     pub(super) secret: String,
-    /// Goes with keys that are valid for some hours.
+    /// Comes with temporary keys.
     pub(super) session_token: Option<String>,
 }
 
-/// Where a signature is valid.
+/// The credential scope of a signature.
 pub(super) struct Scope {
     pub(super) region: String,
     pub(super) service: String,
@@ -33,7 +33,7 @@ pub(super) struct Unsigned<'a> {
 }
 
 impl AccessKey {
-    /// Returns the headers that make a request valid for some minutes from `unix_ms` on.
+    /// Returns the SigV4 headers for a request. They are valid for some minutes from `unix_ms` on.
     pub(super) fn sign(&self, scope: &Scope, request: &Unsigned<'_>, unix_ms: u64) -> Vec<(String, String)> {
         let moment = moment_text(unix_ms);
         let day = &moment[..8];

@@ -1,17 +1,17 @@
-//! Plugins as text.
+//! Builds test plugins from WebAssembly text.
 
 use super::*;
 pub(crate) use crate::testing::embed;
 
-/// A plugin to be: the parts of its core module and of its manifest that a test sets.
+/// A builder for a plugin's core module and manifest.
 #[derive(Clone)]
 pub struct Guest {
     name: &'static str,
     world: &'static str,
-    /// Body of the function that answers the question. Its result lies in memory from byte 64 on. Zeros there mean
+    /// Body of the policy function. Its result lies in memory from byte 64 on. Zeros there mean
     /// allow, or an empty plan.
     answer: String,
-    /// Body of `validate-config`. Its result lies from byte 16 on. Zeros there mean that the configuration is taken.
+    /// Body of `validate-config`. Its result lies from byte 16 on. Zeros there mean that the configuration is valid.
     validate: String,
     /// Body of `configure`. Its result lies from byte 16 on too. Zeros there mean success.
     configure: String,
@@ -23,7 +23,7 @@ pub struct Guest {
 }
 
 impl Guest {
-    /// A plugin that is asked about puts below "/a/", and allows them.
+    /// A plugin that matches puts below "/a/", and allows them.
     pub fn new(name: &'static str) -> Guest {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
         Guest { manifest: vec![("admission", format!("{{{admission}}}"))], ..Guest::of("admission-check", name) }
@@ -167,8 +167,8 @@ pub fn deny(message: &str) -> String {
     )
 }
 
-/// A body that denies with the part of the first put's value that it was handed. The pointer to the operations is the
-/// last but one word of the request. In a put, key and size come before the value.
+/// A body that denies with the inline part of the first put's value. The pointer to the operations is the second to last word of
+/// the request. In a put, key and size come before the value.
 pub(crate) const DENY_WITH_VALUE: &str = "
     (local.set $i (i32.load offset=152 (local.get $request)))
     (i32.store8 (i32.const 68) (i32.const 2))

@@ -1,5 +1,4 @@
-//! Plugins that strangers may send. Each ends with its error or its failure in bounded time, and the next plugin is
-//! served.
+//! Hostile plugins. Each fails in bounded time, and the host keeps serving.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -86,7 +85,7 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
     let refusal = test.refusal(&guest);
     assert!(refusal.contains("is too complex: its ") && refusal.contains("use locals 2500500 times"), "{refusal}");
     assert!(began.elapsed() < BOUND);
-    // A branch hands over as many values as its target takes.
+    // A branch passes as many values as its target takes.
     let values = "i32 ".repeat(1_000);
     let refusal = test.refusal(&Guest::new("compile-bomb").items(&format!("(type (func (param {values})))")));
     assert_eq!(refusal, "it is too complex: 1000 parameters of a function or block, 100 at most");
@@ -110,7 +109,7 @@ fn an_instance_that_starts_slowly_is_no_matter_for_a_shard() {
     let ops = [put("/a/key", &value)];
     let unless_marked = |slow: &str| format!("(if (i32.eqz (i32.load (i32.const 1024))) (then {slow}))");
     let endless = unless_marked("(loop $again (br $again))");
-    // Some 50 ms, which is too long for a shard only.
+    // About 50 ms, which is too long only for an I/O worker.
     let long = unless_marked(
         "(loop $again
             (i32.store (i32.const 1028) (i32.add (i32.load (i32.const 1028)) (i32.const 1)))
@@ -128,7 +127,7 @@ fn an_instance_that_starts_slowly_is_no_matter_for_a_shard() {
         }
         assert_eq!(prepared.health(), Health::Asked { failures: 1 }, "it was not asked");
     }
-    // Elsewhere it has the time that it needs.
+    // In a thread pool it gets the time that it needs.
     let prepared = test.prepare(&guest.configure(&long)).unwrap();
     for _ in 0..2 {
         assert!(matches!(prepared.admission(&question(&ops)), Err(Failure::Trapped { .. })));
@@ -202,7 +201,7 @@ fn another_world_is_refused() {
     );
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle} {compaction})"));
     assert!(refusal.contains("the component: ") && refusal.contains("validate-config"), "{refusal}");
-    // A type alone asks for nothing.
+    // A type import needs nothing from the host.
     let word = r#"(type $word u32) (import "word" (type (eq $word)))"#;
     let file = wat::parse_str(format!("(component {manifest} {word} {lifecycle} {compaction})")).unwrap();
     assert!(Manifest::of_file(&file).is_ok());
@@ -248,7 +247,7 @@ fn a_flood_of_host_calls_ends_the_call() {
     let flood = "(loop $again (call $get (i32.const 0) (i32.const 0) (i32.const 512)) (br $again))";
     let text = trap_of(&test, &Guest::new("call-flood").check(flood));
     assert!(text.contains("it called the host more than 10000 times"), "{text}");
-    // The plugin pays nothing for the bytes that it hands over.
+    // The bytes that a plugin passes to the host cost no fuel.
     let flood = "(loop $again
         (call $log (i32.const 2) (i32.const 0) (i32.const 4000) (i32.const 0) (i32.const 0)) (br $again))";
     let text = trap_of(&test, &Guest::new("byte-flood").check(flood));
@@ -311,7 +310,7 @@ fn a_plugin_that_goes_on_failing_is_quarantined() {
         let outcome = prepared.admission(&question(&[put("/a/key", &large)]));
         assert!(matches!(outcome, Err(Failure::Trapped { .. })));
     }
-    assert_eq!(prepared.health(), Health::Asked { failures: 0 }, "whoever writes so much may be to blame");
+    assert_eq!(prepared.health(), Health::Asked { failures: 0 }, "large requests do not count");
     for failures in 1..=5 {
         assert!(matches!(ask(&prepared), Err(Failure::Trapped { .. })), "{failures}");
     }

@@ -22,20 +22,20 @@ use crate::outside::signature::AccessKey;
 use crate::outside::{Variables, proxy};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// A key is refreshed this long before it expires, or after half of its life if that is later.
+/// A key is refreshed this long before it expires, or after half of its lifetime if that is later.
 const REFRESH_BEFORE_MS: u64 = 300_000;
 /// The pause after a failed refresh, while the old key is valid.
 const REFRESH_RETRY_MS: u64 = 10_000;
-/// The agent of ECS, on which a relative URI lies.
+/// The address of the ECS agent, the base of a relative URI.
 const ECS: Ipv4Addr = Ipv4Addr::new(169, 254, 170, 2);
-/// The addresses beside loopback at which AWS's SDKs take a container endpoint without TLS: ECS and EKS Pod Identity.
+/// Besides loopback, the AWS SDKs allow plain HTTP only to these container endpoints: ECS and EKS Pod Identity.
 const AGENTS: [IpAddr; 3] = [
     IpAddr::V4(ECS),
     IpAddr::V4(Ipv4Addr::new(169, 254, 170, 23)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
 ];
 
-/// The server that hands out keys, and how it is asked.
+/// The endpoint that issues keys, with its protocol and token.
 pub(super) struct Issuer {
     place: Place,
     target: Target,
@@ -44,7 +44,7 @@ pub(super) struct Issuer {
 }
 
 enum Protocol {
-    /// The fields of `AssumeRoleWithWebIdentity`, but for the token.
+    /// The form fields of `AssumeRoleWithWebIdentity`, without the token.
     Sts(String),
     Container,
 }
@@ -55,11 +55,11 @@ enum Token {
     File(PathBuf),
 }
 
-/// The key of an issuer, kept until it is due for a refresh.
+/// Caches an issuer's key until it is due for a refresh.
 pub(super) struct Temporary {
     issuer: Issuer,
     client: Client,
-    // A lock, held while a key is fetched: the threads that read ahead all wait for that one request.
+    // The lock is held while a key is fetched, so that all read-ahead threads share one request.
     kept: Mutex<Option<Issued>>,
 }
 
@@ -116,7 +116,7 @@ impl Issuer {
         Ok(Issuer { place, target, protocol, token })
     }
 
-    /// The issuer in a message. The path is left out, since that of ECS is a secret.
+    /// The issuer's name in messages. The path is left out, since on ECS it is a secret.
     fn name(&self) -> String {
         match self.protocol {
             Protocol::Sts(_) => format!("STS at {}", self.place.authority()),
@@ -143,7 +143,7 @@ impl Temporary {
     pub(super) fn new(issuer: Issuer, entry: &Credential, variables: Variables<'_>) -> Result<Temporary, String> {
         let proxy = match issuer.protocol {
             Protocol::Sts(_) => proxy::choose(&issuer.place, entry.proxy.as_deref(), variables)?,
-            // The agent is on this machine, where no proxy finds it.
+            // The agent is local to this machine, so a proxy could not reach it.
             Protocol::Container => None,
         };
         let route = Route { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
@@ -217,7 +217,7 @@ impl Issued {
             Some(text) => {
                 clock::date::parse(text, now_ms).map_err(|_| "the Expiration in its response is no RFC 3339 time")?
             }
-            // A container endpoint may hand out a static key. It is asked for again all the same.
+            // A container endpoint may return a static key. It is refreshed anyway.
             None if key.session_token.is_none() => now_ms + 2 * REFRESH_BEFORE_MS,
             None => return Err("its response has no Expiration".to_owned()),
         };
@@ -236,7 +236,7 @@ mod tests {
 
     use super::*;
 
-    /// The URL at which keys would be asked for. No client is made.
+    /// The URL that keys would be fetched from. No client is made.
     fn url(table: &str, set: &[(&str, &str)]) -> Result<String, String> {
         let aws: Aws = toml::from_str(table).unwrap();
         let variables = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());

@@ -100,7 +100,7 @@ fn people_get_tables_and_refusals_in_words() {
             assert_eq!(ask(member, words).refusal(), refusal);
         }
         let bad_config = ask(member, &["load", one, "--config-json", "{"]);
-        assert!(bad_config.refusal().contains("the configuration is no JSON"), "{bad_config:?}");
+        assert!(bad_config.refusal().contains("the configuration is not JSON"), "{bad_config:?}");
     });
 }
 
@@ -193,7 +193,7 @@ fn words_that_are_no_name_are_refused_in_one_line() {
             for command in ["off", "activate", "shadow", "rollback", "remove", "inspect", "tail"] {
                 let refused = ask(&cluster.members[0], &[command, name]);
                 let said = refused.refusal();
-                assert!(said.contains("is no name of a plugin"), "{command}: {said}");
+                assert!(said.contains("is not a valid plugin name"), "{command}: {said}");
                 assert!(said.len() < 400 && !said.contains(char::is_control), "{command}: {said:?}");
             }
         }

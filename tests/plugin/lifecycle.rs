@@ -49,7 +49,7 @@ fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
         load(&cluster, 0, &two, &[]).json();
         let refused = ask(&cluster.members[0], &["activate", "guard", "--expected-epoch", "0"]);
         let words =
-            "kuorum plugin activate: the policy epoch is 1, not 0: somebody changed the policies; look at them again";
+            "kuorum plugin activate: the policy epoch is 1, not 0: somebody changed the policies; check them again";
         assert_eq!(refused.refusal(), words);
         ask(&cluster.members[0], &["shadow", "guard"]).json();
         let guard = inspected(&cluster, 1, "guard");

@@ -1,9 +1,9 @@
-//! Checks before the log. A request that is malformed, too large or over quota gets no further.
+//! Admission checks. A request that is malformed, too large or over quota is never proposed.
 //!
-//! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their
-//! order is etcd's, with space first, then shape, then size. A write that policies judge stops in between as
-//! [`Checked`], and is admitted under their [`Judgement`]. This module refuses everything that could make apply go
-//! wrong. Apply checks it again, because entries of other members have not passed here.
+//! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their order is
+//! etcd's: space, then validity, then size. A write that admission plugins must check waits in between as [`Checked`], and is
+//! admitted with a [`Judgement`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
+//! entries proposed by other members have not passed through here.
 
 pub mod permission;
 pub mod shape;
@@ -31,16 +31,16 @@ use crate::policy::plugins::Registry;
 use crate::policy::quota::Quota;
 use crate::refusal::Refusal;
 
-/// The size up to which a write is usual. It is etcd's bound.
+/// The largest ordinary write: etcd's default request limit.
 const USUAL_BYTES_MAX: usize = 3 << 19;
 
-/// A command that passed every check, and the judgement of the policies on it.
+/// A command that passed every check, with its admission stamp.
 pub struct Admitted(Command, Judgement);
 
-/// Keys that policies read while they judged a request, with the revisions that they found.
+/// The keys that plugins read during an admission check, with their mod revisions.
 pub type ReadSet = Vec<ReadSetEntry>;
 
-/// A write that policies judge.
+/// A write that admission plugins check.
 #[derive(Clone, Debug)]
 pub enum Write {
     Put(PutRequest),
@@ -59,7 +59,7 @@ pub struct Checked {
 }
 
 impl Admitted {
-    /// Names who asks for the command. Nobody does otherwise.
+    /// Sets the user who requests the command. The default is anonymous.
     pub fn by(mut self, author: Author) -> Admitted {
         self.1.author = author;
         self
@@ -75,23 +75,22 @@ impl Admitted {
         self.0.name()
     }
 
-    /// Encodes the log entry. The proposer finds it again by `number`.
+    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it.
     pub fn into_entry(self, number: u64) -> (EntryKind, Bytes) {
         (self.0.kind(), self.0.encode(number, self.1))
     }
 }
 
-/// This member's bounds, from its flags.
+/// This member's request limits, from its flags.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub request_bytes_max: usize,
     pub txn_operations_max: usize,
-    /// The size of the store past which writes are refused, unless the members agreed on another. `None` when the quota
-    /// is off.
+    /// The backend quota, unless a cluster-wide one is set. `None` when the quota is off.
     pub quota_bytes: Option<u64>,
 }
 
-/// The gate that every request passes.
+/// The admission checks that every request passes.
 #[derive(Clone)]
 pub struct Gate {
     limits: Limits,
@@ -106,11 +105,10 @@ impl Gate {
         Gate { limits, sizes, room, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
-    /// Checks the space for a write, then its shape. See [`Gate::read_only_txn`] for a transaction that only reads.
+    /// Checks the space for a write, then validates it. See [`Gate::read_only_txn`] for a transaction that only reads.
     ///
     /// # Errors
-    /// Returns `NoSpace` when the store would outgrow its quota, and `DiskFull` when its disk is nearly full. Otherwise returns the
-    /// fault of the write.
+    /// `NoSpace` if the store would exceed its quota, `DiskFull` if its disk is nearly full, or else the validation error.
     pub fn check(&self, write: Write) -> Result<Checked, Refusal> {
         let cost_bytes = match &write {
             Write::Put(put) => space::put_cost(put),
@@ -139,26 +137,25 @@ impl Gate {
         Ok(Checked { command, cost_bytes })
     }
 
-    /// The judgement of policies that read nothing. The caller must make it before it asks the policies, so that
-    /// newer policies must judge the write too.
+    /// A stamp with the current policy epoch and an empty read set. Take it before calling plugins, so that a policy change
+    /// during the call forces another check.
     pub fn judgement(&self) -> Judgement {
         Judgement { epoch: self.epoch.get(), ..Judgement::default() }
     }
 
-    /// Admits a write that the policies allowed. Its cost counts from here on, and only once however often it was
-    /// judged.
+    /// Admits a write that the plugins allowed. Its cost is counted here, once, however often the check was retried.
     ///
     /// # Errors
     /// Returns `NoSpace` or `DiskFull`.
     pub fn admit(&self, checked: Checked, judgement: Judgement) -> Result<Admitted, Refusal> {
         let Checked { command, cost_bytes } = checked;
-        // Other writes may have taken the space meanwhile. Asking the policies can take seconds.
+        // Other writes may have taken the space meanwhile: plugin calls can take seconds.
         self.check_space(cost_bytes)?;
         self.room.take(cost_bytes);
         Ok(Admitted(command, judgement))
     }
 
-    /// Checks and admits a write without asking policies.
+    /// Checks and admits a write without calling plugins.
     #[cfg(any(test, feature = "testing"))]
     pub fn admit_unasked(&self, write: Write) -> Result<Admitted, Refusal> {
         self.admit(self.check(write)?, self.judgement())
@@ -169,7 +166,7 @@ impl Gate {
         self.plain(Command::DeleteRange(request))
     }
 
-    /// Checks a transaction that only reads. Nobody proposes such a transaction.
+    /// Validates a read-only transaction, which is never proposed.
     pub fn read_only_txn(&self, request: &TxnRequest) -> Result<(), Refusal> {
         shape::check_txn(request, self.limits.txn_operations_max)
     }
@@ -205,7 +202,7 @@ impl Gate {
         Admitted(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }), Judgement::default())
     }
 
-    /// Takes back the checkpoints of leases that are about to be renewed.
+    /// Clears the checkpoints of leases that are about to be renewed.
     pub fn leases_renewed(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
         Gate::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
     }
@@ -216,16 +213,16 @@ impl Gate {
         self.plain(Command::Alarm(request))
     }
 
-    /// Admits a change of users or roles, or a login. Apply checks whether it fits the users and roles at that time.
+    /// Admits an RBAC change or a login. Apply validates it against the users and roles as of its entry.
     pub fn users(&self, change: auth::change::Change) -> Result<Admitted, Refusal> {
         self.plain(Command::Auth(Box::new(change)))
     }
 
-    /// Admits a change of the plugins. No policy judges it. Apply checks whether it fits the plugins at that time. `note`
-    /// says which operator asks for it. It is `None` if a member does.
+    /// Admits a plugin change, which no plugin checks. Apply validates it against the plugins as of its entry. `note` names the
+    /// operator who requests it, and is `None` if a member does.
     ///
     /// # Errors
-    /// Returns `NoSpace` when a piece of a component would make the store outgrow its quota.
+    /// Returns `NoSpace` when a chunk of a component would make the store exceed its quota.
     pub fn plugin(&self, change: plugin_command::Change, note: Option<PluginChange>) -> Result<Admitted, Refusal> {
         if let plugin_command::Change::Chunk(chunk) = &change {
             let cost_bytes = chunk.data.len() as u64;
@@ -237,29 +234,27 @@ impl Gate {
         Ok(Admitted(Command::Plugin(Box::new(command)), Judgement::default()))
     }
 
-    /// Makes a mark of the timeline. The leader makes it itself, so there is nothing to check.
+    /// Admits a timeline mark. The leader makes it itself, so there is nothing to check.
     pub fn mark(mark: TimelineMark) -> Admitted {
         Admitted(Command::Mark(mark), Judgement::default())
     }
 
-    /// Admits a change of the quota. No policy judges it, and it adds next to nothing to the store. Apply checks it.
+    /// Admits a quota change. No plugin checks it, and it adds almost nothing to the store. Apply validates it.
     pub fn quota(change: quota_command::Change) -> Admitted {
         Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), Judgement::default())
     }
 
-    /// Admits a change of the members. Apply checks whether it fits the members at that time. The caller must have
-    /// checked the form of its URLs.
+    /// Admits a membership change. Apply validates it against the members as of its entry. The caller must validate its URLs.
     pub fn membership(change: Change) -> Admitted {
         Admitted(Command::Membership(change), Judgement::default())
     }
 
-    /// A change of the versions, which was looked at by whoever asks for it.
+    /// Admits a change of the cluster version or of the downgrade target. The caller must validate it.
     pub fn version(change: VersionChange) -> Admitted {
         Admitted(Command::Version(change), Judgement::default())
     }
 
-    /// Admits the attributes that a member tells at its start. They come from no client, so there is nothing to
-    /// check.
+    /// Admits the attributes that a member publishes at startup. They come from no client, so there is nothing to check.
     pub fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
         Admitted(Command::MemberAttributes(request), Judgement::default())
     }
@@ -284,12 +279,12 @@ impl Gate {
         self.sizes.disk_free_bytes()
     }
 
-    /// Returns true when an alarm can be written to the log at all.
+    /// Whether the WAL can take an alarm entry at all.
     pub fn can_raise_alarms(&self) -> bool {
         !self.room.log_waits()
     }
 
-    /// Whether this member's disk has no room for the largest of usual writes.
+    /// Whether this member's disk lacks space for the largest ordinary write.
     pub fn lacks_room(&self) -> bool {
         !self.room.fits(self.limits.request_bytes_max.min(USUAL_BYTES_MAX) as u64)
     }
@@ -299,7 +294,7 @@ impl Gate {
         self.quota_bytes().is_some_and(|quota| self.sizes.allocated_bytes() >= quota)
     }
 
-    /// Whether to ask the other members for their room now. That is worth a question only every now and then.
+    /// Whether to query the other members' free space now. True once per disk measurement.
     pub fn may_ask_for_room(&self) -> bool {
         self.room.may_ask()
     }
@@ -317,7 +312,7 @@ impl Gate {
         }
     }
 
-    /// Admits a command that no policy judges and that adds nothing to the store.
+    /// Admits a command that no plugin checks and that adds nothing to the store.
     fn plain(&self, command: Command) -> Result<Admitted, Refusal> {
         self.check_size(&command)?;
         Ok(Admitted(command, Judgement::default()))
@@ -368,7 +363,7 @@ mod tests {
         let put = PutRequest { key: "k".into(), value: vec![0; 4_000].into(), ..PutRequest::default() };
         let put = Write::Put(put);
         for _ in 0..100 {
-            assert!(gate.check(put.clone()).is_ok(), "what is checked alone takes no room");
+            assert!(gate.check(put.clone()).is_ok(), "a check alone reserves no space");
         }
         assert!(gate.admit_unasked(put.clone()).is_ok());
         // Three times the cost of two puts is more than the free space.

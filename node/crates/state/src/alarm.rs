@@ -1,4 +1,4 @@
-//! The raised alarms, and the requests that they forbid. Alarms change through the log.
+//! The active alarms, and the requests that they forbid. Alarms change through the Raft log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use parking_lot::RwLock;
 
-/// The name of the alarms' row in the store's `sys` space.
+/// The key of the alarms' record in the store's `sys` keyspace.
 pub const ROW: &[u8] = b"alarms";
 
-/// The raised alarms. Cheap to clone. Only apply changes them.
-// A lock, because every shard and health check reads while apply writes. It is held only for a short look.
+/// The active alarms. Cheap to clone. Only apply changes them.
+// A lock, because I/O workers and health checks read while apply writes. It is held only for a lookup.
 #[derive(Clone, Default)]
 pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
 
-/// Stands for the member where a plugin decided that the quota is used up.
+/// The member id of a NOSPACE alarm that a quota plugin raised.
 pub const NOBODY: u64 = 0;
 
 impl Alarms {
@@ -42,7 +42,7 @@ impl Alarms {
         self.raised(AlarmType::Nospace)
     }
 
-    /// Returns true when everything that goes through the log is refused.
+    /// Whether CORRUPT is raised. Apply then refuses every command that concerns keys.
     pub fn corrupt(&self) -> bool {
         self.raised(AlarmType::Corrupt)
     }
@@ -56,13 +56,13 @@ impl Alarms {
         self.0.read().iter().any(|(raised, _)| *raised == i32::from(alarm))
     }
 
-    /// Encodes the alarms as a row, which keeps them over a restart.
+    /// Encodes the alarms as their record in the store.
     pub fn to_row(&self) -> Vec<u8> {
         let raised = self.0.read();
         raised.iter().flat_map(|(alarm, member)| [&alarm.to_be_bytes()[..], &member.to_be_bytes()].concat()).collect()
     }
 
-    /// Restores the alarms from their row. Returns false and changes nothing when the row is damaged.
+    /// Restores the alarms from their record. Returns false and changes nothing if the record is corrupt.
     pub fn recover(&self, row: &[u8]) -> bool {
         let (entries, rest) = row.as_chunks::<12>();
         if !rest.is_empty() {

@@ -1,11 +1,11 @@
-//! Committed entries become changes, the same on every member.
+//! Applies committed entries to the state machine, identically on every member.
 //!
-//! Pure in what it decides: no await, no clock, no randomness; what an entry does depends on the entries before it and
-//! nothing else. A refusal is such a decision: it is answered, and the entry counts as applied. A failure of the store
-//! is not: the process stops, since it no longer knows what it holds.
+//! Apply is deterministic: no await, no clock, no randomness. The effect of an entry depends only on the entries before it.
+//! A refusal is deterministic too: the client gets it, and the entry counts as applied. A storage error is not, so the process
+//! stops: it no longer knows what its store holds.
 //!
-//! The apply thread takes everything that is committed, applies it as one batch, commits that batch with
-//! its applied index to the store, hands the events to the watchers, and then answers.
+//! The apply thread takes all committed entries, applies them as one batch, commits the batch to the store together with its
+//! applied index, publishes the events to the watchers, and then responds.
 
 pub mod auth;
 mod compactions;
@@ -51,10 +51,10 @@ pub use unread::{Asked, Unread};
 /// The result of a proposal.
 pub type Answer = Result<Reply, Refusal>;
 
-/// The answer to an applied entry. Headers carry the revision alone; the front door fills in the rest.
+/// The response to an applied entry. Headers carry only the revision; the API layer fills in the rest.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {
-    /// Nothing to say: a read barrier, or an entry of the leader's own.
+    /// No payload: the response to a read barrier or to an internal entry.
     Empty,
     Put(PutResponse),
     DeleteRange(DeleteRangeResponse),
@@ -63,22 +63,22 @@ pub enum Reply {
     LeaseGrant(LeaseGrantResponse),
     LeaseRevoke(LeaseRevokeResponse),
     Alarm(AlarmResponse),
-    /// The members as they are after a change.
+    /// The members after a membership change.
     Members(Vec<Member>),
-    /// Users or roles changed. A login gives a token.
+    /// An RBAC change was applied. A login returns a token.
     Auth(Option<String>),
-    /// The outcome of a change of the plugins, and the policy epoch in force after it.
+    /// The outcome of a plugin change, and the active policy epoch after it.
     Plugin(plugins::Outcome, u64),
-    /// One of those above, with something to read before it is whole.
+    /// A response with deferred reads, which must run before it is complete.
     Unread(Box<Unread>),
 }
 
-/// Why an entry was not carried out.
+/// Why an entry had no effect.
 #[derive(Debug)]
 enum Failure {
-    /// Every member refuses alike.
+    /// Every member refuses the entry in the same way.
     Refused(Refusal),
-    /// This member's store failed; going on would diverge.
+    /// This member's store failed. If it continued, its state would diverge.
     Fatal(StorageError),
 }
 
@@ -109,20 +109,20 @@ pub struct Applier {
     users: auth::Users,
     /// The plugins, the policy epoch, the timeline and the quota.
     registry: Registry,
-    /// Whether plugins changed since the last look.
+    /// Whether plugins changed since the flag was last taken.
     plugins_changed: bool,
-    /// Compactions applied since the last look, in order, for whoever carries them out on disk.
+    /// Applied compactions, in order, that are not yet handed to the thread that compacts the disk.
     compacted: Vec<Revision>,
-    /// The meaning for raft of the last change of the members, until somebody takes it.
+    /// The last ConfChange's effect on the Raft configuration, until it is taken.
     reconfiguration: Option<Reconfiguration>,
     /// The entry applied last.
     applied: AppliedMark,
-    /// The name of the command in it, until somebody takes it. `None` if it has none.
+    /// The name of that entry's command, until it is taken. `None` if it has none.
     command: Option<&'static str>,
 }
 
 impl Applier {
-    /// Makes an applier over what was recovered.
+    /// Makes an applier over the recovered state.
     pub fn new(mut writer: Writer, leases: Leases, alarms: Alarms, members: Members, registry: Registry) -> Applier {
         let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
         let (applied, command) = (AppliedMark::default(), None);
@@ -145,25 +145,25 @@ impl Applier {
         }
     }
 
-    /// Whether plugins changed since this was asked last.
+    /// Whether plugins changed since the last call.
     pub fn take_plugins_changed(&mut self) -> bool {
         std::mem::take(&mut self.plugins_changed)
     }
 
-    /// Takes the name that metrics have for the last entry's command, if it had one.
+    /// Takes the metric label of the last entry's command, if it had one.
     pub fn take_command(&mut self) -> Option<&'static str> {
         self.command.take()
     }
 
-    /// Takes the meaning for raft of the last entry, if raft must hear of it.
+    /// Takes the last entry's effect on the Raft configuration, if it was a ConfChange.
     pub fn take_reconfiguration(&mut self) -> Option<Reconfiguration> {
         self.reconfiguration.take()
     }
 
-    /// Goes on with another store, and with leases, alarms and members as it has them.
+    /// Switches to another store, and reloads leases, alarms, policies, users and members from it.
     ///
     /// # Errors
-    /// When its rows can't be read, which is fatal.
+    /// When its records can't be read, which is fatal.
     pub fn replace(&mut self, store: &Store, writer: Writer, show: impl FnOnce()) -> Result<(), StorageError> {
         self.writer = writer;
         recover(store, &self.leases, &self.alarms, &self.registry)?;
@@ -178,7 +178,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Adds a row of the space `sys` to the batch under way.
+    /// Adds a record of the `sys` keyspace to the open batch.
     pub fn sys_put(&mut self, name: &'static [u8], row: Vec<u8>) {
         self.writer.sys_put(name, row);
     }
@@ -188,7 +188,7 @@ impl Applier {
         self.writer.raise(to);
     }
 
-    /// Commits the batch under way and makes it visible.
+    /// Commits the open batch and makes it visible.
     pub fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
         self.users.writer.begin_commit();
         let committed = self.writer.commit(applied)?;
@@ -196,28 +196,28 @@ impl Applier {
         Ok(committed)
     }
 
-    /// Has the store hold the batch under way, for who reads it there before its commit.
+    /// Writes the open batch to the store ahead of its commit, for checks that read it from there.
     fn settle(&mut self) -> Result<(), StorageError> {
         self.users.writer.begin_commit();
         self.writer.settle(self.applied)
     }
 
-    /// The revision with the batch under way.
+    /// The revision, including the open batch.
     pub fn revision(&self) -> Revision {
         self.writer.revision()
     }
 
-    /// The compacted revision with the batch under way. -1 before the first compaction.
+    /// The compacted revision, including the open batch. -1 before the first compaction.
     pub fn compacted(&self) -> Revision {
         self.writer.compacted()
     }
 
-    /// Whether the batch under way is to be committed before the next entry.
+    /// Whether the open batch must be committed before the next entry.
     pub fn is_batch_full(&self) -> bool {
         self.writer.is_batch_full()
     }
 
-    /// Whether a command would make a new revision, if it is not refused. For a restore that stops before one.
+    /// Whether a command would make a new revision, unless it is refused. A point-in-time restore uses this to stop before one.
     ///
     /// # Errors
     /// A failure of the store.
@@ -249,8 +249,8 @@ impl Applier {
         }
     }
 
-    /// Carries out one entry, as part of the batch under way. What it changes and what it is refused for do not depend on
-    /// where it was `asked` for, only what its answer shows beside.
+    /// Applies one entry as part of the open batch. `asked` affects only the data returned in the response, never the state
+    /// change or a refusal.
     ///
     /// # Errors
     /// A failure of the store, which is fatal.
@@ -279,7 +279,7 @@ impl Applier {
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => return Ok(Ok(Reply::Empty)),
             EntryKind::Normal => {}
-            // Raft hears of each, also of one that is refused.
+            // Raft must be told of every ConfChange, even a refused one.
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => self.reconfiguration = Some(Reconfiguration::None),
         }
         let (index, entry_bytes) = (entry.index, entry.data.len());
@@ -292,7 +292,11 @@ impl Applier {
                 }
             }
             Err(error) => {
-                warn!("skipped a log entry that is no command", index = index.get(), error = error.to_string());
+                warn!(
+                    "skipped a Raft entry that is not a valid command",
+                    index = index.get(),
+                    error = error.to_string()
+                );
                 return Ok(Err(Refusal::Internal(error.to_string())));
             }
         };
@@ -312,7 +316,7 @@ impl Applier {
             Command::Put(request) => self.put(request, entry_bytes, shown),
             Command::DeleteRange(request) => self.delete_range(&request, shown),
             Command::Txn(request) => {
-                // A peer's entry has not passed this member's admission; what could harm is looked at again.
+                // A peer's entry has not passed this member's admission, so the validation is repeated.
                 shape::check_txn(&request, usize::MAX)?;
                 if compare::is_wide(&request) || (self.writer.has_limits() && quota::deletes_ranges(&request)) {
                     self.settle()?;
@@ -331,7 +335,9 @@ impl Applier {
             Command::Alarm(request) => self.alarm(&request),
             Command::MemberAttributes(request) => self.member_attributes(request),
             Command::Version(change) => Ok(self.version(change)),
-            Command::Auth(_) => unreachable!("it needs its author and its index, and is carried out above"),
+            Command::Auth(_) => {
+                unreachable!("an RBAC change needs its author and its index, and is applied by the caller")
+            }
             Command::Plugin(change) => self.plugin(&change),
             Command::Mark(mark) => Ok(self.mark(mark)),
             Command::Quota(change) => self.quota(*change),
@@ -339,8 +345,8 @@ impl Applier {
         }
     }
 
-    /// Refuses what raised alarms forbid, what policies would have to judge again, what its author may not do, and clients'
-    /// writes when there are hardly any revisions left.
+    /// Refuses a command that an alarm forbids, whose admission stamp is stale, or that its author may not run. Refuses clients'
+    /// writes when revisions are nearly exhausted.
     fn check(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
         self.check_alarms(command)?;
         let is_write = matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
@@ -351,8 +357,7 @@ impl Applier {
         Ok(self.check_author(command, header)?)
     }
 
-    /// Refuses what policies were asked about when their answer rests on something that has changed since: the policies in
-    /// force, or a key that they read.
+    /// Refuses a write whose admission stamp is stale: the policy epoch has changed, or a key that a plugin read.
     fn fence(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
         let is_judged = match command {
             Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_) => true,
@@ -450,7 +455,7 @@ impl Applier {
         if request.id == 0 {
             return Err(Refusal::LeaseNotFound.into());
         }
-        // An etcd looks at it here too, so its log may have some that are refused.
+        // etcd checks the TTL in apply too, so a log taken over from etcd may hold grants that must be refused.
         if request.ttl > TTL_SECONDS_MAX {
             return Err(Refusal::LeaseTtlTooLarge.into());
         }
@@ -468,7 +473,7 @@ impl Applier {
         metrics::get().lease.revoked.increment(1);
         let mut txn = self.writer.txn();
         for key in keys {
-            // The lease is gone, and so are its attachments: nothing to detach.
+            // The lease and its key set are gone, so there is nothing to detach.
             txn.delete_range(&key, &[]);
         }
         txn.finish();
@@ -500,7 +505,7 @@ impl Applier {
             .map_err(|_| Refusal::Invalid(format!("alarm action {}", request.action)))?;
         let alarms = match action {
             alarm_request::AlarmAction::Get => self.alarms.list(request.alarm),
-            // etcd takes a request to raise "none" and raises nothing.
+            // etcd accepts a request to raise NONE, and raises nothing.
             alarm_request::AlarmAction::Activate if request.alarm == i32::from(AlarmType::None) => Vec::new(),
             alarm_request::AlarmAction::Activate => vec![self.alarms.activate(request.member_id, request.alarm)],
             alarm_request::AlarmAction::Deactivate => {
@@ -569,37 +574,36 @@ impl Applier {
     }
 }
 
-/// Leases, alarms, plugins, the policy epoch, the timeline and the quota as the store keeps them, and the keys attached to each lease,
-/// in place of what was known.
+/// Reloads leases and their keys, alarms, plugins, the policy epoch, the timeline and the quota from the store.
 ///
 /// # Errors
-/// When a row can't be read.
+/// When a record can't be read.
 pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Registry) -> Result<(), StorageError> {
     leases.clear();
     for (name, value) in store.sys_scan(Leases::row_prefix())? {
         if !leases.recover_row(&name, &value) {
-            return Err(StorageError::Damaged { what: "a lease's row" });
+            return Err(StorageError::Damaged { what: "a lease record" });
         }
     }
     store.leased_keys(&mut |lease, key| leases.reattach(&bytes::Bytes::copy_from_slice(key), 0, lease));
     let row = store.sys_get(alarm::ROW)?.unwrap_or_default();
     if !alarms.recover(&row) {
-        return Err(StorageError::Damaged { what: "the alarms' row" });
+        return Err(StorageError::Damaged { what: "the alarm record" });
     }
     registry.replace(plugin::read(store)?);
     let row = store.sys_get(timeline::ROW)?.unwrap_or_default();
     if !registry.timeline().recover(&row) {
-        return Err(StorageError::Damaged { what: "the timeline's row" });
+        return Err(StorageError::Damaged { what: "the timeline record" });
     }
     let row = store.sys_get(policy::quota::ROW)?.unwrap_or_default();
     if !registry.quota().recover(&row) {
-        return Err(StorageError::Damaged { what: "the quota's row" });
+        return Err(StorageError::Damaged { what: "the quota record" });
     }
     let row = store.sys_get(epoch::ROW)?;
     if registry.epoch().recover(row.as_deref()) {
         Ok(())
     } else {
-        Err(StorageError::Damaged { what: "the policy epoch's row" })
+        Err(StorageError::Damaged { what: "the policy epoch record" })
     }
 }
 
@@ -607,7 +611,7 @@ fn header(revision: Revision) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision.0, ..ResponseHeader::default() })
 }
 
-/// The revision that a response inside `txn` names: the one under way once something changed.
+/// The header of a response inside `txn`. Once the transaction has written, it has the new revision.
 fn header_in(txn: &WriteTxn<'_>) -> Option<ResponseHeader> {
     header(txn.revision())
 }

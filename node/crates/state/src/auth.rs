@@ -1,19 +1,19 @@
-//! Users, their roles, and what each of them may do.
+//! RBAC: users, roles and permissions.
 //!
-//! The rules are etcd's. A role permits to read or write ranges of keys. A user has roles, and may do what any of them permits.
-//! The role `root` permits everything, and alone may change users and roles. All of it counts only while authentication is
-//! enabled.
+//! The rules are etcd's. A role grants read or write access to key ranges. A user has the union of the permissions of their
+//! roles. The role `root` permits everything, and alone may change users and roles. Permissions are enforced only while
+//! authentication is enabled.
 //!
 //! ```text
-//! apply -> Writer -> State, after each commit -> Auth -> the front door
+//! apply -> Writer -> State, after each commit -> Auth -> the API layer
 //! ```
 //!
-//! Apply owns the [`State`] and changes it entry by entry ([`change`]). Everybody else sees it through [`Auth`] as of the last
-//! commit. Each change raises the *auth revision*. An entry names its author and the auth revision at which that author was
-//! known ([`Author`]). Apply checks the entry once more and refuses one with an older auth revision, so no permission outlives
-//! its end.
+//! Apply owns the [`State`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as of the last
+//! commit. Each change raises the *auth revision*. An entry names its user and the auth revision at which that user was
+//! authenticated ([`Author`]). Apply authorizes the entry again and refuses an older auth revision, so a revoked permission
+//! is never used.
 //!
-//! Nothing here reads a clock or draws a random number: [`token`] and [`password`] are handed both.
+//! Nothing here reads a clock or draws a random number: [`token`] and [`password`] get both from their callers.
 
 mod author;
 pub mod change;
@@ -45,21 +45,21 @@ use self::user::User;
 
 /// The user and the role that may do everything.
 pub(crate) const ROOT: &str = "root";
-/// Bytes of the name of a user or a role. Names are parts of row names, which the storage engine bounds, and keys of etcd's
+/// The longest user or role name. Names are part of record keys, which the storage engine bounds, and of keys in etcd's
 /// snapshots, where the bound is 32 KiB.
 pub const NAME_BYTES_MAX: usize = 30 << 10;
 
 /// The auth revision of a cluster in which no user or role was ever changed, as in etcd.
 const REVISION_INITIAL: u64 = 1;
 
-/// Names of rows in the store's `sys` space. The name of a user or a role follows the prefix.
+/// Record keys in the store's `sys` keyspace. The name of a user or a role follows the prefix.
 const STATE_ROW: &[u8] = b"auth-state";
 const USER_ROWS: &[u8] = b"auth-user/";
 const ROLE_ROWS: &[u8] = b"auth-role/";
-/// The prefix of all rows above.
+/// The common prefix of the keys above.
 pub const ROWS: &[u8] = b"auth-";
 
-/// A row of the `sys` space to be written, or to be removed where there is no value.
+/// A record of the `sys` keyspace to write, or to remove if it has no value.
 pub type RowChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// All users and roles, as of an entry.
@@ -101,7 +101,7 @@ impl State {
         self.users.get(user).map(|user| user.roles()).ok_or(Refused::NoUser)
     }
 
-    /// Returns the permissions of a role. Those of `root` are not kept but known.
+    /// Returns the permissions of a role. Those of `root` are implicit, not stored.
     pub fn permissions_of(&self, role: &str) -> Result<Vec<authpb::Permission>, Refused> {
         let known = self.roles.get(role).ok_or(Refused::NoRole)?;
         if role == ROOT {
@@ -117,7 +117,7 @@ impl State {
     /// The bcrypt hash of a user's password.
     ///
     /// # Errors
-    /// Why nobody can log in under this name.
+    /// The reason why this user can't log in with a password.
     pub fn password_of(&self, user: &str) -> Result<Bytes, Refused> {
         if !self.is_enabled {
             return Err(Refused::NotEnabled);
@@ -126,15 +126,15 @@ impl State {
         if user.has_no_password() { Err(Refused::PasswordOfNone) } else { Ok(user.password()) }
     }
 
-    // ---- rows
+    // ---- records
 
-    /// Whether a user logs in by the same password in both, and has to in both.
+    /// Whether both states have authentication enabled and the same password for `user`.
     pub(crate) fn has_password_of(&self, other: &State, user: &str) -> bool {
         let password = |state: &State| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
         password(self).is_some_and(|own| password(other) == Some(own))
     }
 
-    /// From the rows that keep it, of which each begins with [`ROWS`]. `None` when one can't be read.
+    /// Loads the state from the records whose keys begin with [`ROWS`]. `None` if one is corrupt.
     pub fn from_rows(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
         let mut state = State::default();
         for (name, row) in rows {
@@ -157,7 +157,7 @@ impl State {
         Some(state)
     }
 
-    /// Makes a state from the users and roles of an etcd.
+    /// Makes a state from etcd's users and roles.
     pub fn from_etcd(
         (is_enabled, revision): (bool, u64),
         users: Vec<authpb::User>,
@@ -171,18 +171,18 @@ impl State {
         let role = |role: authpb::Role| Some((name_of(&role.name)?, Arc::new(Role::new(role))));
         let users = users.into_iter().map(user).collect::<Option<_>>()?;
         let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
-        // Users are pointed to their roles when the rows are read.
+        // Users are linked to their roles when the records are loaded.
         Some(State { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
     }
 
-    /// All rows, in no order.
+    /// All records, in no order.
     pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let users = self.users.iter().map(|(name, user)| (row_name(USER_ROWS, name), user.to_row()));
         let roles = self.roles.iter().map(|(name, role)| (row_name(ROLE_ROWS, name), role.to_row()));
         users.chain(roles).chain([(STATE_ROW.to_vec(), self.state_row())]).collect()
     }
 
-    /// The users and the roles as etcd keeps them, by name.
+    /// The users and the roles in etcd's encoding, by name.
     pub fn to_etcd(&self) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
         let users = self.users.iter().map(|(name, user)| (name.clone().into_bytes(), user.to_row()));
         let roles = self.roles.iter().map(|(name, role)| (name.clone().into_bytes(), role.to_row()));
@@ -193,7 +193,7 @@ impl State {
         [&[u8::from(self.is_enabled)][..], &self.revision.to_be_bytes()].concat()
     }
 
-    /// Points these users to their roles, after any of them has changed.
+    /// Links these users to their roles again, after a user or a role has changed.
     fn link_roles(&mut self, users: impl IntoIterator<Item = String>) {
         for name in users {
             let Some(user) = self.users.get_mut(&name) else { continue };

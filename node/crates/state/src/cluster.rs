@@ -1,6 +1,6 @@
 //! The members of the cluster, and the identity of this member.
 //!
-//! This module owns the member list, the ids, and the facts in every response header. Only applied entries change the
+//! This module owns the member list, the ids, and the member's fields of every response header. Only applied entries change the
 //! list, and readers get copies. The ids are computed exactly like etcd's, so that a data directory or a backup keeps
 //! its identity on either side.
 
@@ -42,11 +42,11 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// The name of the row in the store's `sys` space that holds the member list.
+/// The key of the member list in the store's `sys` keyspace.
 pub const MEMBERS_ROW: &[u8] = b"members";
-/// The name of the row with the ids of removed members. The row is missing until the first removal.
+/// The key of the ids of removed members. The record is missing until the first removal.
 pub const REMOVED_ROW: &[u8] = b"removed";
-/// The name of the row with the store's [`Identity`]. It is written with the first member list and never changed.
+/// The key of the store's [`Identity`]. It is written with the first member list and never changed.
 pub const IDENTITY_ROW: &[u8] = b"identity";
 
 /// The owner of a data directory.
@@ -57,7 +57,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// The row of the store that says whose it is.
+    /// Encodes the identity as its record in the store.
     pub fn to_row(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("ids are always JSON")
     }
@@ -98,8 +98,8 @@ impl ClusterId {
         ClusterId(id_of(&[&bytes]))
     }
 
-    /// The id of a cluster that begins with a snapshot, of which these are figures. Members that were given another one, or none,
-    /// belong to another cluster, and are refused.
+    /// The id of a cluster restored from a snapshot, which `figures` identify. A member restored from another snapshot, or from
+    /// none, gets another cluster id and is refused.
     pub fn restored(self, figures: [u64; 3]) -> ClusterId {
         let bytes: Vec<u8> = [self.0].into_iter().chain(figures).flat_map(u64::to_be_bytes).collect();
         ClusterId(id_of(&[&bytes]))
@@ -114,7 +114,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     pub client_urls: Vec<String>,
     pub is_learner: bool,
-    /// The number of the data directory that the member started with. 0 before its first start.
+    /// The id of the data directory that the member started with. 0 before its first start.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub data_dir: u64,
 }
@@ -125,12 +125,12 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl Member {
-    /// Makes a member that has not told its name and client URLs yet.
+    /// Makes a member that has not published its name and client URLs yet.
     pub fn unstarted(id: MemberId, peer_urls: Vec<String>, is_learner: bool) -> Member {
         Member { id, name: String::new(), peer_urls, client_urls: Vec::new(), is_learner, data_dir: 0 }
     }
 
-    /// Returns true when the member has told its name. Every member does so after its start.
+    /// Whether the member has published its name, as every member does at startup.
     pub fn has_started(&self) -> bool {
         !self.name.is_empty()
     }
@@ -138,8 +138,7 @@ impl Member {
 
 /// The members as of the last applied entry, and the removed ones. Cheap to clone. Only the apply thread changes
 /// them.
-// A lock, because every shard reads the list while the apply thread replaces it. It is held for a clone of a few
-// lines.
+// A lock, because I/O workers read the list while the apply thread replaces it. It is held for one small clone.
 #[derive(Clone)]
 pub struct Members(Arc<RwLock<MemberList>>);
 
@@ -167,14 +166,14 @@ impl Members {
         Members(Arc::new(RwLock::new(MemberList { members, ..MemberList::default() })))
     }
 
-    /// The members of a cluster that others have left for good.
+    /// Makes a member list that also has removed members.
     pub fn with_removed(members: Vec<Member>, removed: Vec<MemberId>) -> Members {
         let found = Members::new(members);
         found.0.write().removed = removed.into_iter().collect();
         found
     }
 
-    /// Reads the members from their rows.
+    /// Reads the members from their records.
     pub fn from_rows(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
         let found = Members::new(serde_json::from_slice(members)?);
         if let Some(row) = removed {
@@ -183,7 +182,7 @@ impl Members {
         Ok(found)
     }
 
-    /// Takes the versions from their row, if there is one.
+    /// Loads the versions from their record, if there is one.
     pub fn recover_versions(&self, row: Option<&[u8]>) -> serde_json::Result<()> {
         self.0.write().versions = row.map_or(Ok(Versions::default()), serde_json::from_slice)?;
         Ok(())
@@ -193,14 +192,14 @@ impl Members {
         self.0.read().versions
     }
 
-    /// Changes the versions, and returns their row.
+    /// Changes the versions, and returns their record.
     pub fn change_version(&self, change: VersionChange) -> Vec<u8> {
         let versions = &mut self.0.write().versions;
         versions.change(change);
         versions.to_row()
     }
 
-    /// Encodes the members as rows. Returns the names of the rows in the store's `sys` space and their content.
+    /// Encodes the members as keys and values for the store's `sys` keyspace.
     pub fn to_rows(&self) -> [(&'static [u8], Vec<u8>); 2] {
         let list = self.0.read();
         let always = "member ids and texts are always JSON";
@@ -219,7 +218,7 @@ impl Members {
         self.0.read().removed.iter().copied().collect()
     }
 
-    /// Makes the mark of a store that holds these members as of this entry.
+    /// Makes the Raft snapshot metadata for a store that has these members at this entry.
     pub fn mark(&self, index: Index, term: Term) -> SnapshotMark {
         let list = self.0.read();
         let ids = |is_learner: bool| {
@@ -265,13 +264,13 @@ impl Members {
         self.0.write().put(member);
     }
 
-    /// Applies a change. Refuses it if it does not fit, and every member then refuses it alike.
+    /// Applies a change, or refuses an invalid one. Every member decides alike.
     pub fn change(&self, change: &Change) -> Result<Reconfiguration, Refused> {
         self.0.write().change(change)
     }
 }
 
-/// The facts about this member in every response header.
+/// This member's fields of every response header.
 pub struct Facts {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,

@@ -1,7 +1,7 @@
 //! The commands in log entries, encoded as etcd's `InternalRaftRequest`.
 //!
 //! The field numbers are etcd's, so that etcd's tools can read our log. Kuorum's additions (policy epoch, read set,
-//! changes of plugins and of the quota, marks of the timeline) use numbers from 2000 up in the request header. Decoding never trusts
+//! plugin and quota changes, timeline marks) use numbers from 2000 up in the request header. Decoding never trusts
 //! its input. Nested transactions are the one recursive part of the interface, so this module decodes them with a
 //! bound of its own.
 
@@ -41,20 +41,20 @@ const HEADER_TAG: u32 = 100;
 /// in the order of their numbers.
 const NUMBER_KEY: u8 = 1 << 3;
 
-/// The basis on which a command was allowed. The permission holds while no part has changed.
+/// The state on which a command's admission depends. Apply refuses the command if any of it has changed.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Judgement {
-    /// The policy epoch. 0 if no policy was ever active, and for commands that no policy judges.
+    /// The policy epoch. 0 if no policy was ever active, and for commands that no plugin checks.
     pub epoch: u64,
-    /// The keys that policies read, as they were then.
+    /// The keys that plugins read, with their mod revisions at that time.
     pub read_set: Vec<ReadSetEntry>,
-    /// Who asked.
+    /// The requesting user.
     pub author: Author,
 }
 
 #[cfg(test)]
 impl Judgement {
-    /// A judgement by policies that read nothing.
+    /// A stamp with this epoch and an empty read set.
     pub fn under(epoch: u64) -> Judgement {
         Judgement { epoch, ..Judgement::default() }
     }
@@ -71,19 +71,19 @@ pub enum Command {
     LeaseRevoke(LeaseRevokeRequest),
     LeaseCheckpoint(LeaseCheckpointRequest),
     Alarm(AlarmRequest),
-    /// Tells the cluster a member's name and client URLs. Each member sends it after its start.
+    /// Publishes a member's name and client URLs. Each member proposes it at startup.
     MemberAttributes(ClusterMemberAttrSetRequest),
-    /// The cluster works at another version, or is to.
+    /// Sets the cluster version or the downgrade target.
     Version(VersionChange),
-    /// A change of users or roles, or a login. It is rare and boxed as well.
+    /// An RBAC change or a login. It is rare, and boxed like the next variant.
     Auth(Box<auth::change::Change>),
     /// A change of the plugins. It is rare, and boxed so that the other variants stay small.
     Plugin(Box<PluginCommand>),
-    /// A mark of the leader that says which revision the store had at which time.
+    /// A timeline mark: the leader's record of which revision was current at which time.
     Mark(TimelineMark),
-    /// A change of the quota, or what a plugin decided about it. Boxed as the changes of plugins are.
+    /// A quota change, or a quota plugin's decision. Boxed like plugin changes.
     Quota(Box<QuotaCommand>),
-    /// A change of the members. Its entries have a kind of their own, because raft must see them.
+    /// A membership change. Its entry is a ConfChange, because Raft must see it.
     Membership(Change),
 }
 
@@ -115,7 +115,7 @@ impl From<prost::DecodeError> for DecodeError {
 }
 
 impl Command {
-    /// Encodes the log entry. The proposer finds it again by `number`. 0 for no number.
+    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it. 0 for none.
     pub fn encode(self, number: u64, judgement: Judgement) -> Bytes {
         if let Command::Membership(change) = self {
             return change.encode(number);
@@ -277,12 +277,12 @@ fn sole_txn(payload: &Bytes) -> Result<Option<(RequestHeader, TxnRequest)>, Deco
     decode_txn(body).map(|txn| Some((header, txn)))
 }
 
-/// The number that the payload was encoded with, if any.
+/// The request id in a payload, if it has one.
 pub fn number(payload: &Bytes) -> Option<u64> {
     take_number(&mut payload.clone()).ok().flatten()
 }
 
-/// Removes the number from the front of a payload.
+/// Removes the request id from the front of a payload.
 fn take_number(payload: &mut Bytes) -> Result<Option<u64>, DecodeError> {
     if payload.first() != Some(&NUMBER_KEY) {
         return Ok(None);
@@ -357,8 +357,8 @@ fn decode_op(mut bytes: Bytes, depth: usize) -> Result<RequestOp, DecodeError> {
     Ok(RequestOp { request })
 }
 
-/// Whether a transaction has too many parts, or is too deep. Found without recursion, and without memory for what is too much.
-/// `parts_max` is for the compares, and for the operations of each branch. Malformed parts end the search.
+/// Whether a transaction is too wide or too deep. Uses no recursion, and allocates nothing for the excess. `parts_max` bounds
+/// the compares, and the operations of each branch. A malformed part ends the search.
 pub(crate) fn is_txn_too_large(bytes: &Bytes, depth_max: usize, parts_max: usize) -> bool {
     let mut open = vec![(bytes.clone(), 1)];
     while let Some((mut txn, depth)) = open.pop() {

@@ -1,13 +1,11 @@
-//! Leases, with their TTLs, the keys attached to them, and their expiry.
+//! The lessor: leases with their TTLs, their attached keys, and their expiry.
 //!
-//! Only apply grants leases, revokes them and attaches keys, so these are the same on every member. The expiry is
-//! this member's own. The leader computes it from a clock that it gets as `now_ms`, and then proposes to revoke the
-//! lease. Apply reads no clock. A lease that it grants starts to run at the next look at the clock, so it never ends
-//! before the promised time.
+//! Only apply grants leases, revokes them and attaches keys, so these are the same on every member. Expiry times are local. The
+//! leader computes them from the `now_ms` that it is given, and proposes the revocation of an expired lease. Apply reads no
+//! clock. A granted lease starts at the next expiry check, so it never expires before the promised time.
 //!
-//! A renewal writes the lease's new end into the lease and leaves the schedule alone. The leader looks at a lease at
-//! the end that it knew last, and then schedules the next look. So a hundred thousand leases that are renewed all the
-//! time cost one search each.
+//! A renewal updates the lease's expiry and leaves the schedule alone. The leader checks a lease at its last known expiry, and
+//! reschedules it then. So a hundred thousand leases that are renewed constantly cost one lookup per renewal.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -23,18 +21,17 @@ use crate::refusal::Refusal;
 
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
 pub(crate) const TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// The age from which a proof of leadership takes something off what a renewal promises. An election takes longer.
+/// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes longer.
 const PROOF_FRESH_MS: u64 = 500;
 
-/// The seconds that a renewal promises less than its TTL, because the leader proved so long ago that it leads. Another may lead by
-/// now, and lets a lease live for its TTL from its own election on.
+/// Seconds to subtract from a renewed TTL when leadership was confirmed `proof_age_ms` ago. Another member may lead by now,
+/// and it counts the TTL from its own election.
 pub fn seconds_lost(proof_age_ms: u64) -> i64 {
     let seconds = if proof_age_ms < PROOF_FRESH_MS { 0 } else { proof_age_ms.div_ceil(1_000) };
     i64::try_from(seconds).unwrap_or(i64::MAX)
 }
 
-/// How many leases one look at the clock gives out for revocation (etcd: half of defaultLeaseRevokeRate, twice a
-/// second).
+/// How many leases one expiry check returns for revocation (etcd: half of defaultLeaseRevokeRate, twice a second).
 const EXPIRED_MAX: usize = 500;
 /// How many leases are handled under one hold of the lock. Apply and renewals wait some hundred microseconds for it.
 const LOCKED_MAX: usize = 512;
@@ -42,20 +39,20 @@ const LOCKED_MAX: usize = 512;
 const REVOKE_RETRY_MS: u64 = 3_000;
 /// How many keys of a lease are listed under one hold of the lock. That takes a tenth of a millisecond.
 const KEYS_AT_ONCE: usize = 2_048;
-/// How many checkpoints one look at the clock makes (etcd: maxLeaseCheckpointBatchSize).
+/// How many checkpoints one check makes (etcd: maxLeaseCheckpointBatchSize).
 pub const CHECKPOINTS_MAX: usize = 1_000;
-/// The prefix of the leases' rows in the store's `sys` space. The id follows, big-endian.
+/// The key prefix of lease records in the store's `sys` keyspace. The id follows, big-endian.
 const ROW_PREFIX: &[u8] = b"lease/";
 
 /// The id of a lease. Never 0 for a real lease, because a key with lease 0 has none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LeaseId(pub i64);
 
-/// The facts of a lease that clients may ask for.
+/// The TTLs of a lease, as clients see them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseInfo {
     pub granted_ttl_seconds: i64,
-    /// Negative for a lease that ran out and is not revoked yet.
+    /// Negative for a lease that has expired and is not revoked yet.
     pub remaining_ttl_seconds: i64,
 }
 
@@ -66,38 +63,36 @@ pub enum Renewal {
     Renewed(i64),
     /// A checkpoint of 0 must be applied first.
     TakeBackFirst,
-    /// The lease has run out. Its keys stay until the revocation is applied, or until the next leader starts the
-    /// lease anew.
+    /// The lease has expired. Its keys stay until the revocation is applied, or until the next leader restarts the lease.
     RanOut,
     /// No lease has this id.
     Gone,
 }
 
-/// A changed row of the `sys` space.
+/// A changed lease record of the `sys` keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaseRow {
     pub name: Vec<u8>,
-    /// `None` removes the row.
+    /// `None` removes the record.
     pub value: Option<Vec<u8>>,
 }
 
 /// The leases of this member. Cheap to clone.
-// A lock, because every shard renews leases while apply grants, revokes and attaches. It is held for map operations
-// only.
+// A lock, because I/O workers renew leases while apply grants, revokes and attaches. It is held only for map operations.
 #[derive(Clone)]
 pub struct Leases(Arc<Mutex<Lessor>>);
 
 struct Lessor {
     ttl_seconds_min: i64,
     leases: HashMap<LeaseId, Lease>,
-    /// Every running lease by the time of its next look. No lease ends before that time.
+    /// Every running lease, by the time of its next expiry check. No lease expires before that time.
     schedule: BTreeSet<(u64, LeaseId)>,
-    /// How often the remaining time of a lease is noted for the next leader. `None` for never.
+    /// How often the remaining TTL of a lease is checkpointed for the next leader. `None` for never.
     checkpoint_interval_ms: Option<u64>,
-    /// Every lease by the time of its next checkpoint. Leases that end earlier are missing.
+    /// Leases by the time of their next checkpoint. Those that expire earlier are omitted.
     checkpoints: BTreeSet<(u64, LeaseId)>,
-    /// Leases that do not run yet, by [`Lease::start`]. The next look at the clock starts them. Only a leader looks: on other
-    /// members those that are granted stay here.
+    /// Leases that do not run yet, by [`Lease::start`]. The next expiry check starts them. Only a leader checks, so on other
+    /// members granted leases stay here.
     unstarted: BTreeMap<u64, LeaseId>,
     /// The term in which this member computed the times of the leases.
     term: Term,
@@ -110,23 +105,22 @@ struct Lease {
     /// The remaining time from the last checkpoint. 0 for none.
     remaining_ttl_seconds: i64,
     keys: BTreeSet<Bytes>,
-    /// The time at which the lease runs out. `None` until the lease has started.
+    /// The expiry time. `None` until the lease has started.
     expiry_ms: Option<u64>,
     /// The time of the lease's entry in the schedule.
     look_ms: Option<u64>,
-    /// Orders leases that end in the same millisecond. The one that was granted or renewed later ends later.
+    /// Orders leases that expire in the same millisecond. The one that was granted or renewed later expires later.
     start: u64,
     /// The time of the next checkpoint.
     checkpoint_ms: Option<u64>,
-    /// True after a checkpoint was given out and until a renewal takes it back.
+    /// True from when a checkpoint is handed out for proposal until a renewal clears it.
     is_noted: bool,
-    /// True when the lease has run out and waits for its revocation. Only this member's opinion, not part of the
-    /// applied state.
+    /// True when the lease has expired and awaits its revocation. This is local, not replicated state.
     expired: bool,
 }
 
 impl Leases {
-    /// Makes an empty set of leases. `ttl_seconds_min` is the least TTL that it grants, see [`ttl_seconds_min`].
+    /// Makes an empty set of leases. `ttl_seconds_min` is the minimum TTL that it grants, see [`ttl_seconds_min`].
     pub fn new(ttl_seconds_min: i64) -> Leases {
         Leases(Arc::new(Mutex::new(Lessor::new(ttl_seconds_min, None))))
     }
@@ -139,7 +133,7 @@ impl Leases {
 
     // ---- applied commands
 
-    /// Grants a lease. Returns the granted TTL and the row that keeps the lease.
+    /// Grants a lease. Returns the granted TTL and the lease's record.
     pub fn grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<(i64, LeaseRow), Refusal> {
         let mut lessor = self.0.lock();
         if lessor.leases.contains_key(&id) {
@@ -150,7 +144,7 @@ impl Leases {
         Ok((ttl_seconds, row(id, Some((ttl_seconds, 0)))))
     }
 
-    /// Ends a lease. Returns the keys that die with it, in key order.
+    /// Revokes a lease. Returns its attached keys, in key order.
     pub fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRow), Refusal> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
@@ -164,7 +158,7 @@ impl Leases {
         Ok((lease.keys.into_iter().collect(), row(id, None)))
     }
 
-    /// Notes the remaining time of a lease for the next leader.
+    /// Records the remaining TTL of a lease for the next leader.
     pub fn checkpoint(&self, id: LeaseId, remaining_ttl_seconds: i64) -> Option<LeaseRow> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.get_mut(&id)?;
@@ -206,7 +200,7 @@ impl Leases {
         }
     }
 
-    // ---- start
+    // ---- recovery
 
     /// Forgets every lease.
     pub fn clear(&self) {
@@ -215,23 +209,22 @@ impl Leases {
         *lessor = Lessor { term, ..Lessor::new(lessor.ttl_seconds_min, lessor.checkpoint_interval_ms) };
     }
 
-    /// Adds the lease of a row of the `sys` space. Returns false for the row of something else.
+    /// Loads a lease from its record. Returns false if the record is not a lease.
     pub(crate) fn recover_row(&self, name: &[u8], value: &[u8]) -> bool {
         let Some(granted) = Granted::from_row(name, value) else { return false };
         self.0.lock().insert(granted.id, granted.ttl_seconds, granted.remaining_ttl_seconds);
         true
     }
 
-    /// The prefix of the rows for [`Leases::recover_row`].
+    /// The key prefix of the records for [`Leases::recover_row`].
     pub fn row_prefix() -> &'static [u8] {
         ROW_PREFIX
     }
 
-    // ---- the leader's clock
+    // ---- expiry, on the leader
 
-    /// Starts the leases that do not run yet. Returns the leases that have run out and should be revoked, oldest
-    /// first. `term` is the term in which this member leads. In a new term every lease starts anew, because another
-    /// leader may have renewed it meanwhile.
+    /// Starts the leases that do not run yet. Returns the expired leases to revoke, oldest first. `term` is this leader's term.
+    /// In a new term every lease restarts, because another leader may have renewed it meanwhile.
     pub fn expire(&self, now_ms: u64, term: Term) -> Vec<LeaseId> {
         self.0.lock().lead(term);
         let mut expired = Vec::new();
@@ -239,8 +232,7 @@ impl Leases {
         expired
     }
 
-    /// Gives every lease more time. A leader does this after it stood still, because no client could renew a lease
-    /// meanwhile.
+    /// Extends every lease. A leader does this after it stalled, because no client could renew a lease meanwhile.
     pub fn extend(&self, stood_still_ms: u64) {
         let mut lessor = self.0.lock();
         for lease in lessor.leases.values_mut().filter(|lease| !lease.expired) {
@@ -294,7 +286,7 @@ impl Leases {
         loop {
             let from = keys.last().cloned().map_or(Bound::Unbounded, Bound::Excluded);
             let known = keys.len();
-            // Releases the lock between the parts, because writes wait for it.
+            // Releases the lock between batches, because writes wait for it.
             let lessor = self.0.lock();
             keys.extend(lessor.leases.get(&id)?.keys.range((from, Bound::Unbounded)).take(KEYS_AT_ONCE).cloned());
             drop(lessor);
@@ -309,7 +301,7 @@ impl Leases {
         self.0.lock().leases.values().all(|lease| lease.is_within(ranges))
     }
 
-    /// Returns every lease, in the order of their ends. Only the leader knows that order.
+    /// Returns every lease, sorted by expiry. Only the leader knows that order.
     pub fn list(&self, now_ms: u64) -> Vec<LeaseId> {
         let end = |lease: &Lease| lease.expiry_ms.unwrap_or_else(|| lease.end_from(now_ms));
         let mut leases: Vec<(u64, u64, LeaseId)> =
@@ -366,8 +358,7 @@ impl Lessor {
         self.unstarted = self.leases.iter().map(|(id, lease)| (lease.start, *id)).collect();
     }
 
-    /// Starts some of the leases that do not run yet, or looks at some that may have run out. Returns true if there
-    /// are more to look at.
+    /// Starts a batch of unstarted leases, or checks a batch for expiry. Returns true if more remain.
     fn look(&mut self, now_ms: u64, term: Term, expired: &mut Vec<LeaseId>) -> bool {
         // A renewal may have begun the next term meanwhile.
         if self.term != term {
@@ -388,7 +379,7 @@ impl Lessor {
                     assert!(end.is_some(), "lease {} has run out and was never started", id.0);
                     lease.expired = true;
                     expired.push(id);
-                    // The next look repeats a revocation that was lost.
+                    // If the revocation is lost, the next check repeats it.
                     now_ms + REVOKE_RETRY_MS
                 }
             };
@@ -396,7 +387,7 @@ impl Lessor {
             self.schedule.insert((next_ms, id));
         }
         let (scheduled, leases) = (self.schedule.len(), self.leases.len());
-        assert!(scheduled <= leases, "{scheduled} looks at leases are due, and there are {leases}");
+        assert!(scheduled <= leases, "{scheduled} expiry checks are scheduled for {leases} leases");
         true
     }
 
@@ -413,11 +404,11 @@ impl Lessor {
 
     fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
         let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Gone };
-        // A lease that ran out stays dead, even if its revocation is still on the way. Its holder must not go on.
+        // An expired lease stays expired, even while its revocation is in flight. Its holder must not continue.
         if lease.expired || lease.expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms) {
             return if is_on(Sabotage::GoneBeforeItsKeys) { Renewal::Gone } else { Renewal::RanOut };
         }
-        // Covers a checkpoint that is only on its way into the log, because apply would see it after the renewal.
+        // Covers a checkpoint that is still in flight, because apply would see it after the renewal.
         if std::mem::take(&mut lease.is_noted) || lease.remaining_ttl_seconds != 0 {
             self.schedule_checkpoint(id, now_ms);
             return Renewal::TakeBackFirst;
@@ -441,11 +432,11 @@ impl Lessor {
             }
             self.schedule.insert((expiry_ms, id));
         }
-        assert!(lease.look_ms <= lease.expiry_ms, "lease {} runs out before anybody looks at it", id.0);
+        assert!(lease.look_ms <= lease.expiry_ms, "lease {} expires before its scheduled check", id.0);
         self.schedule_checkpoint(id, now_ms);
     }
 
-    /// Schedules the next checkpoint of a lease. Schedules none if the lease runs out before.
+    /// Schedules the next checkpoint of a lease, unless the lease expires first.
     fn schedule_checkpoint(&mut self, id: LeaseId, now_ms: u64) {
         let Some(interval_ms) = self.checkpoint_interval_ms else { return };
         let Some(lease) = self.leases.get_mut(&id) else { return };
@@ -461,7 +452,7 @@ impl Lessor {
 }
 
 impl Lease {
-    /// The time at which the lease runs out if it starts now.
+    /// The expiry time of the lease if it starts now.
     fn end_from(&self, now_ms: u64) -> u64 {
         let seconds = if self.remaining_ttl_seconds > 0 { self.remaining_ttl_seconds } else { self.ttl_seconds };
         let second_ms = if is_on(Sabotage::EarlyLeaseExpiry) { 500 } else { 1_000 };
@@ -483,8 +474,7 @@ impl Lease {
     fn info(&self, now_ms: u64) -> LeaseInfo {
         let expiry_ms = self.expiry_ms.unwrap_or_else(|| self.end_from(now_ms));
         let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-        // Rounds to whole seconds towards zero, like etcd. The clock here is coarser: there some of the first millisecond has
-        // always passed.
+        // Truncates to whole seconds, like etcd. etcd's clock is finer, so part of a millisecond has always passed: hence the 1.
         let remaining_ttl_seconds = (ms(expiry_ms) - ms(now_ms) - 1) / 1_000;
         LeaseInfo { granted_ttl_seconds: self.ttl_seconds, remaining_ttl_seconds }
     }
@@ -495,7 +485,7 @@ fn row(id: LeaseId, value: Option<(i64, i64)>) -> LeaseRow {
     LeaseRow { name, value: value.map(|(ttl, remaining)| [ttl.to_be_bytes(), remaining.to_be_bytes()].concat()) }
 }
 
-/// A lease as stored in its row.
+/// A lease as stored in its record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Granted {
     pub id: LeaseId,
@@ -518,7 +508,7 @@ impl Granted {
     }
 }
 
-/// The least TTL that a lease may have. It is one and a half election timeouts, rounded up to seconds (etcd: minTTL).
+/// The minimum TTL of a lease: one and a half election timeouts, rounded up to seconds (etcd: minTTL).
 pub fn ttl_seconds_min(election_ticks: u64, tick_ms: u64) -> i64 {
     let ms = 3 * election_ticks / 2 * tick_ms;
     i64::try_from(ms.div_ceil(1_000)).unwrap_or(i64::MAX)

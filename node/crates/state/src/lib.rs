@@ -1,6 +1,6 @@
 //! The replicated state machine.
 //!
-//! Owns the commands in Raft entries, the checks before they are proposed, and what applying them does to the store, leases, RBAC,
+//! Owns the commands in Raft entries, their admission checks, and what applying them does to the MVCC store, the lessor, RBAC,
 //! membership, alarms and policies. Owns the watchers of the resulting events.
 //!
 //! Apply is deterministic: it reads no clock, draws no random number, never awaits and calls no plugin. The crate knows nothing of

@@ -1,6 +1,6 @@
-//! The operator's policies: the question, the answer, the native default, the guard rails.
+//! The operator's policies: their replicated state, their built-in defaults, and the guard rails on plugins.
 //!
-//! Where no plugin is enforced, every answer is the native default, which is etcd's own behaviour.
+//! Where no plugin is enforced, the built-in default applies, which is etcd's own behaviour.
 
 pub mod backup;
 pub mod compaction;

@@ -1,4 +1,4 @@
-//! Why a request is not done: one list for the front door, the log and the apply path.
+//! Every reason to refuse a request, shared by the API layer, Raft and apply.
 //!
 //! `service/status` alone turns these into gRPC codes and etcd's texts. Refusals of `apply` are deterministic: every member
 //! refuses the same entry alike, and the entry counts as applied.
@@ -25,32 +25,32 @@ pub enum Refusal {
     BadMemberUrls,
     /// A learner serves neither writes nor linearizable reads.
     NotForLearner,
-    /// grpc.health.v1 was asked for a service whose health nobody keeps.
+    /// grpc.health.v1 was asked about an unknown service.
     UnknownHealthService,
     /// Kuorum's own check of a field; the sentence names the field and what is allowed.
     Invalid(String),
-    /// A file that is no plugin, or is to get what it does not ask for; the sentence says what is wrong.
+    /// The file is not a plugin, or is granted a capability that it does not import. The text gives details.
     UnfitPlugin(String),
-    /// A plugin that nobody has signed whom this member trusts; the sentence says what is wrong.
+    /// The plugin is not signed by a key that this member trusts. The text gives details.
     NotTrusted(String),
 
-    // The state it meets.
+    // The replicated state.
     Compacted,
     FutureRevision,
     NoSpace,
-    /// The disk of the member that was asked is nearly full.
+    /// The disk of the member that got the request is nearly full.
     DiskFull,
-    /// The store comes near the last revision there is.
+    /// Revisions are nearly exhausted.
     NoRevisions,
-    /// A write would leave more below a prefix than a plugin allows.
+    /// A write would exceed a prefix limit that a quota plugin set.
     OverLimit(Box<OverLimit>),
     Corrupt,
     LeaseNotFound,
     LeaseExists,
     LeaseTtlTooLarge,
-    /// A refusal of what an election or a lock asked of the node for its caller.
+    /// An internal request of the election or lock service was refused.
     InTurn(Box<Refusal>),
-    /// An election or a lock has nothing for the caller.
+    /// An election or lock request failed.
     NoTurn(NoTurn),
     /// The node ended a watch that a request depends on, for this reason.
     WatchCancelled(String),
@@ -60,32 +60,32 @@ pub enum Refusal {
     PeerUrlExists,
     TooManyLearners,
     LearnerNotReady,
-    /// A learner that is to vote has not prepared a plugin that is in force.
+    /// The learner to be promoted has not prepared an enforced plugin.
     LearnerNotPrepared,
-    /// A downgrade names no version.
+    /// The downgrade target is missing or malformed.
     WrongDowngradeVersion,
-    /// A downgrade skips a version, or leads up.
+    /// The downgrade target is not the previous minor version.
     InvalidDowngradeTarget,
     /// One downgrade at a time.
     DowngradeInProcess,
-    /// An action that no version of the interface has.
+    /// An action that no version of the API has.
     UnknownMethod,
     /// Too few voters have started for the change to leave a quorum.
     NotEnoughStarted,
 
-    /// Too much waits for clients already, and nobody takes it.
+    /// The memory budget for unread responses is exhausted.
     NoRoom,
-    /// All places for streams of a costly kind are taken.
+    /// All permits for an expensive kind of stream are taken.
     NoPlace,
-    /// A stream gave its place to somebody who waited, since it was the slowest.
+    /// The stream was the slowest, and lost its permit to a waiting one.
     PlaceLost,
-    /// The answer is too large to wait for its client.
+    /// The response is too large to buffer for its client.
     AnswerTooLarge,
-    /// No message can be so long.
+    /// The response exceeds the maximum message size.
     UnsendableAnswer {
         bytes: usize,
     },
-    /// A write is done, but what it asks to be shown beside is more than one answer holds.
+    /// The write was applied, but the data that it returns exceeds the size limit of a response.
     ShownTooLarge,
 
     // The cluster's condition.
@@ -93,7 +93,7 @@ pub enum Refusal {
     NoLeader,
     /// Too few voters have been connected for a while.
     Unhealthy,
-    /// One change of the members at a time.
+    /// One membership change at a time.
     ReconfigurationPending,
     LeaderChanged,
     NotLeader,
@@ -101,20 +101,20 @@ pub enum Refusal {
     TransferTimeout,
     Timeout,
     Stopped,
-    /// Judged under policies that were not in force any more when it came to that: whoever proposed it judges it again.
+    /// The policy epoch changed between the admission check and apply. The proposer repeats the check.
     StalePolicy,
-    /// Judged by keys that had changed when it came to that: whoever proposed it judges it again.
+    /// A key in the read set changed between the admission check and apply. The proposer repeats the check.
     StaleReads,
-    /// Policies that have to be asked may take long: they are asked elsewhere. Never told.
+    /// A plugin call may be slow, so the check moves to a thread pool. Clients never see this.
     SlowPolicy,
-    /// A policy said no.
+    /// A plugin denied the request.
     Denied(Box<Denial>),
-    /// A policy that must be asked could not answer.
+    /// An enforced plugin returned no verdict.
     Unjudged(Box<Unjudged>),
 
-    /// Users, roles, and what they may do.
+    /// Authentication or RBAC refused the request.
     Auth(auth::Refused),
-    /// A change of the plugins. Boxed, as its values make it larger than all others.
+    /// A plugin change was refused. Boxed, because it is larger than all other variants.
     Plugin(Box<plugins::Refused>),
 
     /// Not in this release; the sentence says what is missing.
@@ -126,26 +126,26 @@ pub enum Refusal {
 /// The reason why an election or a lock can't go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoTurn {
-    /// The request does not say as whom the caller leads.
+    /// The request has no leader key.
     LeaderUnnamed,
-    /// The candidate has given up its place, or its lease has ended.
+    /// The candidate has resigned, or its lease has expired.
     NotLeader,
     NoLeader,
-    /// The lease of a caller who waited for a lock has ended.
+    /// The lease of a lock waiter has expired.
     SessionExpired,
 }
 
-/// The code and message of a policy that says no, as the client sees them.
+/// The code and message of a plugin's denial, as the client sees them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Denial {
     pub plugin: String,
     pub code: DenialCode,
     pub message: String,
-    /// Whether it rests on keys that the policy read.
+    /// Whether the denial depends on keys that the plugin read.
     pub has_read: bool,
 }
 
-/// The codes that a policy may say no with.
+/// The status codes that a plugin may deny with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DenialCode {
     PermissionDenied,
@@ -154,11 +154,11 @@ pub enum DenialCode {
     ResourceExhausted,
 }
 
-/// Why a policy could not be asked.
+/// Why a plugin returned no verdict.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unjudged {
     pub plugin: String,
-    /// `None` while this member is still at preparing it.
+    /// `None` while this member is still preparing the plugin.
     pub failure: Option<String>,
 }
 

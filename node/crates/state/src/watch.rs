@@ -2,12 +2,11 @@
 //!
 //! One thread, the *watch* thread, owns every watcher ([`core`]). The apply thread hands it each batch of changes
 //! right after the commit, and streams hand it their requests. The watch thread puts encoded responses into each
-//! stream's outbox, and the stream's shard sends them from there. There is only one queue into the thread. So a
+//! stream's outbox, and the stream's I/O worker sends them from there. There is only one queue into the thread. So a
 //! request made after a write was acknowledged is handled after that write.
 //!
-//! The thread handles requests in turns. However many wait, it tells watchers of new changes after some of them. The
-//! requests of one stream are bounded, because the stream reads the next one only when few wait
-//! ([`WatchRequests::wait_ready`]).
+//! The thread works in *turns* of bounded length. However many requests wait, it notifies watchers of new changes after a few.
+//! A stream's requests are bounded, because it reads the next one only when few wait ([`WatchRequests::wait_ready`]).
 //!
 //! Four bounds hold. [`Options::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes are
 //! not passed on, and watchers catch up from the store. [`Options::recent_bytes_max`] limits the recent changes that
@@ -51,11 +50,10 @@ use kuorum_store::mvcc::{Committed, Store};
 use crate::cluster::Facts;
 use crate::watch::outbox::{Outbox, Taken};
 
-/// How long the watch thread sleeps without work. This is also the precision of progress notices.
+/// How long the watch thread sleeps without work. This is also the precision of progress notifications.
 const TICK: Duration = Duration::from_millis(100);
 
-/// How often the thread looks for the slowest watcher and for memory to free. With a million watchers that takes some
-/// 10 ms.
+/// How often the thread finds the slowest watcher and frees memory. With a million watchers that takes about 10 ms.
 const LOOK_MS: u64 = 1_000;
 
 /// How many requests one turn handles. They take a millisecond or two, and changes wait for them. Tests use 2, so
@@ -70,11 +68,11 @@ pub struct Options {
     pub progress_interval_ms: u64,
     /// Bytes of changes that may wait for the watch thread.
     pub feed_bytes_max: usize,
-    /// Bytes of recent changes that are kept for watchers a little behind.
+    /// Bytes of recent changes that are cached for slightly unsynced watchers.
     pub recent_bytes_max: usize,
-    /// Bytes that may wait for one client. Past this its watchers are put behind, and its next requests stay unread.
+    /// Bytes that may wait for one client. Past this its watchers become unsynced, and its next requests stay unread.
     pub stream_bytes_max: usize,
-    /// The memory for everything that waits for clients.
+    /// The memory budget for all unread responses.
     pub budget: Budget,
 }
 
@@ -83,7 +81,7 @@ struct Queue {
     /// Bytes of the changes that wait in `events`.
     waiting_bytes: AtomicUsize,
     next_stream: AtomicU64,
-    /// The lowest revision that a watcher behind still needs, as last measured. 0 when none is behind.
+    /// The lowest revision that an unsynced watcher needs, as last measured. 0 when all are synced.
     slowest: AtomicI64,
 }
 
@@ -120,7 +118,7 @@ pub struct Hub {
     unread_bytes_max: usize,
 }
 
-/// The way from the apply thread into the watch thread, for committed changes.
+/// Apply's handle for sending committed changes to the watch thread.
 pub struct Feed {
     queue: Arc<Queue>,
     bytes_max: usize,
@@ -159,12 +157,12 @@ pub fn start(
             }
         }
     })?;
-    // The core begins at the store's revision, so nothing may be committed before it is there. Nothing is ever sent.
+    // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is dropped.
     is_made.recv().ok();
     Ok((hub, feed, Running { queue, thread }))
 }
 
-/// Makes the watch thread's work without the thread, for the simulation.
+/// Makes the watch loop without its thread, for the simulation.
 #[cfg(any(test, feature = "testing"))]
 pub fn in_turns(store: Store, facts: Arc<Facts>, options: Options) -> (Hub, Feed, Turns) {
     let (hub, feed, queue) = ways_in(&options);
@@ -178,7 +176,7 @@ fn ways_in(options: &Options) -> (Hub, Feed, Arc<Queue>) {
     (hub, feed, queue)
 }
 
-/// The watch thread's work, turn by turn.
+/// The loop of the watch thread, driven turn by turn.
 pub struct Turns {
     queue: Arc<Queue>,
     core: Core,
@@ -267,8 +265,7 @@ impl Feed {
         let size = |change: &kuorum_store::mvcc::query::Change| change.kv.key.len() + change.kv.value.len() + 64;
         let bytes: usize = committed.changes.iter().map(size).sum();
         let waiting = self.queue.waiting_bytes.load(Ordering::Acquire);
-        // A batch without changes takes no room, so it always passes. Above all, a compaction must not put every
-        // watcher behind.
+        // A batch without changes costs no memory, so it always passes. Above all, a compaction must not unsync every watcher.
         if bytes > 0 && waiting > 0 && waiting + bytes > self.bytes_max {
             let Committed { revision, compacted, .. } = committed;
             self.queue.events.push(Message::Event(Event::Skipped { revision, compacted }));
@@ -288,7 +285,7 @@ impl Feed {
 }
 
 impl Hub {
-    /// The lowest revision that a watcher behind still needs, up to a second old. `None` when no watcher is behind.
+    /// The lowest revision that an unsynced watcher needs, up to a second old. `None` when all are synced.
     pub fn slowest_watcher(&self) -> Option<Revision> {
         let slowest = self.queue.slowest.load(Ordering::Relaxed);
         (slowest != 0).then_some(Revision(slowest))
@@ -330,7 +327,7 @@ impl WatchRequests {
         self.ask(Event::Create { stream: self.stream, request }, bytes);
     }
 
-    /// Answers a request for a watcher that the client may not have.
+    /// Refuses a create request, in order with the stream's other responses.
     pub fn refuse(&self, reason: String) {
         let bytes = reason.len();
         self.ask(Event::Refuse { stream: self.stream, reason }, bytes);
@@ -344,7 +341,7 @@ impl WatchRequests {
         self.ask(Event::Progress { stream: self.stream }, 0);
     }
 
-    /// Says that the client makes no more requests. The stream ends with its last watcher.
+    /// Reports that the client has half-closed the stream. The stream ends with its last watcher.
     pub fn end(&self) {
         self.ask(Event::AskedAll { stream: self.stream }, 0);
     }

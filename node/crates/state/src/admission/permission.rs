@@ -1,7 +1,7 @@
-//! Permission: whether somebody may have what they ask for. One check for requests of every kind and depth.
+//! RBAC authorization of requests, with one check for every request type and nesting depth.
 //!
-//! The services call it before they ask policies, with users and leases as this member knows them. Apply calls it again with
-//! those as of the entry, and that counts.
+//! The services call it before they call plugins, with this member's current users and leases. Apply calls it again with the
+//! state as of the entry, and that result is authoritative.
 
 use std::cell::OnceCell;
 
@@ -10,7 +10,7 @@ use kuorum_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnR
 use crate::auth::{Access, Author, Refused, Rights, State};
 use crate::lease::{LeaseId, Leases};
 
-/// One request's author, looked up when the first key is asked for. A request that names no key is anybody's.
+/// The authorization of one request. The user is looked up at the first key. A request without keys needs no permission.
 pub struct Check<'a> {
     state: &'a State,
     author: &'a Author,
@@ -25,7 +25,7 @@ impl<'a> Check<'a> {
 
     pub fn put(&self, request: &PutRequest) -> Result<(), Refused> {
         self.keys(Access::Write, &request.key, &[])?;
-        // Whoever can't end a lease must not bind a key to it.
+        // Attaching a key to a lease needs the same permission as revoking that lease.
         self.lease(Access::Write, LeaseId(request.lease))?;
         if request.prev_kv { self.keys(Access::Read, &request.key, &[]) } else { Ok(()) }
     }
@@ -35,7 +35,7 @@ impl<'a> Check<'a> {
         if request.prev_kv { self.keys(Access::Read, &request.key, &request.range_end) } else { Ok(()) }
     }
 
-    /// Checks both branches at every depth, whichever will be taken, and the compares, which tell of keys as well.
+    /// Checks both branches at every depth, whichever is taken. Checks the compares too, because they reveal keys.
     pub fn txn(&self, request: &TxnRequest) -> Result<(), Refused> {
         for compare in &request.compare {
             self.keys(Access::Read, &compare.key, &compare.range_end)?;
@@ -61,7 +61,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Checks every key that is attached to a lease. One without keys, or that does not exist, is anybody's.
+    /// Checks every key attached to a lease. A lease that has no keys, or does not exist, needs no permission.
     pub fn lease(&self, access: Access, lease: LeaseId) -> Result<(), Refused> {
         if lease.0 == 0 || !self.leases.has_keys(lease) {
             return Ok(());

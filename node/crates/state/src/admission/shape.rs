@@ -1,4 +1,4 @@
-//! The shape of requests, which is everything that can be checked without the store. The refusals and their order are
+//! Request validation: everything that can be checked without the store. The refusals and their order are
 //! etcd's (v3rpc/key.go). The exceptions are requests that make etcd crash or lose data (etcd#22445: a delete of
 //! "every key from" that overlaps a put).
 
@@ -162,7 +162,7 @@ fn check_overlaps(operations: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
             writes.delete(delete);
         }
     }
-    // Checks nested puts against the deletes beside their transaction. Then the nested deletes join those. This is
+    // Checks nested puts against the deletes of the enclosing level. Then the nested deletes join those. This is
     // etcd's order, so two nested transactions may delete each other's puts only if the put comes first.
     for operation in operations {
         let Some(request_op::Request::RequestTxn(txn)) = &operation.request else { continue };
@@ -197,8 +197,8 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     operations(request).all(|operation| matches!(&operation.request, Some(request_op::Request::RequestRange(_))))
 }
 
-/// Returns true when the client is content with what this member knows: it reads, and says so of each read. What only
-/// compares, such as a look at who holds a lock, says nothing of the kind.
+/// Whether the transaction has at least one operation and all are serializable reads. One that only compares, such as a check
+/// of who holds a lock, is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = operations(request).peekable();
     let is_content = |operation: &RequestOp| match &operation.request {

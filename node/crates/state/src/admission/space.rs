@@ -1,4 +1,4 @@
-//! The space that a request would add to the store, and the size of the store.
+//! Space accounting: the cost of a request, the size of the store, and the free space on its disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,17 +8,17 @@ use kuorum_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
 /// etcd's estimate for a lease, in bytes (quota.go: leaseOverhead).
 pub(crate) const LEASE_COST: u64 = 64;
-/// etcd's estimate for a key beside its key and value, in bytes (quota.go: kvOverhead).
+/// etcd's overhead for a KV pair, in bytes (quota.go: kvOverhead).
 const KEY_COST: u64 = 256;
 
-/// The last known sizes of the store and its disk. Upkeep measures them. Cheap to clone and to read.
+/// The last known sizes of the store and its disk. Background jobs measure them. Cheap to clone and to read.
 #[derive(Clone, Default)]
 pub struct Sizes(Arc<SizesState>);
 
 #[derive(Default)]
 struct SizesState {
     allocated_bytes: AtomicU64,
-    /// The part of them that a defragmentation under way frees.
+    /// The part of `allocated_bytes` that a running defragmentation frees.
     superfluous_bytes: AtomicU64,
     disk_free_bytes: AtomicU64,
 }
@@ -28,7 +28,7 @@ impl Sizes {
         self.0.allocated_bytes.store(bytes, Ordering::Release);
     }
 
-    /// Sets how many allocated bytes a defragmentation under way frees. 0 once it has ended.
+    /// Sets how many allocated bytes a running defragmentation frees. 0 once it has ended.
     pub fn set_superfluous_bytes(&self, bytes: u64) {
         self.0.superfluous_bytes.store(bytes, Ordering::Release);
     }
@@ -47,15 +47,15 @@ impl Sizes {
         self.0.allocated_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    /// The size of the store, without what a defragmentation under way frees.
+    /// The size of the store, less the bytes that a running defragmentation frees.
     pub fn allocated_bytes(&self) -> u64 {
-        // Once the old tables are replaced they are left out twice, until the defragmentation has ended. That admits a little more.
+        // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a bit more.
         let superfluous_bytes = self.0.superfluous_bytes.load(Ordering::Acquire);
         self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(superfluous_bytes)
     }
 }
 
-/// The room on the disk. Cheap to clone.
+/// The free space on the disk, less the writes admitted since it was measured. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Room(Arc<RoomState>);
 
@@ -65,9 +65,9 @@ struct RoomState {
     /// Bytes admitted since that measurement.
     admitted_bytes: AtomicU64,
     log_waits: AtomicBool,
-    /// True after a refusal was logged, until there is ample room again.
+    /// True after a refusal was logged, until there is ample free space again.
     said: AtomicBool,
-    /// Whether other members were asked for their room since the last measurement.
+    /// Whether the other members' free space was queried since the last measurement.
     asked: AtomicBool,
 }
 
@@ -84,19 +84,18 @@ impl Default for RoomState {
     }
 }
 
-/// How often an admitted byte is written in the worst case. It goes to the log, to the store's journal and to a
-/// table.
+/// Worst-case write amplification: an admitted byte goes to the WAL, to the store's journal and to a table.
 const WRITTEN_TIMES: u64 = 3;
 
 impl Room {
-    /// Takes in a new measurement of the disk.
+    /// Records a new measurement of the disk.
     pub fn look(&self, free_bytes: u64, reserve_bytes: u64) {
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
         self.0.admitted_bytes.store(0, Ordering::Release);
         self.0.asked.store(false, Ordering::Release);
         self.0.spare_bytes.store(spare_bytes, Ordering::Release);
         if spare_bytes > reserve_bytes && self.0.said.swap(false, Ordering::AcqRel) {
-            info!("there is room on the disk again", free_bytes = free_bytes);
+            info!("the disk has free space again", free_bytes = free_bytes);
         }
     }
 
@@ -110,7 +109,7 @@ impl Room {
         let fits = admitted.saturating_mul(WRITTEN_TIMES) < spare_bytes;
         if !fits && !self.0.said.swap(true, Ordering::AcqRel) {
             error!(
-                "writes are refused: the disk is nearly full; make room, then disarm the alarm if there is one",
+                "writes are refused: the disk is nearly full; free up space, then disarm the alarm if there is one",
                 spare_bytes = spare_bytes
             );
         }
@@ -126,7 +125,7 @@ impl Room {
         self.0.admitted_bytes.fetch_add(cost_bytes, Ordering::AcqRel);
     }
 
-    /// Sets whether a write of the log waits for room on the full disk. Returns the old value.
+    /// Sets whether a WAL write is blocked by a full disk. Returns the old value.
     pub fn set_log_waits(&self, waits: bool) -> bool {
         self.0.log_waits.swap(waits, Ordering::AcqRel)
     }

@@ -1,4 +1,4 @@
-//! Changes of users and roles, and whether an entry's author may have what it asks for. The rules are `auth`'s.
+//! Applies RBAC changes, and authorizes each entry. The rules are in `auth`.
 
 use kuorum_proto::etcdserverpb::RequestHeader;
 use kuorum_store::mvcc::Store;
@@ -14,7 +14,7 @@ use crate::command::Command;
 use crate::lease::LeaseId;
 use crate::refusal::Refusal;
 
-/// Users and roles, and the tokens of those who have logged in.
+/// Apply's RBAC state: users, roles and simple tokens.
 pub(super) struct Users {
     pub(super) writer: Writer,
     /// `None` where nobody can log in, as in tests and tools.
@@ -22,8 +22,8 @@ pub(super) struct Users {
 }
 
 impl Users {
-    /// Goes on with those of another store. Whoever has logged in stays so with the same password. `show` has requests read that
-    /// store.
+    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged. `show` switches
+    /// readers to that store.
     pub(super) fn replace(&mut self, store: &Store, show: impl FnOnce()) -> Result<(), StorageError> {
         let rows = store.sys_scan(ROWS)?;
         if let Some(tokens) = &self.tokens {
@@ -34,18 +34,18 @@ impl Users {
     }
 }
 
-/// Who asked for an entry.
+/// The author of an entry.
 pub(super) fn author_of(header: RequestHeader) -> Author {
     Author { user: header.username, revision: header.auth_revision }
 }
 
 impl Applier {
-    /// Has requests judged by these users and roles from now on, and their changes shown there.
+    /// Makes the applier authorize entries by `auth`, and publish RBAC changes there.
     pub fn guarded_by(self, auth: &Auth, tokens: Option<Tokens>) -> Applier {
         Applier { users: Users { writer: auth.writer(), tokens }, ..self }
     }
 
-    /// Refuses what its author may not do, or may not know any more whether they may.
+    /// Refuses a command that its author may not run, or whose auth revision is stale.
     pub(super) fn check_author(&self, command: &Command, header: &RequestHeader) -> Result<(), Refused> {
         let users = self.users.writer.state();
         if !users.is_enabled() {
@@ -58,9 +58,9 @@ impl Applier {
             Command::DeleteRange(delete) => check.delete(delete),
             Command::Txn(txn) => check.txn(txn),
             Command::LeaseRevoke(revoke) => check.lease(Access::Write, LeaseId(revoke.id)),
-            // Checked where they are carried out.
+            // Authorized in `change_users`.
             Command::Auth(_)
-            // Checked at the front door alone, as in etcd: only root may ask for them, or the cluster does so itself.
+            // Authorized only in the API layer, as in etcd: only root may request these, or the cluster proposes them itself.
             | Command::Compact(_)
             | Command::LeaseGrant(_)
             | Command::LeaseCheckpoint(_)
@@ -74,7 +74,7 @@ impl Applier {
         }
     }
 
-    /// Carries out a change that stands in the entry with this index.
+    /// Applies the RBAC change in the entry at `index`.
     pub(super) fn change_users(&mut self, change: Change, author: &Author, index: Index) -> Result<Reply, Failure> {
         let changed = self.users.writer.change(&change, author).map_err(Refusal::from)?;
         for row in changed.rows {
@@ -96,15 +96,15 @@ impl Applier {
     }
 }
 
-/// Takes up the users and roles of a store.
+/// Loads the users and roles from a store.
 ///
 /// # Errors
-/// When a row can't be read.
+/// When a record can't be read.
 pub fn recover(store: &Store, auth: &Auth) -> Result<(), StorageError> {
     if auth.recover(store.sys_scan(ROWS)?) { Ok(()) } else { Err(DAMAGED) }
 }
 
-const DAMAGED: StorageError = StorageError::Damaged { what: "a row of a user or a role" };
+const DAMAGED: StorageError = StorageError::Damaged { what: "a user or role record" };
 
 #[cfg(test)]
 mod tests {
@@ -150,7 +150,7 @@ mod tests {
             Member { _dir: dir, store, applier, auth, tokens, applied }
         }
 
-        /// Carries out a command in a batch that is not committed yet.
+        /// Applies a command in the open batch.
         fn apply(&mut self, command: Command, author: &Author) -> Result<Reply, Refusal> {
             self.applied.index = self.applied.index.next();
             let data = command.encode(0, Judgement { author: author.clone(), ..Judgement::default() });
@@ -215,7 +215,7 @@ mod tests {
         let root = member.known("root");
         let revoke = AuthUserRevokeRoleRequest { name: "ann".into(), role: "writer".into() };
         member.change(Change::RevokeRole(revoke), &root);
-        // In the same batch, and judged before.
+        // Authorized before the revocation, and applied after it in the same batch.
         assert_eq!(member.apply(put("a"), &ann), Err(Refused::OldRevision.into()));
         assert!(member.apply(put("b"), &Author::cluster()).is_ok());
         member.commit();
@@ -229,7 +229,7 @@ mod tests {
         let seen = member.auth.see();
         assert!(member.auth.still_counts(&seen));
         member.change(add_user("bob"), &root);
-        // Nothing of the batch can be seen yet.
+        // The batch is not visible yet.
         assert!(member.auth.still_counts(&seen) && member.auth.see().revision() == seen.revision());
         member.commit();
         assert!(!member.auth.still_counts(&seen) && member.auth.still_counts(&member.auth.see()));
@@ -269,7 +269,7 @@ mod tests {
             kuorum_proto::etcdserverpb::AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
         member.change(Change::SetPassword(password), &root);
         assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, Lookup::Use), Known::Nobody);
-        // Its password was compared with the one before.
+        // The login was verified against the old password.
         assert_eq!(member.apply(login(), &ann), Err(Refused::OldRevision.into()));
     }
 }

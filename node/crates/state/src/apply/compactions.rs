@@ -1,13 +1,12 @@
-//! Compactions on their way from apply, which agrees on them, to the thread that carries them out on disk.
+//! The queue of applied compactions that wait for physical compaction.
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_store::mvcc::revision::Revision;
 
-/// Compactions that may wait for the disk thread. More than those whose hashes are kept (HashKV), which are ten.
+/// Queue capacity. It exceeds the ten compactions whose hashes are kept for HashKV.
 const COMPACTIONS_MAX: usize = 16;
 
-/// The disk thread carries them out one by one: each has a hash of its own, over what was changed since the one before. Cheap to
-/// clone.
+/// Compactions run one by one, because each has its own hash of the changes since the previous one. Cheap to clone.
 #[derive(Clone)]
 pub struct Compactions {
     to_do: Sender<Revision>,
@@ -15,7 +14,7 @@ pub struct Compactions {
 }
 
 impl Compactions {
-    /// `newest` is the one before this start. Where a crash interrupted its being carried out, it goes on.
+    /// `newest` is the last compaction before this start. If a crash interrupted it, it resumes.
     pub fn new(newest: Revision) -> Compactions {
         let (to_do, due) = crossbeam_channel::bounded(COMPACTIONS_MAX);
         let compactions = Compactions { to_do, due };
@@ -23,8 +22,8 @@ impl Compactions {
         compactions
     }
 
-    /// Never waits, since writes would wait with it. Where there is no room the oldest is left out: those that follow remove
-    /// the same rows, and its hash would be given up before they are done.
+    /// Never blocks, because writes would block too. A full queue drops its oldest compaction: later ones remove the same
+    /// records, and its hash would be evicted before they finish.
     pub fn push(&self, mut to: Revision) {
         while let Err(TrySendError::Full(refused)) = self.to_do.try_send(to) {
             self.due.try_recv().ok();

@@ -1,8 +1,8 @@
-//! The conditions of a transaction: whether they hold, and how much may be looked at for them.
+//! Evaluates the compares of a transaction, within a budget.
 //!
-//! Every member evaluates the compares of a transaction that writes, on its apply thread. So what one transaction may look
-//! at is bounded, by what the store holds alone: all members refuse the same ones. Most compares over a range look at next
-//! to nothing: the key index knows the least and the greatest number of all its keys.
+//! Every member evaluates the compares of a write transaction on its apply thread, so their cost is bounded. The bound depends
+//! only on the store's contents, so all members refuse the same transactions. Most range compares scan nothing: the key index
+//! knows the minimum and maximum of each numeric field over a range.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -16,14 +16,14 @@ use kuorum_store::mvcc::key_range::KeyRange;
 use crate::apply::Failure;
 use crate::refusal::Refusal;
 
-/// Keys that the compares of one transaction may look at one by one. Some 33 ms of the apply thread.
+/// Keys that the compares of one transaction may scan. About 33 ms of the apply thread.
 const KEYS_MAX: usize = 1_000_000;
 /// Bytes of values that all members may have to read for one transaction: to compare them, and to keep them in a put.
 const VALUE_BYTES_MAX: usize = 32 << 20;
-/// The least that a value counts. Finding it takes as long as reading so many bytes.
+/// The minimum cost of a value. A lookup takes as long as reading this many bytes.
 const VALUE_BYTES_MIN: usize = 512;
 
-/// The keys and values that a transaction may still look at.
+/// The keys and value bytes that a transaction may still read.
 pub(super) struct Allowance {
     keys: usize,
     value_bytes: usize,
@@ -36,9 +36,7 @@ impl Allowance {
 
     fn take_key(&mut self) -> Result<(), Refusal> {
         self.keys = self.keys.checked_sub(1).ok_or_else(|| {
-            Refusal::Invalid(format!(
-                "the compares of the txn look at more than {KEYS_MAX} keys; compare narrower ranges"
-            ))
+            Refusal::Invalid(format!("the compares of the txn scan more than {KEYS_MAX} keys; compare narrower ranges"))
         })?;
         Ok(())
     }
@@ -54,7 +52,7 @@ impl Allowance {
     }
 }
 
-/// Whether a transaction compares numbers of all keys of a range.
+/// Whether a transaction, at any depth, compares a numeric field over a key range.
 pub(super) fn is_wide(request: &TxnRequest) -> bool {
     let is_nested_wide = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestTxn(nested)) => is_wide(nested),
@@ -66,7 +64,7 @@ pub(super) fn is_wide(request: &TxnRequest) -> bool {
         || operations.any(is_nested_wide)
 }
 
-/// Whether a compare holds now. One over a range holds when it holds for every key of it.
+/// Evaluates a compare. A range compare holds when it holds for every key in the range.
 pub(super) fn holds(txn: &WriteTxn<'_>, compare: &Compare, allowance: &mut Allowance) -> Result<bool, Failure> {
     let keys = KeyRange::from_wire(&compare.key, &compare.range_end);
     if compare.target() == compare::CompareTarget::Value {
@@ -80,11 +78,11 @@ pub(super) fn holds(txn: &WriteTxn<'_>, compare: &Compare, allowance: &mut Allow
         return Ok(key_holds(compare, &Found::default()));
     };
     let [least, greatest] = [least, greatest].map(|state| order(compare, &Found::new(&[], &state, &[])));
-    // Some key has the least number, and some the greatest.
+    // Some key has the minimum, and some key has the maximum.
     if !is_met(compare, least) || !is_met(compare, greatest) {
         return Ok(false);
     }
-    // Only whether none is equal can't be told from what is below and above.
+    // The extremes decide every compare but NOT_EQUAL with an operand between them.
     if least == greatest { Ok(true) } else { holds_for_each(txn, keys, compare, allowance) }
 }
 
@@ -108,7 +106,7 @@ fn holds_for_each(
     Ok(seen.holds())
 }
 
-/// A compare, and what it came to for the keys seen so far.
+/// A compare, and its result over the keys scanned so far.
 pub(super) struct Seen<'a> {
     compare: &'a Compare,
     by_value: bool,
@@ -122,7 +120,7 @@ impl<'a> Seen<'a> {
         Seen { compare, by_value, any: false, all_hold: true }
     }
 
-    /// A missing key compares as zero, except that nothing can be said of the value it does not have.
+    /// A missing key compares as zero, but a value compare on it is always false.
     pub(super) fn holds(&self) -> bool {
         let missing = Found::default();
         if self.any { self.all_hold } else { !self.by_value && key_holds(self.compare, &missing) }
@@ -134,7 +132,7 @@ impl Sink for Seen<'_> {
         *self = Seen::new(self.compare);
     }
 
-    /// Wants no more once the compare does not hold.
+    /// Stops the scan once the compare fails.
     fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
         self.any = true;
         self.all_hold = self.all_hold && key_holds(self.compare, &found);
@@ -146,11 +144,11 @@ fn key_holds(compare: &Compare, found: &Found<'_>) -> bool {
     is_met(compare, order(compare, found))
 }
 
-/// How a key stands to what it is compared with.
+/// Orders a key's field against the operand of the compare.
 fn order(compare: &Compare, found: &Found<'_>) -> Ordering {
     use compare::{CompareTarget, TargetUnion};
     let (created, modified) = (found.created.0, found.modified.0);
-    // A union of another target than the one named counts as not set, and so as zero or empty.
+    // An operand that does not match the target counts as unset: zero or empty.
     match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Value), Some(TargetUnion::Value(value))) => found.value.cmp(value),
         (Ok(CompareTarget::Value), _) => found.value.cmp(&[]),
@@ -162,7 +160,7 @@ fn order(compare: &Compare, found: &Found<'_>) -> Ordering {
         (Ok(CompareTarget::Version), _) => found.version.cmp(&0),
         (Ok(CompareTarget::Lease), Some(TargetUnion::Lease(lease))) => found.lease.cmp(lease),
         (Ok(CompareTarget::Lease), _) => found.lease.cmp(&0),
-        // etcd compares nothing for a target it does not know, and takes that for equal.
+        // etcd treats an unknown target as equal.
         (Err(_), _) => Ordering::Equal,
     }
 }
@@ -173,7 +171,7 @@ fn is_met(compare: &Compare, order: Ordering) -> bool {
         Ok(compare::CompareResult::NotEqual) => order.is_ne(),
         Ok(compare::CompareResult::Greater) => order.is_gt(),
         Ok(compare::CompareResult::Less) => order.is_lt(),
-        // Likewise, a result it does not know holds.
+        // In etcd an unknown operator always holds.
         Err(_) => true,
     }
 }
@@ -244,7 +242,7 @@ mod tests {
         };
         assert!(holds(&value("k", "l", CompareResult::Equal)));
         assert!(!holds(&value("k", "l", CompareResult::NotEqual)));
-        // A key that is not there has no value, and so none that differs either.
+        // A missing key has no value, so even NOT_EQUAL is false.
         assert!(!holds(&value("x", "", CompareResult::NotEqual)));
     }
 

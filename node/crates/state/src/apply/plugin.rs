@@ -1,4 +1,4 @@
-//! Changes of plugins: the rules are `policy::plugins`', the rows are kept here.
+//! Applies plugin changes and writes their records. The rules are in `policy::plugins`.
 
 use bytes::{Bytes, BytesMut};
 use kuorum_proto::kuorum::v1::{PluginCommand, plugin_command};
@@ -10,7 +10,7 @@ use crate::policy::epoch;
 use crate::policy::plugins::{self, COMPONENTS_ROW, PLUGIN_ROWS, State};
 use crate::refusal::Refusal;
 
-/// Whether a command brings more into the store. The others go on in a full one, so that an operator can help it.
+/// Whether a command grows the store. Other commands work under NOSPACE, so that an operator can recover.
 pub(super) fn needs_space(command: &PluginCommand) -> bool {
     use plugin_command::Change;
     match command.change {
@@ -30,7 +30,7 @@ impl Applier {
                 None => self.writer.sys_remove(&name),
             }
         }
-        // After the plugins: whoever looks the epoch up before judging, as all do, judges by nothing older.
+        // Set after the plugins. Admission reads the epoch first, so an old plugin's verdict never gets the new epoch.
         if changed.epoch != self.registry.epoch().get() {
             let row = self.registry.epoch().set(changed.epoch);
             self.writer.sys_put(epoch::ROW, row);
@@ -39,20 +39,20 @@ impl Applier {
     }
 }
 
-/// The plugins as a store has them.
+/// Loads the plugin state from a store.
 ///
 /// # Errors
-/// When a row can't be read.
+/// When a record can't be read.
 pub fn read(store: &Store) -> Result<State, StorageError> {
     let components = store.sys_get(COMPONENTS_ROW)?;
     let state = State::from_rows(components.as_deref(), store.sys_scan(PLUGIN_ROWS)?);
-    state.ok_or(StorageError::Damaged { what: "a plugin's row" })
+    state.ok_or(StorageError::Damaged { what: "a plugin record" })
 }
 
-/// A component of so many bytes; `None` when a piece of it is missing, as after the revision was removed.
+/// Reads a component of `bytes` bytes. `None` if a chunk is missing, as after its revision was removed.
 ///
 /// # Errors
-/// When a row can't be read.
+/// When a record can't be read.
 pub fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
     let mut component = BytesMut::new();
     for number in 0..plugins::chunk_count(bytes) {

@@ -1,7 +1,7 @@
-//! Changes of the quota, and what they mean for the store and for the alarms.
+//! Applies quota changes to the store's prefix limits and to the alarms.
 //!
-//! A decision of a plugin lasts while a revision of that plugin is enforced. So whoever switches the plugin off is rid of
-//! its limits and its alarm at the same entry.
+//! A plugin's decision lasts while a revision of that plugin is enforced. So the entry that switches the plugin off also
+//! removes its limits and its alarm.
 
 use kuorum_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest, request_op};
 use kuorum_proto::kuorum::v1::{QuotaCommand, QuotaDecision, quota_command};
@@ -24,7 +24,7 @@ impl Applier {
             }
             Some(quota_command::Change::Decide(decision)) if decision.plugin.is_empty() => self.decide(None)?,
             Some(quota_command::Change::Decide(decision)) => {
-                // It was switched off or replaced while it decided.
+                // The plugin was switched off or replaced during its call.
                 if self.registry.enforced_revision(&decision.plugin) != Some(decision.revision) {
                     return Err(Refusal::StalePolicy.into());
                 }
@@ -37,14 +37,13 @@ impl Applier {
         Ok(Reply::Empty)
     }
 
-    /// Ends the decision of a plugin that is not enforced any more. To be called before the entry writes anything.
+    /// Drops the decision of a plugin that is no longer enforced. Call it before the entry writes anything.
     pub(super) fn end_decision(&mut self) -> Result<(), StorageError> {
         let is_over = |decision: QuotaDecision| self.registry.enforced_revision(&decision.plugin).is_none();
         if self.registry.quota().decision().is_some_and(is_over) { self.decide(None) } else { Ok(()) }
     }
 
-    /// An alarm changes only together with the decision. So once an operator has disarmed it, it stays so until the plugin
-    /// has changed its mind.
+    /// The alarm changes only when the decision does. So a disarmed alarm stays off until the plugin's decision changes.
     fn decide(&mut self, decision: Option<QuotaDecision>) -> Result<(), StorageError> {
         let quota = self.registry.quota().clone();
         let before = quota.decision();
@@ -72,7 +71,7 @@ impl Applier {
     }
 }
 
-/// Whether a transaction deletes a range in any branch. Under limits it then begins with a settled batch.
+/// Whether a transaction deletes a range in any branch. With prefix limits, the open batch must be settled before it.
 pub(super) fn deletes_ranges(request: &TxnRequest) -> bool {
     let deletes = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
@@ -82,10 +81,10 @@ pub(super) fn deletes_ranges(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(deletes)
 }
 
-/// Adds what an operation puts and deletes, but not what is in transactions within it.
+/// Adds an operation's puts and deletes to the outline. Ignores nested transactions.
 pub(super) fn add_operation<'a>(outline: &mut Outline<'a>, operation: &'a RequestOp) {
     match &operation.request {
-        // A value that is kept takes no more than before.
+        // With `ignore_value` the usage does not grow.
         Some(request_op::Request::RequestPut(put)) if !put.ignore_value => {
             outline.puts.push((&put.key[..], put.value.len()));
         }

@@ -1,11 +1,11 @@
-//! Entries that were carried out, for whoever backs them up.
+//! Passes applied entries to incremental backups.
 //!
-//! Apply adds to what waits here, and the owner of the backup takes all of it some times a second. So a batch costs
-//! apply a lock that is hardly ever held, and wakes nobody. Apply never waits for the other side. If that is too slow, only the
-//! numbers of the entries wait, and it reads them from the WAL. [`Refused`] tells it which of those to leave out.
+//! Apply appends to a buffer, and the backup collector drains it several times a second. So a batch costs apply one almost
+//! uncontended lock and no wakeup. Apply never waits for the collector. If the collector is too slow, only index ranges are
+//! buffered, and it reads the entries from the WAL. [`Refused`] tells it which of those to skip.
 //!
-//! A moment can be restored by its time. So entries of different times wait in pieces of their own, each with its time. On a
-//! busy machine the other side may come seconds later, and that changes no time.
+//! Point-in-time restore needs the time of each entry. So entries are grouped into runs, each with its apply time. On a busy
+//! machine the collector may be seconds late without shifting those times.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,15 +18,14 @@ use parking_lot::Mutex;
 
 use crate::apply::Answer;
 
-/// Bytes of entries that may wait.
+/// Bytes of entries that may be buffered.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// The longest time between the first batch of a piece and the last. This is also how exactly a moment can be restored by its
-/// time.
+/// The longest time between the first and the last batch of a run. This is also the precision of point-in-time restore.
 const PIECE_MS: u64 = 50;
-/// Pieces that may wait: those of an hour. Past that the last one grows.
+/// Runs that may be buffered: an hour's worth. Past that the last run grows.
 const PIECES_MAX: usize = 72_000;
 
-/// The entries of some batches, one after the other. None of them was applied long before the others.
+/// A run: the entries of consecutive batches that were applied at about the same time.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Applied {
     /// The entry before the first batch.
@@ -35,51 +34,51 @@ pub struct Applied {
     pub through: Index,
     /// The store's revision after the last batch.
     pub revision: Revision,
-    /// When the last batch was applied, in milliseconds since 1970.
+    /// When the last batch was applied, in Unix milliseconds.
     pub at_ms: u64,
-    /// Index and content of each entry that was carried out. Refused ones are missing, and so are those of raft.
+    /// Index and payload of each entry that took effect. Refused entries and Raft's own are omitted.
     pub entries: Vec<(Index, Bytes)>,
-    /// True if `entries` is left empty, and they have to be read from the WAL.
+    /// True if `entries` is left empty and must be read from the WAL.
     pub is_in_wal: bool,
 }
 
-/// The place where entries wait. Cheap to clone.
+/// The buffer of applied entries. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Tap(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     is_open: AtomicBool,
-    // A lock, since apply adds and another thread takes. It is held to append to a list, or to take it.
+    // A lock, because apply appends and the collector drains. It is held for one append or one swap.
     waiting: Mutex<Waiting>,
     refused: Refused,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// Each goes on where the one before ends, unless another store was installed.
+    /// Each run starts where the previous one ends, unless a Raft snapshot was installed between them.
     pieces: Vec<Applied>,
-    /// When the last piece was begun.
+    /// When the last run began.
     begun_ms: u64,
     bytes: usize,
 }
 
 /// The batch that is being applied.
 pub(super) struct Batch {
-    /// `None` while nobody wants the entries.
+    /// `None` while the tap is closed.
     applied: Option<Applied>,
-    /// The entry under way.
+    /// The entry that is being applied.
     entry: Option<(Index, Bytes)>,
     has_refusals: bool,
 }
 
-/// Whether backups have a use for an entry, if it is carried out.
+/// Whether an entry belongs in a backup, provided that it is not refused.
 pub fn is_command(entry: &LogEntry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
 impl Tap {
-    /// Makes an open tap for a store that stands at this entry. The first piece has what the process before applied.
+    /// Makes an open tap for a store applied up to `through`. The first run covers what the previous process applied.
     pub fn new(refused: Refused, through: Index, revision: Revision) -> Tap {
         let (after, at_ms) = (refused.after(), unix_ms());
         let first = Applied { after, through, revision, at_ms, entries: Vec::new(), is_in_wal: true };
@@ -87,14 +86,14 @@ impl Tap {
         Tap(Arc::new(Shared { is_open: AtomicBool::new(true), waiting, refused }))
     }
 
-    /// Keeps entries from now on.
+    /// Starts buffering entries.
     pub fn open(&self) {
         self.0.is_open.store(true, Ordering::Release);
     }
 
-    /// Drops what waits, and keeps no more.
+    /// Drops the buffer and stops buffering.
     pub fn close(&self) {
-        // First: a list on disk must not outlast the noting of refusals.
+        // This comes first: the list of refusals on disk must not outlive their recording.
         self.0.refused.close();
         self.0.is_open.store(false, Ordering::Release);
         *self.0.waiting.lock() = Waiting::default();
@@ -108,17 +107,17 @@ impl Tap {
         &self.0.refused
     }
 
-    /// Takes all that waits, the oldest first.
+    /// Drains the buffer, oldest run first.
     pub fn take(&self) -> Vec<Applied> {
         std::mem::take(&mut *self.0.waiting.lock()).pieces
     }
 
-    /// Another store took the place of the one before, and stands at this entry.
+    /// Records that the store was replaced by one that is applied up to `at`.
     pub(super) fn begin_anew(&self, at: Index, revision: Revision) {
         self.add(self.begin(at), at, revision);
     }
 
-    /// Begins a batch behind the entry `after`.
+    /// Begins a batch that follows the entry `after`.
     pub(super) fn begin(&self, after: Index) -> Batch {
         Batch {
             applied: self.is_open().then(|| Applied { after, ..Applied::default() }),
@@ -127,7 +126,7 @@ impl Tap {
         }
     }
 
-    /// Adds a batch that is committed.
+    /// Adds a committed batch.
     pub(super) fn add(&self, batch: Batch, through: Index, revision: Revision) {
         let Some(mut applied) = batch.applied else { return };
         (applied.through, applied.revision, applied.at_ms) = (through, revision, unix_ms());
@@ -137,7 +136,7 @@ impl Tap {
         }
     }
 
-    /// Keeps the entry that the batch saw last if it was carried out, and notes it otherwise.
+    /// Buffers the batch's current entry if it took effect, or else records its refusal.
     pub(super) fn keep(&self, batch: &mut Batch, answer: &Answer) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
         if answer.is_ok() {
@@ -148,7 +147,7 @@ impl Tap {
         }
     }
 
-    /// Makes the refusals of a batch durable. To be called before the store commits it.
+    /// Makes the refusals of a batch durable. Call it before the store commits the batch.
     pub(super) fn sync(&self, batch: &Batch) {
         if batch.has_refusals {
             self.0.refused.sync();
@@ -162,7 +161,7 @@ impl Waiting {
         if self.bytes > WAITING_BYTES_MAX {
             (next.entries, next.is_in_wal) = (Vec::new(), true);
         }
-        // The machine's clock may be set back. Then a piece is begun as well.
+        // The wall clock may be set back, which also begins a new run.
         let joins = (self.begun_ms..self.begun_ms + PIECE_MS).contains(&next.at_ms) || self.pieces.len() >= PIECES_MAX;
         match self.pieces.last_mut() {
             Some(last) if joins && last.through == next.after => {
@@ -181,7 +180,7 @@ impl Waiting {
 }
 
 impl Batch {
-    /// Looks at an entry before it is carried out.
+    /// Remembers an entry before it is applied.
     pub(super) fn see(&mut self, entry: &LogEntry) {
         let is_kept = self.applied.is_some() && is_command(entry);
         self.entry = is_kept.then(|| (entry.index, entry.data.clone()));
@@ -218,7 +217,7 @@ mod tests {
     fn carried_out_entries_wait_until_they_are_taken() {
         let tap = Tap::default();
         applied(&tap, 1..=4, 1);
-        assert_eq!(taken(&tap), (0, 0, vec![]), "nobody wants them");
+        assert_eq!(taken(&tap), (0, 0, vec![]), "the tap is closed");
         tap.open();
         applied(&tap, 5..=8, 1);
         applied(&tap, 9..=10, 1);
@@ -247,7 +246,7 @@ mod tests {
         assert_eq!(taken(&tap), (8, 10, vec![10]));
     }
 
-    /// The other side may be seconds late, and still learns when entries were applied.
+    /// The collector may be seconds late, and still learns when entries were applied.
     #[test]
     fn entries_keep_their_times() {
         let mut waiting = Waiting::default();

@@ -25,13 +25,13 @@ use crate::apply::{Failure, header, header_in, quota};
 use crate::lease::{LeaseId, Leases};
 use crate::refusal::Refusal;
 
-/// How often a read-only transaction starts over because a compaction overtook the revision it reads at.
+/// How often a read-only transaction is retried because a compaction overtook its revision.
 const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Whether each transaction's compares hold, outermost first, then those nested in the branch taken, in order.
 type Path = Vec<bool>;
 
-/// Carries out a transaction.
+/// Applies a transaction.
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -87,10 +87,10 @@ pub(super) fn would_delete(txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> 
     Ok(has_key)
 }
 
-/// Carries out a transaction that only reads, at one revision.
+/// Runs a read-only transaction at one revision.
 ///
 /// # Errors
-/// `Large` and `TooLarge` where the meter allows its reads no more.
+/// `Large` or `TooLarge` when its reads exceed the meter.
 pub(crate) fn read_only(store: &Store, request: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, ReadError> {
     let mut refused = None;
     for _ in 0..READ_ATTEMPTS_MAX {
@@ -136,9 +136,9 @@ fn read_only_at(
     let mut responses = Vec::new();
     for operation in if succeeded { &request.success } else { &request.failure } {
         let Some(request_op::Request::RequestRange(range)) = &operation.request else {
-            unreachable!("the front door sends only transactions of reads here");
+            unreachable!("the API layer sends only read-only transactions here");
         };
-        let query = shape::range_query(range.clone()).expect("checked at the front door");
+        let query = shape::range_query(range.clone()).expect("the API layer validated the range");
         let answer = RangeAnswer { revision: at, ..pinned(&query)? };
         responses.push(respond(response_op::Response::ResponseRange(range_response(answer))));
     }
@@ -195,7 +195,7 @@ fn check<'a>(
             Some(request_op::Request::RequestPut(put)) => {
                 check_put(txn, leases, put)?;
                 if put.ignore_value {
-                    // It is written again, by a request that may be much smaller.
+                    // The old value is rewritten, though the request may be much smaller.
                     let row_bytes = txn.state(&put.key).map_or(0, |state| state.row_bytes);
                     allowance.take_value(row_bytes as usize)?;
                 }
@@ -207,8 +207,8 @@ fn check<'a>(
     Ok(())
 }
 
-/// Unlike a read of its own, a read inside a transaction takes a negative revision for what it is, below the compacted
-/// one, which is -1 before the first compaction (etcd: checkRange).
+/// Unlike a standalone range, a range inside a transaction takes a negative revision literally. It is compared with the
+/// compacted revision, which is -1 before the first compaction (etcd: checkRange).
 fn check_revision(txn: &WriteTxn<'_>, range: &RangeRequest) -> Result<(), Failure> {
     let (current, compacted) = (txn.base_revision(), txn.compacted());
     if range.revision == 0 {
@@ -223,7 +223,7 @@ fn check_revision(txn: &WriteTxn<'_>, range: &RangeRequest) -> Result<(), Failur
     Ok(())
 }
 
-/// The lease must exist; and the key too, when its value or lease is to be kept.
+/// The lease must exist. With `ignore_value` or `ignore_lease` the key must exist too.
 pub(super) fn check_put(txn: &WriteTxn<'_>, leases: &Leases, request: &PutRequest) -> Result<(), Failure> {
     if request.lease != 0 && !leases.exists(LeaseId(request.lease)) {
         return Err(Refusal::LeaseNotFound.into());
@@ -234,9 +234,9 @@ pub(super) fn check_put(txn: &WriteTxn<'_>, leases: &Leases, request: &PutReques
     Ok(())
 }
 
-/// Refuses a put that would go beyond a limit on a prefix.
+/// Refuses a put that would exceed a prefix limit.
 pub(super) fn check_put_limits(txn: &WriteTxn<'_>, request: &PutRequest) -> Result<(), Refusal> {
-    // A value that is kept takes no more than before.
+    // With `ignore_value` the usage does not grow.
     if request.ignore_value || !txn.has_limits() {
         return Ok(());
     }
@@ -255,7 +255,7 @@ fn outline_of<'a, 'b>(request: &'a TxnRequest, path: &mut impl Iterator<Item = &
     }
 }
 
-/// Carries out the operations of the branches taken, in order.
+/// Runs the operations of the branches taken, in order.
 fn run(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
@@ -279,7 +279,7 @@ fn run(
             }
             Some(request_op::Request::RequestTxn(nested)) => {
                 let mut response = run(txn, leases, nested, path, shown)?;
-                // Nested answers name no revision of their own.
+                // The header of a nested response has no revision.
                 response.header = Some(kuorum_proto::etcdserverpb::ResponseHeader::default());
                 responses.push(respond(response_op::Response::ResponseTxn(response)));
                 continue;
@@ -292,7 +292,7 @@ fn run(
     Ok(TxnResponse { header: header_in(txn), succeeded, responses })
 }
 
-/// Stores a key that [`check_put`] found fit.
+/// Applies a put that passed [`check_put`].
 pub(super) fn put(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,

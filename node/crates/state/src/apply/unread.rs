@@ -1,8 +1,8 @@
-//! What a write asks to be shown: ranges inside a transaction, and the key-values that puts and deletions replace.
+//! Deferred reads for the response to a write: ranges inside a transaction, and `prev_kv` of puts and deletes.
 //!
-//! The members need not agree on that, so only the member that was asked looks for it. Its apply thread answers with what
-//! lies in memory. Whatever would have to be read it notes, with the change as of which it is to be read, and whoever waits
-//! for the answer reads it after the commit, see [`Unread::read`].
+//! These results are not replicated state, so only the proposing member computes them. Its apply thread fills in what is in
+//! memory. It records every other read, with the change as of which to read. The waiting request runs those reads after the
+//! commit, see [`Unread::read`].
 
 use std::iter::Peekable;
 use std::slice::Iter;
@@ -18,23 +18,23 @@ use kuorum_store::mvcc::{Meter, Moment, ReadError, WriteTxn};
 
 use crate::apply::{Reply, header};
 
-/// Values that one answer takes from memory: a few of the usual size. They are copied on the shard.
+/// Value bytes that one response takes from memory: a few values of ordinary size. The I/O worker copies them.
 const AT_HAND_BYTES_MAX: usize = 64 << 10;
 
-/// Where somebody waits for what an entry answers.
+/// Where the client of an entry waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Asked {
     /// On this member.
     Here,
-    /// On another, or nowhere: the log is replayed.
+    /// On another member, or nowhere because the WAL is being replayed.
     Elsewhere,
 }
 
-/// Finds what one write is to show.
+/// Collects the read results for the response to one write.
 pub(super) struct Shown {
     asked: Asked,
     at_hand_bytes: usize,
-    /// Operations done so far. A nested transaction counts by those in it.
+    /// Operations done so far. A nested transaction counts as its operations.
     operations: usize,
     reads: Vec<Read>,
 }
@@ -52,12 +52,12 @@ impl Shown {
         Shown { asked, at_hand_bytes: 0, operations: 0, reads: Vec::new() }
     }
 
-    /// To be called after each operation.
+    /// Call after each operation.
     pub(super) fn next_operation(&mut self) {
         self.operations += 1;
     }
 
-    /// The answer to a range inside a transaction.
+    /// The response to a range inside a transaction.
     pub(super) fn range(&mut self, txn: &WriteTxn<'_>, query: RangeQuery) -> RangeResponse {
         let mut response = RangeResponse { header: header(txn.revision()), ..RangeResponse::default() };
         let is_one = query.range_end.is_empty() && query.is_plain() && query.wants_values() && !query.count_only;
@@ -71,7 +71,7 @@ impl Shown {
         response
     }
 
-    /// The keys that a deletion is about to take away.
+    /// The KV pairs that a delete is about to remove.
     pub(super) fn deleted(&mut self, txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> Vec<KeyValue> {
         let (key, range_end) = (request.key.clone(), request.range_end.clone());
         if range_end.is_empty() {
@@ -81,7 +81,7 @@ impl Shown {
         Vec::new()
     }
 
-    /// A key as it is now, if it is at hand.
+    /// The current KV pair of a key, if it is in memory. Otherwise defers the read.
     pub(super) fn previous(&mut self, txn: &WriteTxn<'_>, key: &Bytes) -> Option<KeyValue> {
         if self.asked == Asked::Elsewhere {
             return None;
@@ -105,7 +105,7 @@ impl Shown {
         }
     }
 
-    /// The answer to the request, all of whose operations are done.
+    /// Finishes the response after the last operation.
     pub(super) fn reply(self, txn: &mut WriteTxn<'_>, reply: Reply) -> Reply {
         let mut reads = self.reads;
         if reads.is_empty() {
@@ -113,14 +113,14 @@ impl Shown {
         }
         let last = txn.last_change();
         for read in reads.iter_mut().filter(|read| read.at == last) {
-            // Nothing of the revision follows. So it can be read as the current one, if it still is.
+            // No later change has this revision. So the read can use the path for the current revision, if it still is current.
             read.at = ChangeId::end_of(last.main);
         }
         Reply::Unread(Box::new(Unread { reply, reads, moment: txn.moment() }))
     }
 }
 
-/// An answer some of which is still to be read. What the write changed is committed.
+/// A response that still needs reads. The write itself is committed.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Unread {
     reply: Reply,
@@ -129,10 +129,10 @@ pub struct Unread {
 }
 
 impl Unread {
-    /// Reads what is missing: all of it as of its change, whatever happened since.
+    /// Runs the deferred reads, each as of its change, whatever was written since.
     ///
     /// # Errors
-    /// `Large` and `TooLarge` where the meter allows no more.
+    /// `Large` or `TooLarge` when the reads exceed the meter.
     pub fn read(&self, meter: &mut Meter) -> Result<Reply, ReadError> {
         let reads = self.reads.iter().peekable();
         let mut reader = Reader { moment: &self.moment, reads, operation: 0, meter };
@@ -141,7 +141,7 @@ impl Unread {
             Reply::Put(put) => reader.complete_put(put)?,
             Reply::DeleteRange(delete) => reader.complete_delete(delete)?,
             Reply::Txn(txn) => reader.complete(&mut txn.responses)?,
-            other => unreachable!("{other:?} shows nothing that is read"),
+            other => unreachable!("{other:?} has no deferred reads"),
         }
         Ok(reply)
     }
@@ -150,7 +150,7 @@ impl Unread {
 struct Reader<'a> {
     moment: &'a Moment,
     reads: Peekable<Iter<'a, Read>>,
-    /// The operation whose answer is next.
+    /// The operation whose response is next.
     operation: usize,
     meter: &'a mut Meter,
 }
@@ -187,7 +187,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The answer that the next operation waits for, if it does.
+    /// Runs the deferred read of the next operation, if it has one.
     fn next(&mut self) -> Result<Option<RangeAnswer>, ReadError> {
         let operation = self.operation;
         self.operation += 1;
@@ -228,7 +228,7 @@ mod tests {
             let floor = Floor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
             let mut options = MvccOptions::new(dir.path().join("index"), 100);
-            // Nothing is at hand.
+            // No value is cached.
             options.value_cache_bytes = 0;
             let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
             let (leases, registry) = (Leases::new(1), Registry::default());
@@ -236,7 +236,7 @@ mod tests {
             Member { _dir: dir, store, applier, applied, asked }
         }
 
-        /// Carries out the commands as one batch.
+        /// Applies the commands as one batch.
         fn apply(&mut self, commands: impl IntoIterator<Item = Command>) -> Vec<Reply> {
             let mut replies = Vec::new();
             for command in commands {
@@ -273,7 +273,7 @@ mod tests {
         request_op::Request::RequestRange(RangeRequest { key, range_end, revision, ..RangeRequest::default() })
     }
 
-    /// Writes of every kind that show something, in one batch.
+    /// Writes of every kind that return data, in one batch.
     fn writes() -> Vec<Command> {
         use request_op::Request::{RequestDeleteRange, RequestPut, RequestTxn};
         let nested = txn([RequestPut(put("d", "4")), read(0), RequestDeleteRange(delete("b", "c")), read(0)]);
@@ -329,7 +329,7 @@ mod tests {
         ];
         assert_eq!(at_once.iter().map(shown).collect::<Vec<_>>(), right);
 
-        // Others write, and compactions take away what was there.
+        // Later writes and a compaction remove the old versions.
         member.apply([
             Command::Put(put("b", "6")),
             Command::DeleteRange(delete("a", "z")),

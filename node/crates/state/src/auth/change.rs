@@ -1,6 +1,6 @@
-//! Changes of users and roles: what an entry says of them, and the rules by which it is carried out.
+//! RBAC changes: their encoding in an entry, and the rules that apply them.
 //!
-//! The rules are pure. Apply calls them with the entries in order, and keeps the rows that they return.
+//! The rules are pure. Apply calls them in entry order, and writes the records that they return.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use super::{Author, NAME_BYTES_MAX, ROLE_ROWS, ROOT, Refused, RowChange, STATE_R
 pub enum Change {
     Enable,
     Disable,
-    /// Gives a user a token. No row changes.
+    /// Issues a token. No record changes.
     Authenticate(InternalAuthenticateRequest),
     AddUser(AuthUserAddRequest),
     DeleteUser(AuthUserDeleteRequest),
@@ -36,7 +36,7 @@ pub enum Change {
     RevokePermission(AuthRoleRevokePermissionRequest),
 }
 
-/// Whose tokens end with a change.
+/// The tokens that a change invalidates.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ended {
     Nobody,
@@ -59,7 +59,7 @@ impl Changed {
 }
 
 impl Change {
-    /// Puts it where etcd has it in an entry.
+    /// Sets the field of the request that etcd uses for this change.
     pub(crate) fn put_into(self, request: &mut InternalRaftRequest) {
         match self {
             Change::Enable => request.auth_enable = Some(Box::new(AuthEnableRequest {})),
@@ -77,7 +77,7 @@ impl Change {
         }
     }
 
-    /// The name that etcd's metrics have for it.
+    /// The label of the change in etcd's metrics.
     pub fn name(&self) -> &'static str {
         match self {
             Change::Enable => "AuthEnable",
@@ -95,7 +95,7 @@ impl Change {
         }
     }
 
-    /// Takes it out of an entry; `None` when there is none in it.
+    /// Takes the change out of a request. `None` if it has none.
     pub(crate) fn take_from(request: &mut InternalRaftRequest) -> Option<Change> {
         if request.auth_enable.is_some() {
             return Some(Change::Enable);
@@ -126,15 +126,15 @@ impl Change {
 }
 
 impl State {
-    /// Carries out a change, or refuses it as every member does. Who asks for it was checked before.
+    /// Applies or refuses a change, deterministically. The caller has authorized it.
     ///
     /// # Errors
-    /// Why nothing has changed.
+    /// The refusal. The state is then unchanged.
     pub(super) fn change(&mut self, change: &Change) -> Result<Changed, Refused> {
         match change {
             Change::Enable => self.enable(),
             Change::Disable => Ok(self.disable()),
-            // A token is all that it brings.
+            // A login only issues a token.
             Change::Authenticate(_) => Ok(Changed::nothing()),
             Change::AddUser(request) => self.add_user(request),
             Change::DeleteUser(request) => self.delete_user(&request.name),
@@ -150,7 +150,7 @@ impl State {
         }
     }
 
-    /// Whether an author may ask for a change.
+    /// Authorizes a change.
     pub(super) fn check_change(&self, change: &Change, author: &Author) -> Result<(), Refused> {
         match change {
             Change::Authenticate(login) => self.check_login(login, author),
@@ -177,7 +177,7 @@ impl State {
             return Err(Refused::NoRootRole);
         }
         self.is_enabled = true;
-        // The auth revision stays, in etcd as here.
+        // As in etcd, the auth revision is not raised.
         Ok(Changed { rows: vec![(STATE_ROW.to_vec(), Some(self.state_row()))], ended: Ended::Nobody })
     }
 
@@ -220,7 +220,7 @@ impl State {
 
     fn grant_role(&mut self, name: &str, role: &str) -> Result<Changed, Refused> {
         let user = self.users.get_mut(name).ok_or(Refused::NoUser)?;
-        // The root role needs no entry of its own.
+        // The root role exists implicitly.
         if role != ROOT && !self.roles.contains_key(role) {
             return Err(Refused::NoRole);
         }
@@ -269,7 +269,7 @@ impl State {
 
     fn grant_permission(&mut self, name: &str, permission: Option<&Permission>) -> Result<Changed, Refused> {
         let permission = permission.ok_or(Refused::NoPermission)?;
-        // A range that can hold no key is refused whether there is such a role or not.
+        // An empty range is refused whether the role exists or not.
         Role::named(name).grant(permission)?;
         self.change_role(name, |role| role.grant(permission))
     }
@@ -288,9 +288,9 @@ impl State {
         self.users.iter().filter(|(_, user)| user.has(role)).map(|(name, _)| name.clone()).collect()
     }
 
-    // ---- rows
+    // ---- records
 
-    /// Raises the auth revision, which is kept with the rows that changed.
+    /// Raises the auth revision, and adds its record to the changed ones.
     fn changed(&mut self, mut rows: Vec<RowChange>, ended: Ended) -> Changed {
         self.revision += 1;
         rows.push((STATE_ROW.to_vec(), Some(self.state_row())));
@@ -314,7 +314,7 @@ fn check_name(name: &str, empty: Refused) -> Result<(), Refused> {
     }
 }
 
-/// The hash as it is kept. An empty one fits no password.
+/// Decodes a base64 hash for storage. An empty hash matches no password.
 fn hash_of(text: &str) -> Result<Bytes, Refused> {
     BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|_| Refused::BadHash)
 }

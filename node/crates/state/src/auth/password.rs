@@ -1,13 +1,13 @@
-//! Passwords are kept as bcrypt hashes in the form that etcd writes, so that users keep theirs on the way to and from it.
+//! Passwords are stored as bcrypt hashes in etcd's format, so they survive a migration in either direction.
 //!
-//! Both functions take a core for tens of milliseconds by intention. Whoever calls them does so beside the shards.
+//! Hashing and verifying take tens of milliseconds of CPU by design. Never call them on an I/O worker.
 
 use bcrypt::Version;
 use bytes::Bytes;
 
 use super::Refused;
 
-/// bcrypt looks at no more of a password. What is longer is refused, as in etcd, rather than cut.
+/// bcrypt ignores further bytes. As in etcd, a longer password is refused, not truncated.
 const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The hash of a password at a cost from 4 to 31. The salt must be random.
@@ -19,12 +19,12 @@ pub fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, Refused
     Ok(hash.format_for_version(Version::TwoA))
 }
 
-/// A hash that no password fits and that takes as long to compare as others.
+/// A hash that matches no password and takes as long to verify as a real one.
 pub fn decoy(cost: u32) -> Bytes {
     format!("$2a${cost:02}${}", ".".repeat(53)).into()
 }
 
-/// Whether a password has this hash. Nothing has a hash that can't be read.
+/// Whether a password matches this hash. A malformed hash matches nothing.
 pub fn verify(password: &str, hash: &[u8]) -> bool {
     std::str::from_utf8(hash).is_ok_and(|hash| bcrypt::verify(password, hash).unwrap_or(false))
 }

@@ -1,7 +1,7 @@
-//! What a user may do with keys: the union of what the user's roles permit.
+//! A user's key permissions: the union of the permissions of the user's roles.
 //!
-//! Each role joins its own permissions, and its users point to it. So memory grows with the permissions and with the grants of
-//! roles, and not with their product. The union is never built: a check walks along the ranges of all roles.
+//! Each role merges its own ranges, and its users share them. So memory grows with the sum of permissions and role grants, not
+//! with their product. The union is never built: a check walks the ranges of all roles.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub enum Access {
     Write,
 }
 
-/// The permissions of a user. A request may span ranges that meet, also those of several roles.
+/// The permissions of a user. A request may span adjacent ranges, even of different roles.
 #[derive(Clone, Default, Debug)]
 pub struct Permissions(Vec<Arc<Role>>);
 
@@ -40,7 +40,7 @@ impl Permissions {
         Permissions(roles)
     }
 
-    /// Whether all keys that a request names may be used so.
+    /// Whether `access` is permitted for every key in the range.
     pub fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
         self.keys(access).covers(range_of(key, range_end))
     }
@@ -61,7 +61,7 @@ impl RoleKeys {
         let mut joined = RoleKeys::default();
         for permission in permissions {
             let range = range_of(&permission.key, &permission.range_end);
-            // A type outside the enum permits nothing, in etcd as here.
+            // As in etcd, an unknown permission type permits nothing.
             let (reads, writes) = match permission::Type::try_from(permission.perm_type) {
                 Ok(permission::Type::Read) => (true, false),
                 Ok(permission::Type::Write) => (false, true),
@@ -86,7 +86,7 @@ impl RoleKeys {
     }
 }
 
-/// The range as on the wire. No key comes before the one of a zero byte, so "all keys" begins there.
+/// Parses a wire range. The smallest key is a single zero byte, so "all keys" begins there.
 fn range_of<'a>(key: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
     match KeyRange::from_wire(key, range_end) {
         KeyRange::From([]) => KeyRange::From(&[0]),

@@ -1,26 +1,26 @@
-//! Why users and roles are not changed, or a request is not allowed.
+//! Errors of authentication, authorization and RBAC changes.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refused {
-    // Who asks.
-    /// Nobody is named, or a user without a name.
+    // The caller.
+    /// The request is anonymous, or a user name is empty.
     NoName,
-    /// The token is forged, too old, or of a user who changed since.
+    /// The token is forged or expired, or its user has changed since.
     BadToken,
-    /// The author was known at an older auth revision. Clients get a new token and try again.
+    /// The author was authenticated at an older auth revision. Clients get a new token and retry.
     OldRevision,
     Denied,
 
     // Logging in.
     NotEnabled,
-    /// Nobody is told whether the user or the password is wrong.
+    /// Does not reveal whether the user name or the password is wrong.
     WrongPassword,
-    /// A user who can be known by a certificate alone.
+    /// The user has no password, and can authenticate only by client certificate.
     PasswordOfNone,
     PasswordTooLong,
-    /// A hash that was sent in place of a password is no base64.
+    /// The password hash in the request is not base64.
     BadHash,
-    /// This member has a public key alone.
+    /// This member has only the public JWT key.
     CannotSign,
 
     // Users and roles.
@@ -34,7 +34,7 @@ pub enum Refused {
     RoleNotGranted,
     NoPermission,
     PermissionNotGranted,
-    /// It would leave the cluster without anybody who can change users, or permits nothing.
+    /// The change would leave the cluster without a root user, or grants an empty range.
     BadChange,
     NameTooLong,
 }

@@ -12,12 +12,12 @@ use super::permission::RoleKeys;
 #[derive(Clone, Debug)]
 pub struct Role {
     kept: authpb::Role,
-    /// The permissions, joined at the first check after a change. So a series of grants joins them once.
+    /// The merged ranges, built at the first check after a change. So a series of grants merges them once.
     keys: OnceLock<Arc<RoleKeys>>,
 }
 
 impl PartialEq for Role {
-    /// Leaves `keys` out, which follow from the permissions.
+    /// Ignores `keys`, which is derived from the permissions.
     fn eq(&self, other: &Role) -> bool {
         self.kept == other.kept
     }
@@ -32,7 +32,7 @@ impl Role {
         Role::new(authpb::Role { name: Bytes::copy_from_slice(name.as_bytes()), key_permission: Vec::new() })
     }
 
-    /// In the order of their keys.
+    /// The permissions, sorted by key.
     pub fn permissions(&self) -> &[Permission] {
         &self.kept.key_permission
     }
@@ -49,14 +49,14 @@ impl Role {
     /// Adds a permission, or changes the one for the same range.
     ///
     /// # Errors
-    /// `BadChange` when its range can hold no key.
+    /// `BadChange` when the range is empty.
     pub(super) fn grant(&mut self, permission: &Permission) -> Result<(), Refused> {
         let Permission { key, range_end, perm_type } = permission;
         if key.is_empty() || !(range_end.is_empty() || range_end[..] == [0] || key < range_end) {
             return Err(Refused::BadChange);
         }
         let permissions = self.permissions_mut();
-        // etcd finds the one for the same range only where it is the first with its key. It then keeps both, so that a
+        // etcd finds an existing permission for the range only if it is the first with that key. Otherwise it keeps both, and the
         // permission can't be narrowed.
         match permissions.iter_mut().find(|known| known.key == *key && known.range_end == *range_end) {
             Some(known) => known.perm_type = *perm_type,

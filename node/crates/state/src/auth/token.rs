@@ -1,9 +1,9 @@
-//! Simple tokens: random words that stand for a user who has logged in.
+//! Simple tokens: random strings that identify a logged-in user.
 //!
-//! A login goes through the log, so every member knows its token. A token is its random word and the index of that entry,
-//! which tells a member whether it may still come to know it. How long a token lives is each member's own reckoning, by a
-//! clock handed in as `now_ms`: it ends when it was not used there for a while. Tokens are kept in memory alone. After a
-//! restart clients log in again.
+//! A login goes through the Raft log, so every member knows its token. A token is a random string plus the index of that entry.
+//! The index tells a member whether it has yet to apply the login. Each member expires tokens by its own clock, passed in as
+//! `now_ms`: a token expires when it is unused on that member for its TTL. Tokens live only in memory, so clients log in again
+//! after a restart.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,25 +15,25 @@ use subtle::ConstantTimeEq as _;
 
 use super::change::Ended;
 
-/// Tokens that a member keeps: some 20 MB. The oldest makes room, and its client logs in again.
+/// Tokens that a member keeps: about 20 MB. The oldest is evicted, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
-/// How often tokens are looked at that may have ended.
+/// How often expired tokens are swept.
 const LOOK_INTERVAL_MS: u64 = 1_000;
-/// Letters of the random word, as in etcd.
+/// The length of the random part, as in etcd.
 pub(crate) const WORD_LETTERS: usize = 16;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
-/// A word made of random numbers, each of which gives a letter.
+/// Makes the random part of a token, one character from each number.
 pub fn word(random: [u32; WORD_LETTERS]) -> String {
-    // 2^32 is no multiple of 52, which makes some letters likelier than others by a hundred-millionth.
+    // 2^32 is no multiple of 52, which biases some characters by a hundred-millionth.
     random.iter().map(|number| char::from(LETTERS[*number as usize % LETTERS.len()])).collect()
 }
 
-/// The user that a token stands for.
+/// The result of a token lookup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Known {
     User(Arc<str>),
-    /// Its entry may not be applied here yet.
+    /// This member has not applied the token's entry yet.
     NotYet,
     Nobody,
 }
@@ -41,20 +41,20 @@ pub enum Known {
 /// The purpose for which a token is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lookup {
-    /// A client sent it, which makes it last longer.
+    /// A client sent the token, which refreshes its TTL.
     Use,
-    /// The member checks that it has not ended.
+    /// The member checks that the token is still valid, without refreshing it.
     Check,
 }
 
 /// The tokens of this member. Cheap to clone.
-// A lock, since every shard looks tokens up while apply adds them; held for map operations.
+// A lock, because I/O workers look tokens up while apply adds them. It is held only for map operations.
 #[derive(Clone)]
 pub struct Tokens(Arc<RwLock<Table>>);
 
 struct Table {
     ttl_ms: u64,
-    /// By the index of the entry that brought them.
+    /// Keyed by the index of the login entry.
     tokens: BTreeMap<Index, Token>,
     next_look_ms: u64,
 }
@@ -62,7 +62,7 @@ struct Table {
 struct Token {
     word: String,
     user: Arc<str>,
-    /// 0 until somebody with a clock has looked at it.
+    /// 0 until the first use or sweep, because apply has no clock.
     ends_ms: AtomicU64,
 }
 
@@ -73,7 +73,7 @@ impl Tokens {
 
     // ---- applied commands
 
-    /// Keeps the token of a login and returns it as the client is to send it.
+    /// Stores the token of a login, and returns the text for the client.
     pub fn add(&self, index: Index, word: String, user: &str) -> String {
         let text = format!("{word}.{index}");
         let mut table = self.0.write();
@@ -92,7 +92,7 @@ impl Tokens {
         }
     }
 
-    /// Ends the tokens of all users but these.
+    /// Invalidates the tokens of every user for whom `stays` is false.
     pub(crate) fn end_but(&self, stays: impl Fn(&str) -> bool) {
         self.0.write().tokens.retain(|_, token| stays(&token.user));
     }
@@ -118,7 +118,7 @@ impl Tokens {
         Known::User(Arc::clone(&token.user))
     }
 
-    /// Starts the time of new tokens and forgets those that have ended. For a thread with a clock to call now and then.
+    /// Starts the TTL of new tokens and removes expired ones. A thread with a clock must call it periodically.
     pub fn look(&self, now_ms: u64) {
         if now_ms < self.0.read().next_look_ms {
             return;

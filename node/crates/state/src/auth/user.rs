@@ -10,12 +10,12 @@ use super::{ROOT, Refused};
 #[derive(Clone, Debug)]
 pub struct User {
     kept: authpb::User,
-    /// The sum of what the roles permit.
+    /// The union of the roles' permissions.
     permissions: Permissions,
 }
 
 impl PartialEq for User {
-    /// Leaves `permissions` out, which follow from the roles.
+    /// Ignores `permissions`, which is derived from the roles.
     fn eq(&self, other: &User) -> bool {
         self.kept == other.kept
     }
@@ -32,7 +32,7 @@ impl User {
         User::new(authpb::User { name, password, roles: Vec::new(), options: Some(options) })
     }
 
-    /// In order.
+    /// The role names, sorted.
     pub fn roles(&self) -> &[String] {
         &self.kept.roles
     }
@@ -66,7 +66,7 @@ impl User {
         self.permissions = permissions;
     }
 
-    /// Returns false when the user had the role.
+    /// Returns false if the user already had the role.
     pub(super) fn grant(&mut self, role: &str) -> bool {
         match self.kept.roles.binary_search_by(|known| known.as_str().cmp(role)) {
             Ok(_) => false,

@@ -1,10 +1,10 @@
-//! Users and roles as everybody sees them, and the one who changes them.
+//! The published RBAC state, and its single writer.
 //!
-//! Permissions and data must be seen as of the same commit, or a reader could meet new data under old permissions. No lock
-//! spans a commit and a read. So the writer marks users and roles as changing before the commit, and shows the new ones after
-//! it. A reader takes what is shown, reads, and then asks whether that [still counts](Auth::still_counts).
+//! Permissions and data must be read as of the same commit, or a reader could see new data under old permissions. No lock spans
+//! a commit and a read. So, as with a seqlock, the writer marks the state as changing before the commit and publishes the new
+//! state after it. A reader takes the published state, reads, and then checks that it is [still valid](Auth::still_counts).
 //!
-//! While authentication is off a request costs two looks at one number.
+//! While authentication is off, a request costs two atomic loads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,13 +26,13 @@ pub struct Auth(Arc<Shown>);
 
 #[derive(Default)]
 struct Shown {
-    /// [`DISABLED`], [`CHANGING`], or the auth revision of what is shown. The only thing looked at while authentication is off.
+    /// [`DISABLED`], [`CHANGING`], or the published auth revision. The only field that is read while authentication is off.
     stamp: AtomicU64,
-    // A lock, since every shard looks while apply shows another state; held for a copy of the pointer.
+    // A lock, because I/O workers read while apply publishes. It is held for one pointer copy.
     state: RwLock<Arc<State>>,
 }
 
-/// A state that was shown, for one request.
+/// A published state, held for one request.
 #[derive(Clone, Debug)]
 pub struct Seen {
     state: Arc<State>,
@@ -46,7 +46,7 @@ impl std::ops::Deref for Seen {
     }
 }
 
-/// Changes users and roles, entry by entry. There is one, and apply has it.
+/// Changes users and roles, entry by entry. Apply owns the only writer.
 pub struct Writer {
     shown: Auth,
     state: Arc<State>,
@@ -54,7 +54,7 @@ pub struct Writer {
 }
 
 impl Auth {
-    /// Whether anybody is asked for a name. Also true while it is being switched off.
+    /// Whether authentication is enabled. Also true while it is being disabled.
     pub fn is_enabled(&self) -> bool {
         self.0.stamp.load(Ordering::Acquire) != DISABLED
     }
@@ -63,19 +63,19 @@ impl Auth {
         Seen { state: Arc::clone(&self.0.state.read()) }
     }
 
-    /// Whether what was seen before a read was in force until its end.
+    /// Whether a state that was taken before a read is still the published one after it.
     pub fn still_counts(&self, seen: &Seen) -> bool {
         self.0.stamp.load(Ordering::Acquire) == stamp_of(seen)
     }
 
-    /// Takes up users and roles from a store's rows. Returns false, changing nothing, when one can't be read.
+    /// Loads users and roles from a store's records. Returns false and changes nothing if one is corrupt.
     pub fn recover(&self, rows: Vec<(Bytes, Bytes)>) -> bool {
         let Some(state) = State::from_rows(rows) else { return false };
         self.show(Arc::new(state));
         true
     }
 
-    /// For apply, which goes on from what is shown.
+    /// Makes apply's writer, starting from the published state.
     pub fn writer(&self) -> Writer {
         Writer { shown: self.clone(), state: self.see().state, is_changed: false }
     }
@@ -97,7 +97,7 @@ impl Writer {
         &self.state
     }
 
-    /// Carries out a change for its author, or refuses it as every member does.
+    /// Authorizes a change and applies or refuses it, deterministically.
     pub fn change(&mut self, change: &Change, author: &Author) -> Result<Changed, Refused> {
         self.state.check_change(change, author)?;
         let changed = Arc::make_mut(&mut self.state).change(change)?;
@@ -105,26 +105,26 @@ impl Writer {
         Ok(changed)
     }
 
-    /// To be called before each commit of the store.
+    /// Call before each commit of the store.
     pub(crate) fn begin_commit(&self) {
-        // While authentication is off nobody has to hear of changes.
+        // While authentication is off, changes do not affect readers.
         if self.is_changed && (self.state.is_enabled() || self.shown.is_enabled()) {
             self.shown.0.stamp.store(CHANGING, Ordering::Release);
         }
     }
 
-    /// To be called after each commit of the store.
+    /// Call after each commit of the store.
     pub(crate) fn end_commit(&mut self) {
         if std::mem::take(&mut self.is_changed) {
             self.shown.show(Arc::clone(&self.state));
         }
     }
 
-    /// Goes on with another store's rows. `show` has requests read that store. Returns false when a row can't be read.
+    /// Loads another store's records. `show` switches readers to that store. Returns false if a record is corrupt.
     pub fn replace(&mut self, rows: Vec<(Bytes, Bytes)>, show: impl FnOnce()) -> bool {
         let Some(state) = State::from_rows(rows) else { return false };
         (self.state, self.is_changed) = (Arc::new(state), true);
-        // Nobody may read the new store with the rights that they had in the old one.
+        // No request may read the new store with permissions from the old one.
         self.begin_commit();
         show();
         self.end_commit();

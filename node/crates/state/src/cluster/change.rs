@@ -1,9 +1,9 @@
-//! A change of the members, the rules for it, and its form in a log entry.
+//! Membership changes: their rules, and their encoding as a ConfChange.
 //!
-//! An entry holds etcd's `ConfChange`, with the member as JSON in its context. The entry's type says only whether a
-//! member goes, and the context says the rest. The reason is that the crate `raft` reads the type too and refuses
-//! etcd's numbers for learners and for new URLs. Apply decides whether a change is allowed, from the members at that
-//! time, so every member decides alike. The limit of learners is one member's flag, so it travels in the entry.
+//! An entry holds etcd's `ConfChange`, with the member as JSON in its context. The change type says only whether a member is
+//! removed, and the context says the rest. The reason is that raft-rs reads the type too, and refuses etcd's numbers for
+//! AddLearnerNode and UpdateNode. Apply validates a change against the members as of its entry, so every member decides alike.
+//! The learner limit is a flag of one member, so it travels in the entry.
 
 use bytes::Bytes;
 use kuorum_proto::raftpb::{ConfChange, ConfChangeType};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Member, MemberId, MemberList};
 
-/// A change of the members.
+/// A membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Adds a member that has not started yet. A learner is added only while there are fewer than `learners_max`.
@@ -40,17 +40,17 @@ pub enum Refused {
     MemberNotLearner,
     PeerUrlExists,
     TooManyLearners,
-    /// The last voter can't go. Without it nobody could agree on anything, not even on adding a member.
+    /// The last voter can't be removed. Without it no entry could commit, not even one that adds a member.
     LastVoter,
-    /// A downgrade names no version.
+    /// The downgrade target is missing or malformed.
     NoVersion,
-    /// A downgrade skips a version, or leads up.
+    /// The downgrade target is not the previous minor version.
     WrongTarget,
     /// One downgrade at a time.
     DowngradeInProcess,
 }
 
-/// The effect of an applied change on the voters.
+/// The effect of an applied change on the Raft configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reconfiguration {
     Voter(MemberId),
@@ -72,7 +72,7 @@ struct Context {
     name: String,
     #[serde(rename = "isPromote", default, skip_serializing_if = "std::ops::Not::not")]
     is_promote: bool,
-    /// Kuorum's own field, like the next one. etcd has a type of change for it.
+    /// Kuorum's own field, like the next one. etcd uses a ConfChange type instead.
     #[serde(rename = "isUpdate", default, skip_serializing_if = "std::ops::Not::not")]
     is_update: bool,
     #[serde(rename = "maxLearners", default, skip_serializing_if = "Option::is_none")]
@@ -87,7 +87,7 @@ impl Change {
         }
     }
 
-    /// Encodes the log entry. The proposer finds it again by `number`.
+    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it.
     pub fn encode(&self, number: u64) -> Bytes {
         let id = self.id().0;
         let context = match self {
@@ -120,7 +120,7 @@ impl Change {
         let change = ConfChange::decode(payload).map_err(|error| error.to_string())?;
         let id = MemberId(change.node_id.unwrap_or(0));
         if id.0 == 0 {
-            return Err("a change of no member".to_owned());
+            return Err("a ConfChange without a member id".to_owned());
         }
         let kind = ConfChangeType::try_from(change.r#type.unwrap_or(0)).map_err(|error| error.to_string())?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
@@ -144,14 +144,14 @@ impl Change {
     }
 }
 
-/// The term of the entries that found a cluster, as in etcd.
+/// The term of a cluster's bootstrap entries, as in etcd.
 pub const FOUNDING_TERM: Term = Term::new(1);
 
-/// The first term of a cluster that starts from a snapshot. It differs from [`FOUNDING_TERM`], so the log of a member
-/// that was started without the snapshot does not fit. The leader then sends that member the store.
+/// The first term of a cluster restored from a snapshot. It differs from [`FOUNDING_TERM`], so the log of a member that was
+/// started without the snapshot does not match. The leader then sends that member a Raft snapshot.
 pub const RESTORED_TERM: Term = Term::new(2);
 
-/// The first entries of a new cluster's log. They add the members one by one.
+/// The bootstrap entries of a new cluster's Raft log. They add the members one by one.
 pub fn founding_entries(members: &[Member]) -> Vec<LogEntry> {
     let entry = |(index, member): (u64, &Member)| {
         let (id, peer_urls) = (member.id, member.peer_urls.clone());
@@ -162,7 +162,7 @@ pub fn founding_entries(members: &[Member]) -> Vec<LogEntry> {
 }
 
 impl MemberList {
-    /// Applies a change. Refuses it if it does not fit, and then changes nothing (etcd: ValidateConfigurationChange).
+    /// Applies a change, or refuses an invalid one and changes nothing (etcd: ValidateConfigurationChange).
     pub(super) fn change(&mut self, change: &Change) -> Result<Reconfiguration, Refused> {
         let id = change.id();
         if self.removed.contains(&id) {
@@ -250,7 +250,7 @@ mod tests {
             assert_eq!(Change::decode(&bytes), Ok(change));
             assert_eq!(crate::command::number(&bytes), Some(300));
             for length in 0..bytes.len() {
-                // A cut payload is refused, or read as a shorter change. It never panics.
+                // A truncated payload is refused, or read as a shorter change. It never panics.
                 drop(Change::decode(&bytes[..length]));
             }
         }

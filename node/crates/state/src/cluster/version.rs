@@ -1,8 +1,8 @@
-//! The version that the cluster works at, and a downgrade to the one before.
+//! The cluster version, and downgrades to the previous minor version.
 //!
-//! An operator enables a downgrade, and the leader then lowers the cluster's version, as in etcd. Members of this release go on as
-//! they are; what follows is that snapshots say the lower version, so that the older etcd takes them. A downgrade that
-//! is cancelled raises the version again.
+//! An operator enables a downgrade, and the leader then lowers the cluster version, as in etcd. Running members do not change
+//! their behaviour. Snapshots then carry the lower version, so that the older etcd accepts them. Cancelling the downgrade
+//! raises the version again.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Refused;
 
-/// A version without its patch, since members agree on no more. It is shown with a patch of 0.
+/// A major and minor version, which is all that members agree on. It is displayed with patch 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Version {
     major: u64,
@@ -19,7 +19,7 @@ pub struct Version {
 }
 
 impl Version {
-    /// The version of this release, as etcd counts.
+    /// The etcd version that this release implements.
     pub(crate) const OWN: Version = Version::new(3, 7);
 
     pub const fn new(major: u64, minor: u64) -> Version {
@@ -45,7 +45,7 @@ impl Version {
         whole(text).or_else(|| whole(&format!("{text}.0"))).ok_or(Refused::NoVersion)
     }
 
-    /// Without the patch, as Downgrade and metrics show it.
+    /// Formats the version without the patch, as Downgrade and metrics show it.
     pub fn short(self) -> String {
         format!("{}.{}", self.major, self.minor)
     }
@@ -57,15 +57,15 @@ impl fmt::Display for Version {
     }
 }
 
-/// Name of the row in the store's `sys` space; missing before the first change.
+/// The key of the record in the store's `sys` keyspace. The record is missing before the first change.
 pub const VERSIONS_ROW: &[u8] = b"versions";
 
 /// The versions as of the last applied entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Versions {
-    /// The version the cluster works at, and that of its storage.
+    /// The cluster version, which is also the storage version.
     pub cluster: Version,
-    /// Where a downgrade leads, if one is enabled.
+    /// The target of the downgrade, if one is enabled.
     pub target: Option<Version>,
 }
 
@@ -75,7 +75,7 @@ impl Default for Versions {
     }
 }
 
-/// A change of the versions, as it stands in the log.
+/// A version change, as recorded in the Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VersionChange {
     Cluster(Version),
@@ -95,7 +95,7 @@ impl VersionChange {
 }
 
 impl Versions {
-    /// Encodes the row.
+    /// Encodes the record.
     pub fn to_row(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("numbers are always JSON")
     }
@@ -109,7 +109,7 @@ impl Versions {
         if self.target.is_some() { Err(Refused::DowngradeInProcess) } else { Ok(()) }
     }
 
-    /// The version that the cluster is to work at, if that is another.
+    /// The version that the cluster should move to, if it is not there yet.
     pub fn due(&self) -> Option<Version> {
         let wanted = self.target.unwrap_or(Version::OWN);
         (wanted != self.cluster).then_some(wanted)

@@ -49,7 +49,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     commands.chain(requests.iter().map(Message::encode_to_vec)).collect()
 }
 
-/// A command comes back from its encoding. Our decoder of transactions agrees with prost, as far as prost goes.
+/// A command survives a round trip. Our transaction decoder agrees with prost up to prost's depth limit.
 pub fn check(input: &[u8]) -> bool {
     let payload = Bytes::copy_from_slice(input);
     number(&payload);

@@ -1,46 +1,46 @@
-//! When to back up, and which backups to delete: the native schedule, and the rails that every plan is held within.
+//! Backup scheduling and retention: the built-in schedule, and the guard rails on every plan.
 //!
-//! A full backup comes first. Increments go on from it, each from the one before, and together they are a chain:
+//! A full backup comes first. Each increment builds on the previous backup, and together they form a chain:
 //!
 //! ```text
 //!   full <-- increment <-- increment          full <-- increment
 //!     a day                                     today
 //! ```
 //!
-//! A backup is deleted only when no kept one needs it. The newest backup that was proven by a restore stays, and so does
-//! the newest of all, whoever asks.
+//! A backup is deleted only when no retained backup needs it. The newest verified backup and the newest backup of all are
+//! always retained, whatever a plugin requests.
 //!
-//! A clock may be wrong for a while. So backups are ordered by what they hold, intervals run on the monotonic clock (see
-//! [`Age`]), and backups get old by a time of their own (see [`Ageing`]).
+//! The wall clock may be wrong for a while. So backups are ordered by their content, intervals use the monotonic clock (see
+//! [`Age`]), and retention has a clock of its own (see [`Ageing`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pause after a plan, in milliseconds. The time of the next backup is known no better than that.
+/// The interval between plans, in milliseconds. It is also the precision of the schedule.
 const NEXT_CALL_MS: u32 = 1_000;
 
-/// The time after a backup in which no plugin can have another one taken.
+/// The minimum interval between backups that a plugin requests.
 const PAUSE_MS_MIN: u64 = 60_000;
 
-/// With so many backups, the pause between two gets long enough that no more than as many again are kept. A member lists all of
-/// them again and again, which takes time and memory.
+/// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all backups
+/// repeatedly, which costs time and memory.
 const BACKUPS_MAX: usize = 50_000;
 
-/// How far the clocks of members may be apart.
+/// The tolerated clock skew between members.
 pub(crate) const CLOCKS_APART_MS_MAX: u64 = 3_600_000;
 
 /// How far a backup may be dated in the future. Past that a new chain begins, so that its times are right.
 pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
 
-/// How long the machine's clock has to be ahead of the time that backups get old by until it is believed. Then plugins may delete
-/// backups again, and a long time without backups is left out. Operators have this long to notice a wrong clock.
+/// How long the wall clock must stay ahead of the retention clock before it is trusted. Then plugins may delete backups again,
+/// and a long gap without backups is skipped. Operators have this long to notice a wrong clock.
 const DOUBT_MS: u64 = 43_200_000;
 
-/// A whole backup that is there.
+/// A complete backup in the target.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Existing {
-    /// Sorts by the time that the clock showed when the backup was taken, and always behind its base.
+    /// Sorts by the wall-clock time of the backup, and always after its base.
     pub id: String,
-    /// The backup that this one goes on from. `None` for a full one.
+    /// The backup that this one builds on. `None` for a full backup.
     pub base: Option<String>,
     pub revision: i64,
     /// The last log entry in it.
@@ -49,12 +49,12 @@ pub struct Existing {
     pub history: u64,
     pub taken_ms: u64,
     pub bytes: u64,
-    /// True once it was restored and compared.
+    /// True once it was verified by a restore.
     pub is_verified: bool,
 }
 
 impl Existing {
-    /// The place of a backup in its history, whatever the clock said.
+    /// The position of a backup in its history, independent of any clock.
     pub fn order(&self) -> (i64, u64, &str) {
         (self.revision, self.index, &self.id)
     }
@@ -64,7 +64,7 @@ impl Existing {
     }
 }
 
-/// The age of a backup by the monotonic clock. The machine's clock counts only when the backup is first seen.
+/// The age of a backup by the monotonic clock. The wall clock is used only when the backup is first seen.
 #[derive(Default)]
 pub struct Age {
     id: Option<String>,
@@ -74,7 +74,7 @@ pub struct Age {
 }
 
 impl Age {
-    /// Follows a backup. `since_ms` is the monotonic time of the last list, which did not have it.
+    /// Tracks a backup. `since_ms` is the monotonic time of the last listing, which did not include it.
     pub fn follow(&mut self, backup: Option<&Existing>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
         let Some(backup) = backup else { return *self = Age::default() };
         if self.id.as_ref() == Some(&backup.id) {
@@ -85,7 +85,7 @@ impl Age {
         *self = Age { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
     }
 
-    /// The age at a monotonic time. Endless without a backup.
+    /// The age at a monotonic time. `u64::MAX` without a backup.
     pub fn at(&self, now_ms: u64) -> u64 {
         if self.id.is_some() { self.age_ms.saturating_add(now_ms - self.seen_ms) } else { u64::MAX }
     }
@@ -101,7 +101,7 @@ pub struct Ages {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     Full,
-    /// An increment that goes on from this backup.
+    /// An increment with this base.
     Increment(String),
     Nothing,
 }
@@ -125,8 +125,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Holds a plugin's plan within the rails: it can't have the cluster back up all the time, and deletes nothing while the
-    /// clock is in doubt.
+    /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is distrusted.
     pub fn within_rails(self, ages: Ages, ageing: &Ageing) -> Plan {
         let action = if ages.tip_ms < PAUSE_MS_MIN { Action::Nothing } else { self.action };
         let delete = if ageing.is_in_doubt() { Vec::new() } else { self.delete };
@@ -134,7 +133,7 @@ impl Plan {
     }
 }
 
-/// The time that backups get old by. It follows the machine's clock, but at most twice as fast as time really passes.
+/// The retention clock. It follows the wall clock, but at most twice as fast as monotonic time.
 ///
 /// ```text
 ///   the clock        12:00:00  12:00:01  17:00:02 (wrong)  17:00:03  12:00:04
@@ -142,29 +141,29 @@ impl Plan {
 /// ```
 ///
 /// So a clock that is ahead for some seconds deletes no history, and one that is ahead for a day deletes another day of it.
-/// After a member was down for long, old backups go little by little.
+/// After a long downtime, old backups are deleted gradually.
 #[derive(Clone, Default, Debug)]
 pub struct Ageing {
-    /// Milliseconds since 1970.
+    /// Unix milliseconds.
     pub time_ms: u64,
-    /// The monotonic time of the last look.
+    /// The monotonic time of the last update.
     looked_ms: u64,
-    /// The monotonic time since when the machine's clock has been ahead.
+    /// The monotonic time since which the wall clock has been ahead.
     ahead_since_ms: Option<u64>,
 }
 
 impl Ageing {
-    /// Goes on from the time that an earlier process came to.
+    /// Resumes from the time that an earlier process reached.
     pub fn from(time_ms: u64) -> Ageing {
         Ageing { time_ms, ..Ageing::default() }
     }
 
-    /// Looks at the machine's clock. `monotonic_ms` is the time since the process started.
+    /// Advances towards the wall clock. `monotonic_ms` is the time since the process started.
     pub fn look(&mut self, monotonic_ms: u64, clock_ms: u64, keep_ms: u64, existing: &[Existing]) {
         let passed_ms = monotonic_ms.saturating_sub(self.looked_ms);
         self.looked_ms = monotonic_ms;
         let is_believed = self.time_ms == 0 || (self.ahead_since_ms.is_some() && !self.is_in_doubt());
-        // No backup is old before this time. So a long time without backups needs no more patience.
+        // No backup expires before this time, so the clock can safely jump over a long gap without backups.
         let harmless_ms = match existing.first() {
             None => clock_ms,
             Some(oldest) if is_believed => oldest.taken_ms.saturating_add(keep_ms),
@@ -180,7 +179,7 @@ impl Ageing {
     }
 }
 
-/// The native schedule.
+/// The built-in schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Schedule {
     pub full_interval_ms: u64,
@@ -211,9 +210,9 @@ impl Schedule {
     }
 }
 
-/// Returns those of `delete` that may go, in the order in which to delete them: a backup before its base.
+/// Returns the backups in `delete` that are safe to delete, in deletion order: a backup before its base.
 pub fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
-    // Mostly there is nothing to delete, and this is asked each second.
+    // This runs every second, and usually nothing is to be deleted.
     if delete.is_empty() {
         return Vec::new();
     }
@@ -225,7 +224,7 @@ pub fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
     let stays = stays.chain(newest_verified).chain(tip(existing)).chain(newest_full(existing));
     let mut needed: BTreeSet<&str> = BTreeSet::new();
     for backup in stays {
-        // What comes before a needed one was found to be needed with it.
+        // The bases of a needed backup were marked together with it.
         for base in bases(existing, backup) {
             if !needed.insert(&base.id) {
                 break;
@@ -252,7 +251,7 @@ pub fn tip(existing: &[Existing]) -> Option<&Existing> {
 pub fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Vec<&'a Existing> {
     let later = &existing[existing.partition_point(|backup| backup.id <= full.id)..];
     let followers = later.iter().filter_map(|backup| Some((backup.base.as_deref()?, backup)));
-    // Of several, the newest counts.
+    // Of several increments with one base, the newest wins.
     let follower_of: BTreeMap<&str, &Existing> = followers.collect();
     let mut chain = vec![full];
     let mut last = full;
@@ -278,10 +277,10 @@ fn find<'a>(existing: &'a [Existing], id: &str) -> Option<&'a Existing> {
     Some(&existing[place])
 }
 
-/// A backup with all that it needs, the newest first. Ends early where one is missing.
+/// A backup and all its bases, newest first. Ends early if one is missing.
 fn bases<'a>(existing: &'a [Existing], backup: &'a Existing) -> impl Iterator<Item = &'a Existing> {
     std::iter::successors(Some(backup), |last| {
-        // A base is older than what goes on from it, so no list makes this endless.
+        // A base is older than its increment, so no listing can make this loop.
         find(existing, last.base.as_ref()?).filter(|base| base.id < last.id)
     })
 }
@@ -336,7 +335,7 @@ mod tests {
 
     #[test]
     fn a_backup_goes_when_nothing_kept_needs_it() {
-        // The chain reaches into the time that is kept.
+        // The chain reaches into the retention period.
         check(700, "100 150<100 250<150 690", Action::Increment("690".to_owned()), "");
         check(751, "100 150<100 250<150 690v", Action::Increment("690".to_owned()), "250 150 100");
         // The newest verified chain stays, and the newest one.
@@ -349,7 +348,7 @@ mod tests {
         let all: Vec<String> = existing.iter().map(|backup| backup.id.clone()).collect();
         assert_eq!(deletable(&existing, &all).join(" "), "400 300 200", "the clock was set back before the newest");
         let all: Vec<String> = ["100", "150"].map(str::to_owned).to_vec();
-        // Whoever asks for a base alone gets nothing.
+        // A base alone is never deleted.
         assert_eq!(deletable(&backups("100 150<100 200v"), &all[..1]), Vec::<String>::new());
         assert_eq!(deletable(&backups("100 150<100 200v"), &["unknown".to_owned()]), Vec::<String>::new());
     }
@@ -370,7 +369,7 @@ mod tests {
             age.follow(existing.first(), (60, clock_ms), Some(50));
             assert_eq!(age.at(70), 320);
         }
-        // Another member took this one since the last list, whatever its clock said.
+        // Another member took this one since the last listing, whatever its clock said.
         age.follow(existing.last(), (80, 99_000_000), Some(60));
         assert_eq!(age.at(90), 30);
         age.follow(None, (90, 0), Some(80));
@@ -398,7 +397,7 @@ mod tests {
             let by_plugin = plugin.within_rails(ages(clock_ms, &existing), &ageing).delete.len();
             (schedule.plan(ages(clock_ms, &existing), &ageing, true, &existing).delete.len(), by_plugin)
         };
-        // The process has just started. Nobody knows yet whether its clock is right.
+        // The process has just started, so its clock is not trusted yet.
         assert_eq!(look(0, now_ms), (0, 0));
         assert_eq!(look(DAY_MS / 2, now_ms + DAY_MS / 2), (1, 1));
         let now_ms = now_ms + DAY_MS;
@@ -406,9 +405,9 @@ mod tests {
         // Ahead by years for some seconds, and behind.
         assert_eq!([look(DAY_MS + 1_000, 9 * now_ms), look(DAY_MS + 7_000, 9 * now_ms)], [(2, 0), (2, 0)]);
         assert_eq!([look(DAY_MS + 8_000, now_ms + 8_000), look(DAY_MS + 9_000, 5)], [(2, 1), (0, 1)]);
-        // A clock that stays ahead is right in the end.
+        // A clock that stays ahead is trusted in the end.
         assert_eq!([2, 3, 4].map(|day| look(day * DAY_MS, 9 * now_ms)), [(0, 0), (0, 1), (2, 1)]);
-        // Young backups do not come any nearer to their end.
+        // The jump does not age recent backups.
         let mut ageing = Ageing::default();
         for (monotonic_ms, clock_ms) in [(0, 106 * DAY_MS), (1_000, 116 * DAY_MS), (7_000, 116 * DAY_MS)] {
             ageing.look(monotonic_ms, clock_ms, schedule.keep_ms, &existing[6..]);
@@ -428,12 +427,12 @@ mod tests {
             bytes: 1,
             is_verified: false,
         };
-        // Each step that looked through all of them would make this take minutes.
+        // A quadratic step would make this take minutes.
         let existing: Vec<Existing> = (0..BACKUPS_MAX as u64).map(backup).collect();
         assert_eq!(tip(&existing), existing.last());
         assert_eq!(chain(&existing, &existing[BACKUPS_MAX - 1].id).unwrap().len(), BACKUPS_MAX);
         assert_eq!(deletable(&existing, &[existing[0].id.clone()]), Vec::<String>::new());
-        // So many are enough for each time that is kept, however short the intervals are.
+        // The number of backups per retention period is bounded, however short the intervals are.
         let schedule = Schedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
         let action =
             |now_ms, existing| schedule.plan(ages(now_ms, existing), &Ageing::default(), true, existing).action;

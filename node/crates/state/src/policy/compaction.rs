@@ -1,10 +1,10 @@
-//! The native schedule of compactions: etcd's two modes, as arithmetic over a clock that the caller hands in.
+//! The built-in auto-compaction schedule: etcd's two modes, computed from a time that the caller passes in.
 
 use std::collections::VecDeque;
 
 use kuorum_store::mvcc::revision::Revision;
 
-/// How often the revision mode looks (etcd: revInterval, five minutes).
+/// The interval of the revision mode (etcd: revInterval, five minutes).
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 /// The periodic mode compacts at most this often (etcd: checkCompactionInterval's bound of an hour).
 const PERIODIC_INTERVAL_MS_MAX: u64 = 60 * 60 * 1_000;
@@ -25,7 +25,7 @@ pub enum Mode {
     },
 }
 
-/// Decides when to compact. The caller may ask as often as it likes.
+/// Decides when to compact. The caller may poll it at any rate.
 pub struct Schedule {
     mode: Mode,
     /// The revision at the start of each past sample interval, oldest first. At most retention / sample interval + 1.
@@ -75,7 +75,7 @@ impl Schedule {
         Some(target)
     }
 
-    /// Notes that the last compaction that was due was not done, so that it may be due again.
+    /// Records that the last due compaction did not run, so that it can become due again.
     pub fn put_off(&mut self) {
         self.last = None;
         self.last_compaction_ms = self.before_last_ms;

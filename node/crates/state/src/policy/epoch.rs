@@ -1,13 +1,13 @@
-//! The policy epoch: the number of the set of policies in force, the same on every member at the same entry.
+//! The policy epoch: a version number of the enforced plugins, the same on every member at the same entry.
 //!
-//! Policies judge a request before it is proposed, and the log entry says under which epoch they did. Apply carries the
-//! entry out only if that epoch is still in force. Otherwise the proposer has the request judged again. So once a
-//! change of the epoch is acknowledged, no write can follow that only the earlier policies would have let through.
+//! Plugins check a write before it is proposed, and its entry records the epoch of that check. Apply accepts the entry only if
+//! that epoch is still current. Otherwise the proposer repeats the check. So once an epoch change is acknowledged, no write can
+//! follow that only the earlier plugins would have allowed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Name of the row in the store's `sys` space. The row is missing while the epoch is 0.
+/// The key of the record in the store's `sys` keyspace. The record is missing while the epoch is 0.
 pub const ROW: &[u8] = b"policy-epoch";
 
 /// The epoch as of the last applied entry. Cheap to clone. Only apply changes it.
@@ -19,13 +19,13 @@ impl Epoch {
         self.0.load(Ordering::Acquire)
     }
 
-    /// Puts another epoch in force. Returns the row that keeps it.
+    /// Sets the epoch. Returns its record.
     pub fn set(&self, epoch: u64) -> Vec<u8> {
         self.0.store(epoch, Ordering::Release);
         epoch.to_be_bytes().to_vec()
     }
 
-    /// Reads the epoch from its row. Returns false and changes nothing if the row is damaged.
+    /// Loads the epoch from its record. Returns false and changes nothing if the record is corrupt.
     pub fn recover(&self, row: Option<&[u8]>) -> bool {
         let epoch = row.map_or(Some(0), |row| row.try_into().ok().map(u64::from_be_bytes));
         epoch.inspect(|epoch| self.0.store(*epoch, Ordering::Release)).is_some()

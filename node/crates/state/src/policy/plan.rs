@@ -1,5 +1,5 @@
 //! The limits on a plugin's compaction plan: the guard rails, which members are defragmented in which order, and when
-//! to ask again. This module only calculates. `maintenance::planning` asks the plugins and carries out their plans.
+//! to call the plugin again. This module only calculates. A background job calls the plugins and executes their plans.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -11,26 +11,25 @@ use kuorum_wal::Term;
 
 use crate::cluster::MemberId;
 
-/// The newest history, which no plugin may compact. A client that reads page by page, or whose watch lost its
-/// connection, has this long to go on where it was.
+/// The newest history, which no plugin may compact. A client that paginates, or whose watch lost its connection, has this long
+/// to resume.
 pub const HISTORY_MS_MIN: u64 = 60_000;
 /// The shortest and the longest pause that a plugin may choose before its next call.
 const NEXT_CALL_MS: RangeInclusive<u64> = 1_000..=3_600_000;
-/// The pause after long work is so many times as long as the work. So a plugin takes no more than a tenth of a core.
+/// Throttling: the pause after a call is this multiple of its duration. So a plugin takes at most a tenth of a core.
 const REST_PER_WORK: u64 = 10;
-/// The pause before a plugin that failed is asked again.
+/// The delay before a failed plugin is called again.
 pub const RETRY_MS: u64 = 60_000;
-/// The time over which the mean of writes is taken.
+/// The window of the mean write rate.
 const WRITES_MS: u64 = 60_000;
-/// The time over which the mean of the store's growth is taken, and the least time that a growth counts for. What a new
-/// process has seen in its first second says little about the next hour.
+/// The window of the store's mean growth rate, and its minimum. The first second of a process says little about the next hour.
 const GROWTH_MS: u64 = 600_000;
 const GROWTH_MS_MIN: u64 = 10_000;
 
-/// Whether the native schedule stands in for an enforced plugin that has no answer. Cheap to clone.
+/// Whether the built-in schedule is the fallback for an enforced plugin that has no plan. Cheap to clone.
 ///
-/// Each new leader has to find this out first, because the schedule may keep less history than the plugin would, and
-/// compacted history is gone. So the value is the term in which a leader found it out, or 0 for none.
+/// Each new leader must establish this anew, because the schedule may keep less history than the plugin would, and compaction
+/// is irreversible. So the value is the term in which the fallback began, or 0 for none.
 #[derive(Clone, Default)]
 pub struct StandIn(Arc<AtomicU64>);
 
@@ -59,16 +58,16 @@ pub struct Rails {
     pub backup_floor: Option<Revision>,
 }
 
-/// A planned compaction after the rails were applied.
+/// A planned compaction after clamping.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Within {
     pub to: Option<Revision>,
-    /// The rail that lowered the target, for the log.
+    /// The guard rail that lowered the target, for logging.
     pub clamped_by: Option<&'static str>,
 }
 
 impl Rails {
-    /// Lowers the revision that a plugin asked for to what the rails allow.
+    /// Clamps the revision that a plugin requested to the guard rails.
     pub fn hold(&self, asked: Option<Revision>) -> Within {
         let Some(asked) = asked.filter(|asked| *asked > self.compacted) else {
             return Within { to: None, clamped_by: None };
@@ -85,12 +84,12 @@ impl Rails {
     }
 }
 
-/// The pause before the next call, in milliseconds. It is the plugin's wish, held within [`NEXT_CALL_MS`].
+/// The delay before the next call, in milliseconds: the plugin's request, clamped to [`NEXT_CALL_MS`].
 pub fn next_call_ms(asked_ms: u32) -> u64 {
     u64::from(asked_ms).clamp(*NEXT_CALL_MS.start(), *NEXT_CALL_MS.end())
 }
 
-/// The shortest pause after work that took so long, in milliseconds. An hour at most.
+/// The throttling pause after `worked_ms` of work, in milliseconds. At most an hour.
 pub fn rest_ms(worked_ms: u64) -> u64 {
     worked_ms.saturating_mul(REST_PER_WORK).min(*NEXT_CALL_MS.end())
 }
@@ -123,28 +122,28 @@ pub fn round(
     round
 }
 
-/// The pace at which a number changes.
+/// The rate of change of a number, over a sliding window.
 pub struct Pace {
     /// The time over which the mean is taken.
     window_ms: u64,
-    /// The least time that a change counts for.
+    /// The minimum time over which a change is averaged.
     window_ms_min: u64,
-    /// Time in milliseconds and number of each look within the window, oldest first.
+    /// The time in milliseconds and the value of each sample in the window, oldest first.
     samples: VecDeque<(u64, i64)>,
 }
 
 impl Pace {
-    /// The pace of revisions.
+    /// The rate of revisions.
     pub fn of_writes() -> Pace {
         Pace { window_ms: WRITES_MS, window_ms_min: 1, samples: VecDeque::new() }
     }
 
-    /// The pace of bytes in use.
+    /// The growth rate of the bytes in use.
     pub fn of_growth() -> Pace {
         Pace { window_ms: GROWTH_MS, window_ms_min: GROWTH_MS_MIN, samples: VecDeque::new() }
     }
 
-    /// Adds the number as of now. Returns its mean change in a second.
+    /// Adds a sample. Returns the mean change per second.
     pub fn look(&mut self, now_ms: u64, number: i64) -> i64 {
         self.samples.push_back((now_ms, number));
         // One sample that is as old as the window stays. The mean begins with it.

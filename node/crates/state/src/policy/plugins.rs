@@ -1,4 +1,4 @@
-//! The plugins of the cluster: which there are, in which revisions, who has prepared them, and what is in force.
+//! The replicated plugin registry: the plugins, their revisions, which members have prepared them, and which are active.
 //!
 //! A plugin has up to three revisions: the *current* one; the one *previous* to it, kept for a rollback; and a
 //! *candidate*, which was loaded and is not current yet. Each has a mode:
@@ -9,10 +9,9 @@
 //!                +------- enforce --------------------+   +--> previous (off), which a rollback puts back
 //! ```
 //!
-//! So a candidate can be watched in shadow while the current revision is enforced, and a single entry of the log
-//! replaces one by the other. [`change`] holds the rules. They are pure. Apply calls them with the members and the
-//! policy epoch as of the entry, and keeps the rows that they return. The policy epoch changes whenever other revisions
-//! are enforced than before.
+//! So a candidate can be observed in shadow mode while the current revision is enforced, and a single Raft entry swaps them.
+//! [`change`] holds the rules, which are pure. Apply calls them with the members and the policy epoch as of the entry, and
+//! writes the records that they return. The policy epoch changes whenever the set of enforced revisions does.
 //!
 //! Members read the [`Registry`]. Other modules run the plugins.
 
@@ -38,16 +37,16 @@ use crate::policy::epoch::Epoch;
 use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
-/// Plugins that a cluster may have. Admission asks each that matches, one after the other.
+/// Plugins that a cluster may have. Admission calls each matching plugin in turn.
 pub(crate) const PLUGINS_MAX: usize = 32;
 /// Bytes of a component. Components made from JavaScript and Python have 12 to 18 MB.
 pub const COMPONENT_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of all components together. They are in every snapshot that one member sends another.
+/// Bytes of all components together. They are part of every Raft snapshot.
 pub(crate) const COMPONENTS_BYTES_MAX: u64 = 256 << 20;
-/// Components that no revision refers to, whole or partly uploaded. The oldest makes room for a new one.
+/// Unreferenced components, complete or partly uploaded. A new one evicts the oldest.
 pub(crate) const UNUSED_COMPONENTS_MAX: usize = 4;
-/// Bytes of each piece of a component but the last. One piece is one entry of the log, small enough that writes beside
-/// an upload wait for only a millisecond or two.
+/// Bytes of each chunk of a component but the last. A chunk is one Raft entry, small enough that concurrent writes wait only a
+/// millisecond or two.
 pub const CHUNK_BYTES: usize = 256 << 10;
 pub const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// Prefixes that one revision may be granted to read.
@@ -56,27 +55,27 @@ pub(crate) const GRANTS_MAX: usize = 64;
 pub(crate) const GRANT_BYTES_MAX: usize = 1_024;
 /// Bytes of the text that says why a member could not prepare a revision.
 pub const FAILURE_BYTES_MAX: usize = 1_024;
-/// Bytes of a plugin's name. A name is a small letter, followed by small letters, digits and hyphens.
+/// Bytes of a plugin's name. A name is a lowercase letter, followed by lowercase letters, digits and hyphens.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Bytes of the reference that says where a component came from.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1_024;
 
-/// Changes that are remembered of one plugin.
+/// The length of a plugin's change history.
 pub(crate) const CHANGES_MAX: usize = 16;
 
 const SHA256_BYTES: usize = 32;
 /// Bytes of an Ed25519 signature.
 pub const SIGNATURE_BYTES: usize = 64;
 
-/// Name of the row in the `sys` space that lists the components.
+/// The key of the component list in the `sys` keyspace.
 pub(crate) const COMPONENTS_ROW: &[u8] = b"plugin-components";
-/// Beginning of the names of rows that keep one plugin each.
+/// The key prefix of plugin records.
 pub(crate) const PLUGIN_ROWS: &[u8] = b"plugin-state/";
-/// Beginning of the names of rows that keep one piece of a component each.
+/// The key prefix of chunk records.
 const CHUNK_ROWS: &[u8] = b"plugin-chunk/";
 
-/// The name of the row that keeps this piece of a component.
+/// The key of a chunk's record.
 pub(crate) fn chunk_row(sha256: &[u8], number: u32) -> Vec<u8> {
     [CHUNK_ROWS, sha256, &number.to_be_bytes()].concat()
 }
@@ -85,12 +84,12 @@ fn plugin_row(name: &str) -> Vec<u8> {
     [PLUGIN_ROWS, name.as_bytes()].concat()
 }
 
-/// The number of pieces that a component of this size has.
+/// The number of chunks in a component of this size.
 pub(crate) fn chunk_count(component_bytes: u64) -> u32 {
     u32::try_from(component_bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
-/// A revision in force. Its mode says whether it is enforced or in shadow.
+/// An active revision. Its mode is enforce or shadow.
 #[derive(Clone, PartialEq, Debug)]
 pub struct InForce {
     pub name: String,
@@ -101,12 +100,12 @@ pub struct InForce {
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct State {
     plugins: BTreeMap<String, Plugin>,
-    /// Oldest first, those of unfinished uploads too.
+    /// Oldest first, including unfinished uploads.
     components: Vec<PluginComponent>,
 }
 
 impl State {
-    /// Reads the state from the rows that keep it. Returns `None` if one of them is damaged.
+    /// Loads the state from its records. Returns `None` if one is corrupt.
     pub fn from_rows(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
         let plugin = |(_, row): (Bytes, Bytes)| {
@@ -116,18 +115,18 @@ impl State {
         Some(State { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
     }
 
-    /// Every revision that is kept, with its plugin's name.
+    /// Every stored revision, with its plugin's name.
     pub fn revisions(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
         self.plugins.values().flat_map(revisions_of)
     }
 
-    /// Every revision in force. A plugin has two while its candidate is in shadow beside the current revision.
+    /// Copies of all active revisions. A plugin has two while its candidate shadows the current revision.
     fn asked(&self) -> Vec<InForce> {
         let in_force = self.in_force();
         in_force.map(|(name, revision)| InForce { name: name.to_owned(), revision: revision.clone() }).collect()
     }
 
-    /// Every revision in force, with its plugin's name.
+    /// Every active revision, with its plugin's name.
     fn in_force(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
         self.revisions().filter(|(_, revision)| revision.mode() != PluginMode::Off)
     }
@@ -137,14 +136,14 @@ impl State {
         self.components.iter().map(of).sum()
     }
 
-    /// The size of a component in bytes. `None` unless it is uploaded whole.
+    /// The size of a component in bytes. `None` unless its upload is complete.
     fn component_bytes(&self, sha256: &[u8]) -> Option<u64> {
         let whole = |component: &&PluginComponent| component.sha256 == sha256 && is_whole(component);
         self.components.iter().find(whole).map(|component| component.bytes)
     }
 }
 
-/// Every revision that is kept of a plugin, with the plugin's name.
+/// Every stored revision of a plugin, with the plugin's name.
 pub fn revisions_of(plugin: &Plugin) -> impl Iterator<Item = (&str, &PluginRevision)> {
     let slots = [&plugin.current, &plugin.candidate, &plugin.previous];
     slots.into_iter().flatten().map(|revision| (plugin.name.as_str(), revision))
@@ -160,17 +159,16 @@ pub fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
 }
 
 /// The plugins, the policy epoch, the timeline and the quota as of the last applied entry. Cheap to clone. Only apply changes it.
-// A lock, since every shard reads while apply writes. It is held for the copy of one answer.
+// A lock, because I/O workers read while apply writes. It is held for the copy of one result.
 #[derive(Clone, Default)]
 pub struct Registry {
     epoch: Epoch,
     timeline: Timeline,
     quota: Quota,
     state: Arc<RwLock<State>>,
-    /// Bytes that the pieces of components take in the store. Kept beside the lock, so that readers never wait for a
-    /// change.
+    /// Bytes of component chunks in the store. Kept outside the lock, so that readers never wait for a change.
     pieces_bytes: Arc<AtomicU64>,
-    /// Called with the revisions in force whenever they may have changed, before anybody else can see the change.
+    /// Called with the active revisions whenever they may have changed, before other threads can see the change.
     observer: Arc<OnceLock<Observer>>,
 }
 
@@ -186,12 +184,12 @@ impl Registry {
         &self.timeline
     }
 
-    /// The quota that the members agree on, and what a plugin decided about it.
+    /// The cluster-wide quota, and the quota plugin's decision.
     pub fn quota(&self) -> &Quota {
         &self.quota
     }
 
-    /// Bytes of components in the store, those of unfinished uploads too.
+    /// Bytes of components in the store, including unfinished uploads.
     pub fn pieces_bytes(&self) -> u64 {
         self.pieces_bytes.load(Ordering::Relaxed)
     }
@@ -212,20 +210,19 @@ impl Registry {
         (current.mode() == PluginMode::Enforce).then_some(current.number)
     }
 
-    /// Every revision in force.
+    /// Every active revision.
     #[cfg(test)]
     pub fn in_force(&self) -> Vec<InForce> {
         self.state.read().asked()
     }
 
-    /// Calls `observer` on each change of the revisions in force, on the thread that made the change. There can be one
-    /// observer.
+    /// Calls `observer` on each change of the active revisions, on the changing thread. There can be only one observer.
     pub fn observe(&self, observer: impl Fn(&[InForce]) + Send + Sync + 'static) {
         assert!(self.observer.set(Box::new(observer)).is_ok(), "the registry has an observer already");
         self.notify_observer();
     }
 
-    /// Calls the observer as if the revisions in force had changed.
+    /// Calls the observer as if the active revisions had changed.
     pub fn notify_observer(&self) {
         self.notify_observer_of(&self.state.read());
     }
@@ -236,12 +233,12 @@ impl Registry {
         }
     }
 
-    /// Whether a component is uploaded whole.
+    /// Whether a component's upload is complete.
     pub fn has_component(&self, sha256: &[u8]) -> bool {
         self.component_bytes(sha256).is_some()
     }
 
-    /// The size of a component in bytes. `None` unless it is uploaded whole.
+    /// The size of a component in bytes. `None` unless its upload is complete.
     pub fn component_bytes(&self, sha256: &[u8]) -> Option<u64> {
         self.state.read().component_bytes(sha256)
     }
@@ -253,8 +250,7 @@ impl Registry {
         enforced.all(|(_, revision)| is_ready(revision, member))
     }
 
-    /// Carries out a change, or refuses it. Every member comes to the same result. The caller writes the rows that are
-    /// returned.
+    /// Applies or refuses a change, deterministically. The caller writes the returned records.
     pub fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<Changed, Refused> {
         let mut state = self.state.write();
         let changed = state.change(command, self.epoch.get(), members)?;
@@ -265,7 +261,7 @@ impl Registry {
         Ok(changed)
     }
 
-    /// Replaces everything that was known by a state that was read from the store.
+    /// Replaces the whole state with one that was loaded from the store.
     pub fn replace(&self, state: State) {
         let mut kept = self.state.write();
         *kept = state;

@@ -1,7 +1,7 @@
-//! The quota as the members agree on it: the size that an operator has set, and what the plugin of quota decided.
+//! The replicated quota: the size that an operator has set, and the quota plugin's decision.
 //!
-//! Both change only by entries of the log and are kept in a row of the `sys` space, so a new leader, a restart and a store
-//! that another member sent all have them. The store enforces the limits (`mvcc::limits`).
+//! Both change only through the Raft log and are stored in a `sys` record, so they survive leader changes, restarts and Raft
+//! snapshots. The store enforces the prefix limits (`mvcc::limits`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,11 +11,11 @@ use kuorum_store::mvcc::{self, Limits};
 use parking_lot::RwLock;
 use prost::Message as _;
 
-/// Name of the row in the store's `sys` space. The row is missing until something is set or decided.
+/// The key of the record in the store's `sys` keyspace. The record is missing until something is set or decided.
 pub const ROW: &[u8] = b"quota";
-/// The smallest quota that can be set. A smaller one is a slip of the pen, and would stop all writes.
+/// The smallest quota that can be set. A smaller one is a typo, and would stop all writes.
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
-/// The largest quota that can be set. Clients are told of it as a signed number.
+/// The largest quota that can be set. The API reports it as a signed number.
 const SIZE_BYTES_MAX: u64 = i64::MAX.cast_unsigned();
 
 /// The state as of the last applied entry. Cheap to clone. Only apply changes it.
@@ -28,12 +28,12 @@ struct Inner {
     size_bytes: AtomicU64,
     /// Whether any prefix has a limit. Every put reads this too.
     has_limits: AtomicBool,
-    // A lock, since the thread that asks plugins and operators read while apply writes. It is held for a copy.
+    // A lock, because the quota job and operators read while apply writes. It is held for a copy.
     state: RwLock<QuotaState>,
 }
 
 impl Quota {
-    /// The quota that is set for all members, in bytes. `None` if each goes by its own flag.
+    /// The cluster-wide quota in bytes. `None` if each member uses its own flag.
     #[inline]
     pub fn size_bytes(&self) -> Option<u64> {
         Some(self.0.size_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
@@ -49,24 +49,24 @@ impl Quota {
         self.0.state.read().decision.clone()
     }
 
-    /// The limits of the decision in force, as the store takes them.
+    /// The prefix limits of the current decision, in the store's form.
     pub fn limits(&self) -> Limits {
         let state = self.0.state.read();
         let limits = state.decision.iter().flat_map(|decision| &decision.limits);
         Limits::new(limits.map(limit_of).collect())
     }
 
-    /// Sets the size. Returns the row that keeps it.
+    /// Sets the size. Returns the new record.
     pub fn resize(&self, size: QuotaSize) -> Vec<u8> {
         self.change(|state| state.size = Some(size).filter(|size| size.bytes.is_some()))
     }
 
-    /// Puts a decision in the place of the one before. Returns the row that keeps it.
+    /// Replaces the decision. Returns the new record.
     pub fn decide(&self, decision: Option<QuotaDecision>) -> Vec<u8> {
         self.change(|state| state.decision = decision)
     }
 
-    /// Reads the state from its row. Returns false and changes nothing if the row is damaged.
+    /// Loads the state from its record. Returns false and changes nothing if the record is corrupt.
     pub fn recover(&self, row: &[u8]) -> bool {
         let Ok(read) = QuotaState::decode(row) else { return false };
         self.change(|state| *state = read);
@@ -94,7 +94,7 @@ pub fn is_full(decision: Option<&QuotaDecision>) -> bool {
     decision.is_some_and(|decision| decision.alarm() == QuotaAlarm::Nospace)
 }
 
-/// The time until a member reaches the quota at this pace, in seconds. `None` if it never does.
+/// Seconds until a member reaches the quota at this growth rate. `None` if it never does.
 pub fn full_in_s(quota_bytes: u64, db_bytes: u64, growth_bytes_per_s: i64) -> Option<u64> {
     let growth = u64::try_from(growth_bytes_per_s).ok()?;
     quota_bytes.saturating_sub(db_bytes).checked_div(growth)

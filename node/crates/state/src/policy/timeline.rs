@@ -1,9 +1,8 @@
 //! The timeline: which revision was current at which time. Policies that keep history by its age need it.
 //!
-//! A revision says nothing of time. So the leader notes both together, at most once every [`MARK_INTERVAL_MS`] and only
-//! while new revisions come. An idle cluster stays idle. Marks change only by entries of the log and are kept in a row
-//! of the `sys` space, so a new leader has them too. Their number is bounded. Past the bound, the mark that is missed
-//! least goes first:
+//! A revision has no timestamp. So the leader records both in a *mark*, at most once every [`MARK_INTERVAL_MS`] and only while
+//! new revisions arrive. An idle cluster stays idle. Marks change only through the Raft log and are stored in a `sys` record,
+//! so a new leader has them too. Their number is bounded. Past the bound, the least useful mark is dropped:
 //!
 //! ```text
 //!   oldest                                             newest
@@ -22,27 +21,27 @@ use kuorum_store::mvcc::revision::Revision;
 use parking_lot::RwLock;
 use prost::Message as _;
 
-/// Name of the row in the store's `sys` space. The row is missing while there is no mark.
+/// The key of the record in the store's `sys` keyspace. The record is missing while there is no mark.
 pub const ROW: &[u8] = b"timeline";
-/// The number of marks that are kept, as the interface promises plugins. The row then has 16 KiB.
+/// The number of marks that are kept, as the plugin interface promises. The record then has 16 KiB.
 const MARKS_MAX: usize = 1_024;
 /// The shortest time between two marks. Plugins are promised one a minute. Finer marks serve policies that keep only a
 /// few minutes of history.
 const MARK_INTERVAL_MS: u64 = 10_000;
 
 /// The marks as of the last applied entry. Cheap to clone. Only apply changes them.
-// A lock, since the thread that asks plugins reads while apply writes. It is held for a copy of the marks.
+// A lock, because the planning job reads while apply writes. It is held for a copy of the marks.
 #[derive(Clone, Default)]
 pub struct Timeline(Arc<RwLock<Marks>>);
 
 impl Timeline {
-    /// Adds a mark. Returns the row that keeps the marks if anything changed.
+    /// Adds a mark. Returns the new record if anything changed.
     pub fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
         let mut marks = self.0.write();
         marks.add(mark, current, compacted).then(|| Row { marks: marks.0.clone() }.encode_to_vec())
     }
 
-    /// Reads the marks from their row. Returns false and changes nothing if the row is damaged.
+    /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
     pub fn recover(&self, row: &[u8]) -> bool {
         match Row::decode(row) {
             Ok(row) => {
@@ -112,7 +111,7 @@ pub fn revision_at(marks: &[TimelineMark], at_ms: u64) -> Option<Revision> {
 /// Tells the leader when to propose a mark.
 #[derive(Default)]
 pub struct Marker {
-    /// The earliest time of the next mark, by the process' clock.
+    /// The earliest time of the next mark, by the monotonic clock.
     next_ms: u64,
 }
 

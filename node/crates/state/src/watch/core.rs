@@ -1,17 +1,15 @@
 //! The watch core knows all watchers and their progress, and decides what is sent. It is synchronous. Events come in,
 //! and responses go into outboxes.
 //!
-//! All responses of a stream go through its one outbox, in the order in which this core puts them there. So a
-//! progress notice can never overtake an event of an earlier revision (etcd#15220). One thread puts in both, the
-//! event first.
+//! All responses of a stream go through its one outbox, in the order in which this core puts them there. So a progress
+//! notification never overtakes an event of an earlier revision (etcd#15220): one thread queues both, the event first.
 //!
-//! A watcher is *synced* when it has all published changes that it asked for. The groups of synced watchers then
-//! match new changes by key. Any other watcher is *behind* and catches up ([`behind`]). If a client reads too slowly,
-//! its outbox must not grow for ever. Its watchers are put behind instead, and catch up when the outbox has drained.
+//! A watcher is *synced* when it has all published changes that it asked for. The groups of synced watchers then match new
+//! changes by key. Any other watcher is *unsynced* and catches up ([`behind`]). The outbox of a slow client must not grow without
+//! bound, so its watchers become unsynced, and catch up when the outbox has drained.
 //!
-//! All clients share this core, so none may keep it long. Each event costs at most the logarithm of the number of
-//! watchers. Only changes cost more, by the watchers that they match. Work that grows with what a client has piled up
-//! is done in parts, each in a turn of its own.
+//! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers. Only changes
+//! cost more, by the watchers that they match. Work that grows with a client's backlog is split over several turns.
 
 mod behind;
 
@@ -39,14 +37,14 @@ use crate::watch::{Options, encode};
 
 /// Events of fewer bytes are copied for each stream, and counted there.
 const COPIED_BYTES_MAX: usize = 1 << 10;
-/// Bytes of watched keys, over all streams. Past that, each stream has an equal part of as many again.
+/// Bytes of watched keys, over all streams. Past that, each stream gets an equal share of the same amount again.
 const WATCHED_BYTES_MAX: usize = 512 << 20;
 /// How many watchers of closed streams one turn forgets. That takes a millisecond or two, and everyone else waits.
 /// Tests use small bounds here and below, so that they reach them.
 const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
-/// How many progress notices one turn sends.
+/// How many progress notifications one turn sends.
 const NOTICES_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
-/// How many streams one turn takes events back from.
+/// How many stalled streams one turn reclaims events from.
 const TAKEN_BACK_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 
 /// The core's input.
@@ -62,7 +60,7 @@ pub(super) enum Event {
         revision: Revision,
         compacted: Revision,
     },
-    /// Another store replaced the one in use. It was at this revision then, and may have gone on since.
+    /// Another store replaced the one in use. It was at this revision then, and may have advanced since.
     Replaced {
         store: Store,
         revision: Revision,
@@ -76,7 +74,7 @@ pub(super) enum Event {
         stream: u64,
         request: WatchCreateRequest,
     },
-    /// A watcher that the client may not have.
+    /// A create request that the service refused.
     Refuse {
         stream: u64,
         reason: String,
@@ -88,11 +86,11 @@ pub(super) enum Event {
     Progress {
         stream: u64,
     },
-    /// The client makes no more requests.
+    /// The client has half-closed the stream.
     AskedAll {
         stream: u64,
     },
-    /// The outbox of a stream whose watchers were put behind has drained.
+    /// A full outbox has drained, so the stream's unsynced watchers can catch up.
     Drained {
         stream: u64,
     },
@@ -121,15 +119,15 @@ pub(super) struct Core {
     synced: Groups,
     rounds: Rounds,
     now_ms: u64,
-    /// No stream's progress notices are due before this time.
+    /// No stream's progress notifications are due before this time.
     notices_due_ms: u64,
-    /// Streams whose notices are being sent.
+    /// Streams whose progress notifications are being sent.
     notices: VecDeque<u64>,
     /// Watchers of closed streams that the core must still forget.
     leaving: Vec<Box<dyn Iterator<Item = u64>>>,
     /// Streams whose client may have stopped reading.
     stuck: Vec<u64>,
-    /// The events that are being sent and hold room, by where they are in memory.
+    /// The events that are being sent and are charged to the budget, by address and length.
     counted: HashMap<(usize, usize), Bytes>,
 }
 
@@ -192,15 +190,14 @@ impl Core {
     /// Does one turn of the work that is split into turns. Returns true if there is more to do at once.
     pub(super) fn take_turn(&mut self) -> bool {
         let (synced, watchers) = (self.synced.len(), self.watchers.len());
-        assert!(synced <= watchers, "{synced} watchers are told of changes, and there are {watchers}");
+        assert!(synced <= watchers, "{synced} watchers are synced, but only {watchers} exist");
         self.send_notices();
         let forgets = self.forget_some();
         let takes_back = self.take_back_some();
         self.catch_up() || forgets || takes_back || !self.notices.is_empty()
     }
 
-    /// Looks for memory to free. Notes streams whose clients may have stopped reading, and shrinks tables that were
-    /// once larger.
+    /// Frees memory: notes streams whose clients may have stopped reading, and shrinks oversized tables.
     pub(super) fn look_for_memory(&mut self) {
         self.stuck = self.streams.iter().filter(|(_, stream)| stream.full).map(|(id, _)| *id).collect();
         trim(&mut self.watchers);
@@ -216,7 +213,7 @@ impl Core {
         }
     }
 
-    /// The lowest revision that a watcher behind still needs. Includes watchers whose client does not read.
+    /// The lowest revision that an unsynced watcher needs. Includes watchers whose client does not read.
     pub(super) fn slowest(&self) -> Option<Revision> {
         if self.watchers.len() == self.synced.len() {
             return None;
@@ -252,14 +249,14 @@ impl Core {
         for (group, mut excerpt) in excerpts {
             let mut at = 0;
             while let Some(number) = self.synced.watcher(group, at) {
-                // Stays at this index when a watcher is put behind, because another one has moved there.
+                // Stays at this index when a watcher becomes unsynced, because another one has moved there.
                 at += usize::from(self.notify(number, &mut excerpt));
             }
         }
         self.counted = HashMap::new();
     }
 
-    /// Sends new changes to a synced watcher, or puts it behind. Returns true if it is still synced.
+    /// Sends new changes to a synced watcher, or makes it unsynced. Returns true if it is still synced.
     fn notify(&mut self, number: u64, excerpt: &mut Excerpt) -> bool {
         let watcher = &self.watchers[&number];
         // Skips the watchers of closed streams, which leave in turns.
@@ -269,7 +266,7 @@ impl Core {
             self.put_behind(number, excerpt.revision(first));
             return false;
         }
-        // Clients take messages of 4 MiB, unless they are told otherwise.
+        // gRPC clients accept messages of up to 4 MiB by default.
         let next = self.revision.next();
         let Some(rest) = self.tell(number, excerpt, (first, next), BYTES_PER_TURN) else { return true };
         self.put_behind(number, rest);
@@ -292,9 +289,9 @@ impl Core {
             return events.rest;
         }
         let bytes = count_once(&mut self.counted, &self.options.budget, events.bytes);
-        let stream = self.streams.get_mut(&watcher.stream).expect("who is told something has a stream");
+        let stream = self.streams.get_mut(&watcher.stream).expect("a notified watcher has a stream");
         stream.leave_out_notice(watcher.id);
-        // Some clients go on behind the header's revision after a break, so nothing up to there may be missing.
+        // Some clients resume after the header's revision when they reconnect, so nothing up to it may be missing.
         let header = self.facts.header(events.rest.unwrap_or(next).0 - 1);
         // No message can be longer than 2 GiB, whatever the client wants.
         let is_split = watcher.wants.fragments || i32::try_from(bytes.len()).is_err();
@@ -375,8 +372,8 @@ impl Core {
         self.rounds.add(id, stream);
     }
 
-    /// Takes events back from clients that have stopped reading. Their watchers catch up when the clients read again.
-    /// Returns true if there are more streams to look at.
+    /// Reclaims queued events from clients that have stopped reading. Their watchers catch up when the clients read again.
+    /// Returns true if more streams remain.
     fn take_back_some(&mut self) -> bool {
         for _ in 0..TAKEN_BACK_PER_TURN {
             let Some(id) = self.stuck.pop() else { return false };
@@ -402,7 +399,7 @@ impl Core {
         }
     }
 
-    /// Sends some of the due notices.
+    /// Sends some of the due progress notifications.
     pub(super) fn send_notices(&mut self) {
         let header = self.facts.header(self.revision.0);
         let mut left = NOTICES_PER_TURN;
@@ -486,12 +483,11 @@ impl Core {
         self.end_if_over(stream_id);
     }
 
-    /// Sends one notice for the whole stream if every watcher of it has all changes. Otherwise sends none, as in
-    /// etcd.
+    /// Sends one progress notification for the whole stream if all its watchers are synced. Otherwise sends none, as in etcd.
     fn answer_progress(&mut self, stream: u64) {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         if !stream.behind.is_empty() && !is_on(Sabotage::ProgressBeforeEvent) {
-            // Watchers created just before catch up first. All progress requests until then get one notice.
+            // Newly created watchers catch up first. All progress requests until then get one notification.
             stream.asks_progress = true;
         } else if stream.is_in_step(self.revision) {
             stream.send_notice(WatchId::NONE, self.facts.header(self.revision.0), &self.options);
@@ -513,7 +509,7 @@ impl Core {
         }
     }
 
-    /// Marks a watcher as behind. It still needs published changes from `next` on.
+    /// Marks a watcher as unsynced. It still needs published changes from `next` on.
     fn put_behind(&mut self, number: u64, next: Revision) {
         let watcher = &self.watchers[&number];
         let id = watcher.stream;
@@ -526,12 +522,12 @@ impl Core {
             }
         };
         self.watchers.get_mut(&number).expect("looked up above").state = SyncState::Behind { next };
-        let stream = self.streams.get_mut(&id).expect("a watcher that is put behind has a stream");
+        let stream = self.streams.get_mut(&id).expect("an unsynced watcher has a stream");
         stream.behind.insert(number);
         self.rounds.add(id, stream);
     }
 
-    /// Notes the new place of a watcher that has moved within its group.
+    /// Records the new position of a watcher that has moved within its group.
     fn note_place(&mut self, moved: Option<u64>, place: Place) {
         if let Some(moved) = moved {
             self.watchers.get_mut(&moved).expect("a watcher in a group exists").state = SyncState::Synced(place);
@@ -539,7 +535,7 @@ impl Core {
     }
 }
 
-/// Has events hold room in the budget for as long as any stream has them, once for all streams.
+/// Charges events to the budget once for all streams, for as long as any stream holds them.
 fn count_once(counted: &mut HashMap<(usize, usize), Bytes>, budget: &Budget, events: Bytes) -> Bytes {
     if events.len() <= COPIED_BYTES_MAX {
         return events;
@@ -557,7 +553,7 @@ pub(super) struct Counts {
 }
 
 fn in_step(watcher: &Watcher, revision: Revision) -> bool {
-    // A watcher that waits for a future revision gets no progress notice until then, as in etcd.
+    // A watcher that waits for a future revision gets no progress notification until then, as in etcd.
     let is_synced = matches!(watcher.state, SyncState::Synced(_)) || is_on(Sabotage::ProgressBeforeEvent);
     is_synced && watcher.asked <= revision
 }

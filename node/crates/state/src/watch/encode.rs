@@ -107,7 +107,7 @@ pub(super) fn with_events(
     send(Response::with_events(&whole, rest));
 }
 
-/// The length of the first events that together take less than `room`. Covers at least one event.
+/// The length of the first events that together take less than `room` bytes. Covers at least one event.
 fn fitting(events: &[u8], room: usize) -> usize {
     let mut end = 0;
     loop {

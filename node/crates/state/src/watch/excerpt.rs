@@ -14,7 +14,7 @@ use crate::watch::watcher::Wants;
 /// options.
 const ENCODED_MAX: usize = 8;
 
-/// Bytes of events in one message past which the versions before them are left out.
+/// Bytes of events in one message past which `prev_kv` is omitted.
 const PREVIOUS_BYTES_MAX: usize = 1 << 30;
 
 /// Changes in the order of their revisions.
@@ -35,7 +35,7 @@ pub(super) struct Events {
     pub(super) rest: Option<Revision>,
 }
 
-/// The source of the versions before the changes.
+/// The source of `prev_kv`.
 #[derive(Clone, Copy)]
 pub(super) struct Past<'a> {
     pub(super) store: &'a Store,
@@ -79,7 +79,7 @@ impl Excerpt {
                 rest = Some(change.revision());
                 break;
             }
-            // Of a deletion of everything, all would be in one message. None can have 4 GiB.
+            // Deleting all keys puts every old value into one message, which must stay below 4 GiB.
             let event =
                 if wants.previous && bytes < PREVIOUS_BYTES_MAX { change.with_previous(past) } else { change.plain() };
             bytes += event.len();

@@ -57,11 +57,11 @@ struct World {
     core: Option<Parts>,
     applied: AppliedMark,
     now_ms: u64,
-    /// The policy epoch that requests are judged under.
+    /// The policy epoch that requests are stamped with.
     epoch: u64,
     /// True while requests go into one batch.
     batch_open: bool,
-    /// Answers of the open batch that are read after its end.
+    /// Responses of the open batch whose deferred reads run after its commit.
     unread: Vec<Unread>,
     stream_bytes_max: usize,
 }
@@ -174,7 +174,7 @@ impl World {
         self.apply(command::Command::Quota(Box::new(QuotaCommand { change })))
     }
 
-    /// Shows the quota that is set, and the decision in force.
+    /// Shows the cluster-wide quota and the current decision.
     fn show_quota(&mut self) -> Outcome {
         let quota = self.parts().registry.quota().clone();
         let size = quota.size_bytes().map_or_else(|| "each member's own".to_owned(), |bytes| format!("{bytes} bytes"));
@@ -230,7 +230,7 @@ impl World {
         self.apply(command::Command::Plugin(Box::new(PluginCommand { change: Some(change), note: None })))
     }
 
-    /// Shows every plugin, the active revisions and the number of stored pieces of components.
+    /// Shows every plugin, the active revisions and the number of stored chunks.
     fn show_plugins(&mut self) -> Outcome {
         let parts = self.parts();
         let mut out = format!("epoch {}", parts.registry.epoch().get());
@@ -265,7 +265,7 @@ impl World {
 
     fn upkeep(&mut self, name: &str, args: &Args<'_>) -> Outcome {
         match name {
-            // A put that was judged under the given epoch.
+            // A put that is stamped with the given epoch.
             "put-under" => {
                 let epoch = args.number(0).unwrap_or(0);
                 self.apply_bytes(
@@ -275,7 +275,7 @@ impl World {
             }
             "restart" | "restart-without-dump" => {
                 if name == "restart-without-dump" {
-                    // The dump may be missing, and then there is nothing to remove.
+                    // The index checkpoint may be missing, and then there is nothing to remove.
                     std::fs::remove_file(self.dir.path().join(DUMP)).ok();
                 }
                 self.open();
@@ -292,7 +292,7 @@ impl World {
                 Ok(hash) => format!("{} compacted={} at={}", hash.hash, hash.compact_revision, hash.hash_revision),
                 Err(error) => show_error(&error),
             }),
-            // Puts an unreadable row before the changes of this revision, or removes it.
+            // Puts a corrupt record before the changes of this revision, or removes it.
             "damage" | "mend" => {
                 let row_key = args.number(0).unwrap_or(0).to_be_bytes().to_vec();
                 let mut batch = self.parts().storage.batch();
@@ -479,7 +479,7 @@ impl Runner for World {
                 let Usage { keys, bytes } = self.parts().store.usage_below(&args.bytes(0));
                 Ok(format!("{keys} keys, {bytes} bytes"))
             }
-            // What follows is judged under this policy epoch.
+            // Later requests are stamped with this policy epoch.
             "judge" => {
                 self.epoch = u64::try_from(args.number(0).unwrap_or(0))?;
                 Ok(String::new())
@@ -515,8 +515,7 @@ fn sha256(word: &str) -> Bytes {
     hash.into()
 }
 
-/// Reads `piece WORD NUMBER bytes=ALL upload=NUMBER`. The piece has the right size for its place, or one byte less
-/// with `short`.
+/// Reads `piece WORD NUMBER bytes=ALL upload=NUMBER`. The chunk has the right size, or one byte less with `short`.
 fn piece(args: &Args<'_>) -> Result<PluginChunk, Box<dyn Error>> {
     let number = u32::try_from(args.number(1).unwrap_or(0))?;
     let component_bytes = args.key("bytes").map_or(Ok(1), str::parse::<u64>)?;
@@ -864,7 +863,7 @@ fn nested_txn(depth: usize) -> TxnRequest {
     txn
 }
 
-/// Admits and applies a transaction on one stack of the size that a shard and the apply thread have.
+/// Admits and applies a transaction on a stack of the size that I/O workers and the apply thread have.
 #[test]
 fn the_deepest_txn_is_admitted_and_carried_out() {
     let carry_out = || {

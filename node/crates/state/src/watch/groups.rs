@@ -28,7 +28,7 @@ pub(super) struct Groups {
     len: usize,
 }
 
-/// The place of a watcher, by group and index.
+/// The position of a watcher, by group and index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Place {
     group: u32,
@@ -74,7 +74,7 @@ impl Groups {
         group
     }
 
-    /// Removes the watcher at this place. Returns the watcher that has moved there, if any.
+    /// Removes the watcher at this position. Returns the watcher that has moved there, if any.
     pub(super) fn remove(&mut self, watched: &Watched, place: Place) -> Option<u64> {
         let members = &mut self.members[place.group as usize];
         members.swap_remove(place.at as usize);
@@ -104,8 +104,7 @@ impl Groups {
         self.intervals.at(key, found);
     }
 
-    /// Collects the changes for each group that has any. The order of the groups is fixed, so that a run repeats
-    /// itself.
+    /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are reproducible.
     pub(super) fn excerpts(&self, changes: &[Rc<Recorded>]) -> BTreeMap<u32, Excerpt> {
         let mut excerpts: BTreeMap<u32, Excerpt> = BTreeMap::new();
         for change in changes {

@@ -1,9 +1,8 @@
-//! An index over watched ranges. Finds the ranges that hold a key.
+//! An interval tree over watched ranges. Finds the ranges that contain a key.
 //!
-//! The ranges form a binary tree in the order of their starts. Each node knows the greatest end in its subtree, so a
-//! lookup walks only subtrees that can reach the key. Each range draws a number, and no range stands above one with a
-//! greater number (a treap). That keeps the tree some log n deep, in whatever order ranges come and go. Nothing is
-//! ever rebuilt.
+//! The ranges form a binary search tree, ordered by start. Each node knows the greatest end in its subtree, so a lookup walks
+//! only subtrees that can contain the key. The tree is a treap: each node has a pseudo-random priority that no descendant
+//! exceeds. That keeps the depth near log n for any order of inserts and removals. The tree is never rebuilt.
 
 use std::hash::{DefaultHasher, Hasher as _};
 
@@ -81,7 +80,7 @@ impl<T> Default for Intervals<T> {
 impl<T: Copy + Ord> Intervals<T> {
     pub(super) fn insert(&mut self, start: Bytes, end: End, value: T) {
         self.inserted += 1;
-        // The draw is the same in every run, and no client can choose it.
+        // The priority is the same in every run, and no client can choose it.
         let mut draw = DefaultHasher::new();
         draw.write_u64(self.inserted);
         let node = Node { start, reach: end.clone(), end, value, drawn: draw.finish(), left: None, right: None };
@@ -134,7 +133,7 @@ fn remove<T: Copy + Ord>(tree: Tree<T>, start: &[u8], value: T) -> Tree<T> {
     Some(node)
 }
 
-/// Splits the tree into the ranges before this place and those behind it.
+/// Splits the tree into the ranges before this position and those after it.
 fn split<T: Copy + Ord>(tree: Tree<T>, start: &[u8], value: T) -> (Tree<T>, Tree<T>) {
     let Some(mut node) = tree else { return (None, None) };
     if node.is_before(start, value) {

@@ -1,5 +1,5 @@
 //! Tests random watchers against random writes. Each watcher must see the model's history in order and in whole
-//! revisions, with nothing twice and no progress notice ahead of an event.
+//! revisions, with nothing twice and no progress notification ahead of an event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -26,7 +26,7 @@ const SPARE_PLACES_MAX: usize = 16;
 
 /// The responses on their way to one client, and the size of its waiting requests. The watch thread adds no events
 /// past the stream's bound, which limits the bytes. Control responses are small, and each answers one request.
-// A lock for two owners, the watch thread and the shard of the stream. Each holds it for a push or a pop.
+// A lock for two owners, the watch thread and the stream's I/O worker. Each holds it for a push or a pop.
 #[derive(Clone, Default)]
 pub(super) struct Outbox(Arc<Mutex<State>>);
 
@@ -38,7 +38,7 @@ struct State {
     room: Option<Held>,
     /// Set while the watch thread holds events back. They may go on once no more than this many bytes wait.
     resume_bytes: Option<usize>,
-    /// True when the client has read something since the watch thread last looked.
+    /// True when the client has read something since the watch thread last checked.
     was_read: bool,
     request_bytes: usize,
     reader: Option<Waker>,
@@ -72,15 +72,15 @@ impl Queued {
     }
 }
 
-/// The result of a look into the outbox.
+/// The result of polling the outbox.
 pub(super) struct Taken {
     pub(super) response: Option<Response>,
-    /// True when events were held back and there is room again. The caller must tell the watch thread.
+    /// True when events were held back and there is capacity again. The caller must tell the watch thread.
     pub(super) resumes: bool,
 }
 
 impl Outbox {
-    /// Adds a response. Returns true if events may follow, which needs few unread bytes and room in the budget. After
+    /// Adds a response. Returns true if events may follow, which needs few unread bytes and memory from the budget. After
     /// a false, `Taken::resumes` says when events may follow again.
     pub(super) fn push(&self, queued: Queued, options: &Options) -> bool {
         let mut state = self.0.lock();
@@ -98,7 +98,7 @@ impl Outbox {
         has_room
     }
 
-    /// Takes back the events at the end of the queue if the client has read nothing since the last call. Stops at the
+    /// Reclaims the events at the end of the queue if the client has read nothing since the last call. Stops at the
     /// last control response. Returns for each response the watcher and the revision from which it must get its
     /// events again.
     pub(super) fn take_back(&self) -> Vec<(u64, Revision)> {
@@ -135,8 +135,8 @@ impl Outbox {
         }
     }
 
-    /// Waits until few requests wait and at most `unread_max` bytes are unread, or [`ALWAYS_BYTES`] while there is no room for
-    /// more. Returns at once if the outbox is closed.
+    /// Waits until few requests wait and at most `unread_max` bytes are unread, or [`ALWAYS_BYTES`] while events are held back.
+    /// Returns at once if the outbox is closed.
     pub(super) async fn wait_ready(&self, unread_max: usize) {
         poll_fn(|context| {
             let mut state = self.0.lock();
@@ -178,8 +178,7 @@ impl Outbox {
         drop(waiting);
     }
 
-    /// Waits for the next response, or for the word that there is room again. `None` once the outbox is closed and
-    /// empty.
+    /// Waits for the next response, or until there is capacity again. `None` once the outbox is closed and empty.
     pub(super) async fn next(&self) -> Option<Taken> {
         poll_fn(|context| {
             let mut state = self.0.lock();
@@ -247,7 +246,7 @@ impl State {
         (Taken { response: queued.map(|queued| queued.response), resumes }, self.spare_room())
     }
 
-    /// Memory that is no longer needed. The caller drops it without the lock, because others may wait for room.
+    /// Memory that is no longer needed. The caller drops it without the lock, because others may wait for the budget.
     fn spare_room(&mut self) -> Option<Held> {
         if self.bytes <= ALWAYS_BYTES { self.room.take() } else { None }
     }
@@ -285,7 +284,7 @@ mod tests {
         assert_eq!((pushed, options.budget.held_bytes()), (5, 2 * ROOM_STEP_BYTES), "half the budget is for events");
         assert!(late.push(queued(part, None), &options));
         assert!(!late.push(queued(part, None), &options));
-        // The second client learns of the room only after it has read down to its guaranteed bytes.
+        // The second client resumes only after it has read down to its guaranteed bytes.
         assert!(!late.take().resumes);
         assert!(late.take().resumes && !late.take().resumes);
         while greedy.take().response.is_some() {}

@@ -14,7 +14,7 @@ use kuorum_store::mvcc::revision::Revision;
 use crate::watch::encode;
 use crate::watch::excerpt::Past;
 
-/// The fixed cost of a change in bytes, beside its keys and values.
+/// The fixed cost of a change in bytes, on top of its keys and values.
 const RECORD_BYTES: usize = size_of::<Recorded>() + 128;
 
 /// A change and its encodings. Each encoding is made on its first use.
@@ -45,7 +45,7 @@ impl Recorded {
         self.plain.get_or_init(|| encode::event(self.change.kind, &self.change.kv, None))
     }
 
-    /// Encodes the change with the version before it. Leaves that version out if there was none or it is compacted.
+    /// Encodes the change with `prev_kv`. Omits it if there was no previous version or that is compacted.
     pub(super) fn with_previous(&self, past: Past<'_>) -> &Bytes {
         if self.revision().0 - 1 < past.compacted.0 {
             return self.plain();

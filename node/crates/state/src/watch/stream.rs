@@ -13,12 +13,12 @@ use crate::watch::watcher::WatchId;
 /// How many watchers one stream may hold. The bound stops a client that only ever creates.
 const WATCHERS_MAX: usize = 1 << 20;
 
-/// The periodic progress notices of one stream.
+/// The periodic progress notifications of one stream.
 pub(super) struct Notices {
     pub(super) next_ms: u64,
-    /// Watchers that want notices. The value is false after an event, because the event tells the client as much.
+    /// Watchers that want notifications. The value is false after an event, which shows progress too.
     wanted: BTreeMap<WatchId, bool>,
-    /// Set while notices are sent. All ids from this one on have not had their turn yet.
+    /// Set during a round of notifications. All ids from this one on have not had their turn yet.
     sent_below: Option<WatchId>,
 }
 
@@ -32,23 +32,23 @@ pub(super) struct Stream {
     next_id: i64,
     /// The length of all watched keys.
     pub(super) watched_bytes: usize,
-    /// Watchers that are behind.
+    /// The unsynced watchers.
     pub(super) behind: BTreeSet<u64>,
-    /// The number in `behind` from which the next catching up begins, so that every watcher gets a turn.
+    /// The number in `behind` at which the next sync begins, so that every watcher gets a turn.
     turn: u64,
     /// Watchers whose start revision is still to come, by that revision.
     awaiting: BTreeSet<(Revision, u64)>,
-    /// True when the client asked for progress while watchers were behind.
+    /// True when the client requested progress while watchers were unsynced.
     pub(super) asks_progress: bool,
-    /// True when the client makes no more requests.
+    /// True when the client has half-closed the stream.
     pub(super) has_asked_all: bool,
     pub(super) notices: Notices,
-    /// True when too much waits for the client. Its watchers stay behind until it has read.
+    /// True when the outbox is full. The stream's watchers stay unsynced until the client has read.
     pub(super) full: bool,
 }
 
 impl Notices {
-    /// Starts a round of notices. Returns false if there is nothing to send or a round is still going on.
+    /// Starts a round of notifications. Returns false if there is nothing to send or a round is still running.
     pub(super) fn begin(&mut self) -> bool {
         let begins = self.sent_below.is_none() && !self.wanted.is_empty();
         if begins {
@@ -57,7 +57,7 @@ impl Notices {
         begins
     }
 
-    /// The next watchers of this round, up to `most`, and whether each is due a notice. Fewer than `most` means that
+    /// The next watchers of this round, up to `most`, and whether each is due a notification. Fewer than `most` means that
     /// the round is over.
     pub(super) fn next(&mut self, most: usize) -> Vec<(WatchId, bool)> {
         let Some(from) = self.sent_below.take() else { return Vec::new() };
@@ -145,7 +145,7 @@ impl Stream {
         self.awaiting.remove(&(asked, number));
     }
 
-    /// Returns the next watchers that are behind, up to `most`, so that all get their turn.
+    /// Returns the next unsynced watchers, up to `most`, round robin.
     pub(super) fn next_behind(&mut self, most: usize) -> Vec<u64> {
         let from_turn = self.behind.range(self.turn..).chain(self.behind.range(..self.turn));
         let chosen: Vec<u64> = from_turn.copied().take(most).collect();
@@ -153,7 +153,7 @@ impl Stream {
         chosen
     }
 
-    /// Leaves out the next notice of a watcher, because it just got an event.
+    /// Skips the next progress notification of a watcher, because it just got an event.
     pub(super) fn leave_out_notice(&mut self, id: WatchId) {
         if let Some(due) = self.notices.wanted.get_mut(&id) {
             *due = false;
@@ -185,7 +185,7 @@ impl Stream {
         self.push(Response::control(response), None, options);
     }
 
-    /// Sends a progress notice for one watcher, or for all with the id [`WatchId::NONE`].
+    /// Sends a progress notification for one watcher, or for all with the id [`WatchId::NONE`].
     pub(super) fn send_notice(&mut self, id: WatchId, header: ResponseHeader, options: &Options) {
         let notice = WatchResponse { header: Some(header), watch_id: id.0, ..WatchResponse::default() };
         self.send_control(&notice, options);

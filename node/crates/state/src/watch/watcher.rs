@@ -14,13 +14,13 @@ use crate::watch::recent::Recorded;
 pub(super) struct WatchId(pub(super) i64);
 
 impl WatchId {
-    /// Stands in responses that concern no watcher, or all watchers of a stream.
+    /// The id in responses that concern no watcher, or all watchers of a stream.
     pub(super) const NONE: WatchId = WatchId(-1);
-    /// Stands in a request that lets the server choose the id.
+    /// The id in a request that lets the server choose one.
     pub(super) const AUTO: WatchId = WatchId(0);
 }
 
-/// The memory of a watcher beside its keys, about.
+/// The approximate memory of a watcher, without its keys.
 const WATCHER_BYTES: usize = 256;
 
 /// The watched keys.

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::cluster::Member;
 
-/// The name of a row in the `sys` space, and its new value. `None` deletes the row.
+/// A key in the `sys` keyspace, and its new value. `None` deletes the record.
 type Row = (Vec<u8>, Option<Vec<u8>>);
 
 /// The result of a change.
@@ -26,11 +26,11 @@ pub struct Changed {
     pub outcome: Outcome,
     /// The policy epoch from now on.
     pub epoch: u64,
-    /// The rows to write, in order.
+    /// The records to write, in order.
     pub rows: Vec<Row>,
-    /// Whether a plugin changed. False if only pieces of a component did.
+    /// Whether a plugin changed. False if only chunks of a component did.
     pub(crate) concerns_revisions: bool,
-    /// Goes to the plugin with its next copy.
+    /// The change history entry, which the next `put` adds to the plugin.
     note: Option<PluginChange>,
 }
 
@@ -61,14 +61,14 @@ pub fn check_name(name: &str) -> Result<(), Refused> {
     if begins && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
         return Ok(());
     }
-    // Cut, since the error shows it.
+    // Truncated, because the error message shows it.
     Err(Refused::BadName(name.chars().take(NAME_BYTES_MAX + 1).collect()))
 }
 
 /// Checks that a configuration is JSON. The error is a sentence. [`check_load`] checks the length.
 pub fn check_json(config: &str) -> Result<(), String> {
     let parsed = kuorum_base::files::json::parse::<serde::de::IgnoredAny>(config);
-    parsed.map(drop).map_err(|error| format!("the configuration is no JSON: {error}"))
+    parsed.map(drop).map_err(|error| format!("the configuration is not JSON: {error}"))
 }
 
 /// Checks the parts of a load that do not depend on the state.
@@ -104,7 +104,7 @@ pub fn check_load(load: &PluginLoad) -> Result<(), Refused> {
 }
 
 impl State {
-    /// Carries out a change. `epoch` and `members` are those as of its entry.
+    /// Applies a change. `epoch` and `members` are as of its entry.
     pub(super) fn change(
         &mut self,
         command: &PluginCommand,
@@ -161,7 +161,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that another component has room beside those that revisions refer to.
+    /// Checks that another component fits next to the referenced ones.
     fn check_room(&self, bytes: u64) -> Result<(), Refused> {
         let used = self.components.iter().filter(|component| self.is_used(&component.sha256));
         let used_bytes: u64 = used.map(|component| component.bytes).sum();
@@ -178,7 +178,10 @@ impl State {
                 return;
             }
             let oldest = self.components.iter().position(|component| !self.is_used(&component.sha256));
-            self.drop_component(oldest.expect("those in use leave room, so others take it"), changed);
+            self.drop_component(
+                oldest.expect("referenced components leave enough space, so an unreferenced one exists"),
+                changed,
+            );
         }
     }
 
@@ -212,7 +215,7 @@ impl State {
             changed.outcome = Outcome::Revision { number, was_there: true };
             let is_current = plugin.current.as_ref().is_some_and(|current| current.number == number);
             if is_current && plugin.candidate.take_if(|candidate| candidate.mode() == PluginMode::Off).is_some() {
-                // It was decided against. Who activates the plugin now means the one just loaded.
+                // Drops the candidate, so that the next activation means the revision that was just loaded.
                 self.put(plugin, changed);
             }
             return Ok(());
@@ -378,7 +381,7 @@ fn check_chunk(chunk: &PluginChunk) -> Result<(), Refused> {
     if due == 0 || data.len() as u64 != due { Err(Refused::BadChunk(*number)) } else { Ok(()) }
 }
 
-/// Whether a piece is the next one of the same upload.
+/// Whether a chunk is the next one of the same upload.
 fn continues(component: &PluginComponent, chunk: &PluginChunk) -> bool {
     component.upload == chunk.upload
         && component.bytes == chunk.component_bytes
@@ -426,8 +429,7 @@ fn enforced(plugin: &Plugin) -> Option<&Bytes> {
     current.map(|revision| &revision.identity)
 }
 
-/// The revision that a change of mode means, and whether it is the candidate. Number 0 means the candidate if there is
-/// one, else the current revision.
+/// The revision that a mode change targets, and whether it is the candidate. 0 means the candidate if any, else the current one.
 fn meant(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision), Refused> {
     let name = plugin.name.clone();
     let is = |revision: &PluginRevision| number == 0 || revision.number == number;

@@ -9,8 +9,7 @@ use super::{
     GRANTS_MAX, NAME_BYTES_MAX, PLUGINS_MAX, SIGNATURE_BYTES, SOURCE_BYTES_MAX,
 };
 
-/// Letters that are shown of a member's failure. The texts of several members have to fit into the headers of one
-/// answer.
+/// Characters shown of a member's failure. The texts of several members must fit into the headers of one response.
 const FAILURE_SHOWN_CHARS_MAX: usize = 200;
 
 /// A voter that has not prepared a revision.
@@ -39,7 +38,7 @@ pub enum Refused {
     UnknownMode(i32),
     Empty,
 
-    // The state that the request meets.
+    // The plugin state.
     NoPlugin(String),
     NoRevision {
         name: String,
@@ -66,11 +65,11 @@ pub enum Refused {
         lacking: Vec<Lacking>,
     },
     InUse(String),
-    /// The members have prepared the revision, but this release does not ask plugins of its kind.
+    /// The members have prepared the revision, but this release does not call plugins of its kind.
     Unusable(String),
 }
 
-/// The members that lack a revision, and why.
+/// Lists the members that have not prepared a revision, and why.
 fn members_of(lacking: &[Lacking]) -> String {
     let one = |lacking: &Lacking| match lacking.failure.as_str() {
         "" => format!("{} has not answered", lacking.member),
@@ -87,7 +86,7 @@ impl fmt::Display for Refused {
         match self {
             Refused::BadName(name) => write!(
                 f,
-                "{name:?} is no name of a plugin: a small letter, then small letters, digits and hyphens, \
+                "{name:?} is not a valid plugin name: a lowercase letter, then lowercase letters, digits and hyphens, \
                  {NAME_BYTES_MAX} at most"
             ),
             Refused::BadHash => write!(f, "the SHA-256 of a component has 32 bytes"),
@@ -95,7 +94,7 @@ impl fmt::Display for Refused {
                 write!(f, "an Ed25519 signature has {SIGNATURE_BYTES} bytes; this one has {bytes}")
             }
             Refused::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
-            Refused::SourceTooLarge => write!(f, "the place of the component is longer than {SOURCE_BYTES_MAX} bytes"),
+            Refused::SourceTooLarge => write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes"),
             Refused::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
             Refused::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
             Refused::OutsideTooLarge => write!(
@@ -107,35 +106,37 @@ impl fmt::Display for Refused {
                 write!(f, "a component has 1 to {COMPONENT_BYTES_MAX} bytes; this one has {bytes}")
             }
             Refused::BadChunk(number) => {
-                write!(f, "piece {number} of a component is not the one of up to {CHUNK_BYTES} bytes that is due")
+                write!(
+                    f,
+                    "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
+                )
             }
-            Refused::FailureTooLarge => write!(f, "a failure is told in up to {FAILURE_BYTES_MAX} bytes"),
+            Refused::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
             Refused::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
             Refused::Empty => write!(f, "a change of the plugins that this version does not know"),
             Refused::NoPlugin(name) => write!(f, "there is no plugin {name}"),
-            Refused::NoRevision { name, revision: 0 } => write!(f, "plugin {name} has no revision that could be meant"),
+            Refused::NoRevision { name, revision: 0 } => {
+                write!(f, "plugin {name} has no current or candidate revision")
+            }
             Refused::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
             Refused::IsPrevious { name, revision } => write!(
                 f,
                 "revision {revision} of plugin {name} is the one before the current one: roll back to it, or load it anew"
             ),
             Refused::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
-            Refused::NoComponent => write!(f, "the component is not there, or not whole: upload it first"),
+            Refused::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
             Refused::UploadReplaced => {
-                write!(
-                    f,
-                    "another upload of the same component, or newer ones, took the place of this one: start again"
-                )
+                write!(f, "another upload of the same component, or newer ones, replaced this one: start again")
             }
             Refused::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
             Refused::NoRoom => write!(
                 f,
                 "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin first"
             ),
-            Refused::NoMember => write!(f, "who acknowledges is no member"),
+            Refused::NoMember => write!(f, "the acknowledgement is not from a member"),
             Refused::EpochMoved { expected, epoch } => write!(
                 f,
-                "the policy epoch is {epoch}, not {expected}: somebody changed the policies; look at them again"
+                "the policy epoch is {epoch}, not {expected}: somebody changed the policies; check them again"
             ),
             Refused::NotReady { name, revision, lacking } => {
                 write!(

@@ -11,11 +11,10 @@ use ed25519_dalek::{Signature, VerifyingKey};
 
 const PEM_BEGIN: &str = "-----BEGIN PUBLIC KEY-----";
 const PEM_END: &str = "-----END PUBLIC KEY-----";
-/// The bytes that stand before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410). They are always the
-/// same.
+/// The fixed DER prefix before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
 const DER_HEAD: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// The keys that a member trusts. A member without keys takes every component. Cheap to clone.
+/// The keys that a member trusts. A member without keys accepts every component. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct TrustedKeys(Arc<[VerifyingKey]>);
 
@@ -54,10 +53,10 @@ pub fn keys_of_pem(text: &str) -> Result<Vec<VerifyingKey>, String> {
     while let Some((_, behind)) = rest.split_once(PEM_BEGIN) {
         let (body, behind) = behind.split_once(PEM_END).ok_or("a public key has no end")?;
         let letters: String = body.split_whitespace().collect();
-        let der = STANDARD.decode(letters).map_err(|error| format!("a public key is no base64: {error}"))?;
+        let der = STANDARD.decode(letters).map_err(|error| format!("a public key is not base64: {error}"))?;
         let bytes = der.strip_prefix(&DER_HEAD).and_then(|bytes| <&[u8; 32]>::try_from(bytes).ok());
         let key = bytes.and_then(|bytes| VerifyingKey::from_bytes(bytes).ok());
-        keys.push(key.filter(|key| !key.is_weak()).ok_or("a public key is not one of Ed25519")?);
+        keys.push(key.filter(|key| !key.is_weak()).ok_or("a public key is not an Ed25519 key")?);
         rest = behind;
     }
     if keys.is_empty() { Err(format!("there is no \"{PEM_BEGIN}\" in it")) } else { Ok(keys) }
@@ -108,7 +107,7 @@ mod tests {
         let problem = |text: &str| keys_of_pem(text).unwrap_err();
         assert_eq!(problem(""), "there is no \"-----BEGIN PUBLIC KEY-----\" in it");
         assert_eq!(problem(PEM.split_once("-----END").unwrap().0), "a public key has no end");
-        assert_eq!(problem(&PEM.replacen("MCow", "MCox", 1)), "a public key is not one of Ed25519");
-        assert!(problem(&PEM.replacen("MCow", "M!", 1)).starts_with("a public key is no base64"));
+        assert_eq!(problem(&PEM.replacen("MCow", "MCox", 1)), "a public key is not an Ed25519 key");
+        assert!(problem(&PEM.replacen("MCow", "M!", 1)).starts_with("a public key is not base64"));
     }
 }

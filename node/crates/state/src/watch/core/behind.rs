@@ -1,7 +1,7 @@
-//! Catching up. Watchers that are behind get the changes that they missed, some in each turn of the watch thread.
+//! Syncs unsynced watchers: they get the changes that they missed, some in each turn of the watch thread.
 //!
-//! The changes come from the recent ones in memory, or from the store if those do not reach back far enough. Streams
-//! take turns, and so do the watchers of a stream. So nobody waits for a client that has many watchers far behind.
+//! The changes come from the cache of recent ones, or from the store if the cache does not reach back far enough. Streams are
+//! served round robin, and so are the watchers of a stream. So no client waits for one that has many watchers far behind.
 
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -21,39 +21,38 @@ use crate::watch::recent::Recorded;
 use crate::watch::stream::Stream;
 use crate::watch::watcher::SyncState;
 
-/// How many watchers one turn brings forward. Tests use small bounds here and below, so that they reach them.
+/// How many unsynced watchers one turn advances. Tests use small bounds here and below, so that they reach them.
 const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 4 } else { 4_096 };
 /// How many revisions one read of the history covers (etcd: watchBatchMaxRevs).
 pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 16 } else { 1_000 };
-/// How many changes one read of the history looks at. That takes about 5 ms, and everyone else waits.
+/// How many changes one read of the history scans. That takes about 5 ms, and everyone else waits.
 pub(super) const ROWS_PER_TURN: usize = 10_000;
 /// Bytes of one read of the history, and of one response. The bound splits a thousand large values.
 pub(super) const BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes encoded in one turn for watchers with different options. That takes a few milliseconds. Once they are used
 /// up, the other watchers get [`ALWAYS_BYTES`] each.
 const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
-/// How long catching up pauses after a failed read of the store. Each try costs a read and a line in the log, and
-/// every write would otherwise cause one.
+/// The backoff after a failed read of the store. Each try costs a read and a log line, and every write would otherwise cause one.
 const UNREADABLE_PAUSE_MS: u64 = 1_000;
 
 /// Changes in order, and the revision after the last one covered.
 type Span = (Vec<Rc<Recorded>>, Revision);
 
-/// The order in which streams catch up.
+/// The round robin in which streams are synced.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// Streams with watchers behind whose clients read. May hold a few other streams too.
+    /// Streams with unsynced watchers whose clients read. May hold a few other streams too.
     due: BTreeSet<u64>,
     /// The number in `due` from which the next turn begins.
     next: u64,
     /// How many turns there were so far.
     turns: usize,
-    /// No watcher is brought forward before this time.
+    /// No watcher is advanced before this time.
     from_ms: u64,
 }
 
 impl Rounds {
-    /// Gives the stream a turn if it has watchers behind and its client reads.
+    /// Gives the stream a turn if it has unsynced watchers and its client reads.
     pub(super) fn add(&mut self, id: u64, stream: &Stream) {
         if !stream.full && !stream.behind.is_empty() {
             self.due.insert(id);
@@ -74,7 +73,7 @@ impl Rounds {
 
     /// The first revision of this turn's changes. Every second turn starts at the watcher that is farthest behind,
     /// which serves the most watchers. The turns between start at another watcher, so that it need not wait for the
-    /// farthest one. `None` when no watcher is behind.
+    /// farthest one. `None` when no watcher is unsynced.
     fn start(&self, watchers: &[(Revision, u64)]) -> Option<Revision> {
         if self.turns.is_multiple_of(2) {
             let another = watchers.get(self.turns / 2 % watchers.len().max(1));
@@ -85,8 +84,7 @@ impl Rounds {
 }
 
 impl Core {
-    /// Brings some watchers forward that are behind. Returns true if there is more to do at once. Returns false for a
-    /// while after a failed read of the store.
+    /// Advances some unsynced watchers. Returns true if there is more to do at once, and false during the backoff.
     pub(in crate::watch) fn catch_up(&mut self) -> bool {
         if self.now_ms < self.rounds.from_ms {
             return false;
@@ -129,7 +127,7 @@ impl Core {
         for number in watchers {
             let watcher = &self.watchers[&number];
             let SyncState::Behind { next } = watcher.state else { continue };
-            // One that only reads slowly gets what it has seen coming, as in etcd, if that is still in memory.
+            // As in etcd, a compaction does not cancel a watcher that only reads slowly, if its changes are still in memory.
             let was_in_step = next > watcher.created && self.recent.reaches(next);
             if next < self.compacted && !was_in_step {
                 self.cancel_compacted(number);

@@ -52,7 +52,7 @@ fn series(name: &str, labels: &[(&str, &str)]) -> String {
             && name.bytes().all(|letter| matches!(letter, b'a'..=b'z' | b'0'..=b'9' | b'_'))
     };
     let has_ending = ["_bucket", "_count", "_sum"].iter().any(|ending| name.ends_with(ending));
-    assert!(is_name(name) && !has_ending, "a member keeps no series named {name:?}: see the table in the guide");
+    assert!(is_name(name) && !has_ending, "a member keeps no series named {name:?}: see Host calls in REFERENCE.md");
     let is_label = |at: usize| {
         let (label, value) = labels[at];
         let is_taken = label.starts_with("__") || ["plugin", "le", "quantile"].contains(&label);

@@ -41,7 +41,7 @@ fn what_is_wrong_is_one_line() {
     let module = wat::parse_str(module).unwrap();
     for (file, part) in [
         (b"no component".to_vec(), "the file is no wasm component"),
-        (truncated, "the file is damaged or cut short"),
+        (truncated, "the file is corrupt or truncated"),
         (module, "a core module that can't be made a component"),
     ] {
         let output = compile(&file);

@@ -105,8 +105,8 @@ fn whoever_speaks_tls_to_a_plain_port_or_the_reverse_is_named_in_one_line() {
         let (secured, _home) = secured_member().await;
         let plain = Member::started(&Subject::kuorum(), &[]).await;
         for (member, url, words) in [
-            (&secured, format!("http://{}", secured.endpoint()), "no TLS is spoken, but this URL begins with https://"),
-            (&plain, format!("https://{}", plain.endpoint()), "TLS is spoken, but this URL begins with http://"),
+            (&secured, format!("http://{}", secured.endpoint()), "uses no TLS, but this URL begins with https://"),
+            (&plain, format!("https://{}", plain.endpoint()), "uses TLS, but this URL begins with http://"),
         ] {
             // On a busy machine etcdctl may give up before it is refused.
             let deadline = Deadline::after(Duration::from_secs(60));

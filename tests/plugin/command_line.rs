@@ -139,7 +139,7 @@ fn files_that_are_no_plugins_are_refused_before_they_are_uploaded() {
             ("text", b"a plugin".to_vec(), &[], "no wasm component"),
             ("empty", Vec::new(), &[], "is empty"),
             ("head", bytes[..5].to_vec(), &[], "no wasm component"),
-            ("cut", bytes[..bytes.len() / 2].to_vec(), &[], "damaged or cut short"),
+            ("cut", bytes[..bytes.len() / 2].to_vec(), &[], "corrupt or truncated"),
             ("module", b"\0asm\x01\0\0\0".to_vec(), &[], "no section \"kuorum-manifest\""),
             ("unknown", golden.clone().with_manifest(&unknown).bytes().to_vec(), &[], "unknown field `colour`"),
             ("fuel", golden.clone().with_manifest(&asks).bytes().to_vec(), &[], "limits.fuel is 0"),

@@ -126,7 +126,7 @@ fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
         let status = cluster.client(0).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
         assert_eq!(status.errors, [""; 0], "a member with an error is replaced by those who run it for Kubernetes");
         assert_eq!(standing()["health"], "quarantined");
-        assert!(cluster.members[0].log().contains("a plugin failed too often, and is not asked for a while"));
+        assert!(cluster.members[0].log().contains("a plugin failed too often, and is quarantined for a while"));
         let shown = metrics(member);
         for series in [
             "plugin_quarantined{plugin=\"guard\"} 1",

@@ -65,7 +65,7 @@ fn a_call_that_breaks_is_refused_alone() {
             ("transient", &["it says that it can't answer now: not now"]),
         ] {
             let refused = misbehaves(act, "closed").await.expect_err(act);
-            let head = "kuorum: plugin probe, which has to be asked, did not answer: ";
+            let head = "kuorum: plugin probe, which is enforced, did not answer: ";
             assert_eq!(refused.code(), Code::Unavailable, "{act}: {refused}");
             let why = refused.message().strip_prefix(head).unwrap_or_else(|| panic!("{act}: {refused}"));
             assert!(reasons.iter().any(|reason| why.starts_with(reason)), "{act}: {refused}");
@@ -76,7 +76,7 @@ fn a_call_that_breaks_is_refused_alone() {
     });
 }
 
-/// A plugin that goes on breaking is not asked for a while, and asked again once it has rested.
+/// A plugin that goes on breaking is quarantined for a while, and asked again once it has rested.
 #[test]
 fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     block_on(async {
@@ -88,9 +88,9 @@ fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
         for _ in 0..20 {
             last = put(&cluster, 0, "/bad/k", "v").await.unwrap_err().message().to_owned();
         }
-        assert!(last.ends_with("it failed too often and is not asked for a while"), "{last}");
+        assert!(last.ends_with("it failed too often and is quarantined for a while"), "{last}");
         let refused = put(&cluster, 0, "/good/k", "v").await.unwrap_err();
-        assert!(refused.message().ends_with("it failed too often and is not asked for a while"), "{refused}");
+        assert!(refused.message().ends_with("it failed too often and is quarantined for a while"), "{refused}");
         let metrics = crate::metrics(&cluster.members[0]);
         assert!(metrics.contains("plugin_quarantined{plugin=\"probe\"} 1"), "{metrics}");
 
@@ -118,7 +118,7 @@ fn files_that_are_no_plugins_are_refused() {
         for (name, file, why) in [
             ("empty", PluginFile::of(Vec::new()), "is empty"),
             ("text", PluginFile::of(b"not a plugin".to_vec()), "the file is no wasm component"),
-            ("truncated", PluginFile::of(bytes[..bytes.len() / 2].to_vec()), "the file is damaged or cut short"),
+            ("truncated", PluginFile::of(bytes[..bytes.len() / 2].to_vec()), "the file is corrupt or truncated"),
             ("no-manifest", PluginFile::of(bytes[..8].to_vec()), "the file has no section \"kuorum-manifest\""),
             ("foreign", of(foreign), "it is no plugin of this interface"),
             ("bomb", bomb, "use locals 2500500 times"),
@@ -297,7 +297,7 @@ fn a_damaged_cache_is_made_again() {
         let refused = put(&cluster, 0, "/k", "v").await.unwrap_err();
         assert_eq!(refused.message(), "the value is too long");
         let log = cluster.members[0].log();
-        assert!(log.contains("compiled code was damaged on disk, and is made again"), "{log}");
+        assert!(log.contains("compiled code was corrupt on disk, and is recompiled"), "{log}");
     });
 }
 

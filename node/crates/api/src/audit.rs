@@ -49,7 +49,7 @@ struct Counts {
 struct Rule {
     conditions: AuditRule,
     /// Calls that have matched the other conditions, for sampling.
-    fits: AtomicU64,
+    matched: AtomicU64,
 }
 
 /// A call that has ended, or a watch that has begun.
@@ -96,12 +96,12 @@ impl Audit {
         let counts = Arc::<Counts>::default();
         let output = Output::open(config.file.clone()).map_err(|error| {
             let file = config.file.as_deref().unwrap_or("stdout".as_ref()).display();
-            format!("--audit-log: {file} can't be written ({error}); name a file in a directory that is there")
+            format!("--audit-log: {file} can't be written ({error}); name a file in an existing directory")
         })?;
         let writer = Writer::new(output, Arc::clone(&counts));
         let thread = std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(&taken));
         thread.map_err(|error| format!("cannot start a thread: {error}"))?;
-        let rule = |conditions: &AuditRule| Rule { conditions: conditions.clone(), fits: AtomicU64::new(0) };
+        let rule = |conditions: &AuditRule| Rule { conditions: conditions.clone(), matched: AtomicU64::new(0) };
         Ok(Audit(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), notes, counts })))
     }
 
@@ -170,7 +170,7 @@ impl Rule {
     fn takes(&self, request: &Request) -> bool {
         let AuditRule { prefix, one_in, .. } = &self.conditions;
         prefix.as_deref().is_none_or(|prefix| request.touches(prefix.as_bytes()))
-            && self.fits.fetch_add(1, Ordering::Relaxed).is_multiple_of(*one_in)
+            && self.matched.fetch_add(1, Ordering::Relaxed).is_multiple_of(*one_in)
     }
 }
 

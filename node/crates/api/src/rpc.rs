@@ -1,7 +1,8 @@
 //! Client connections, and gRPC on them. The handlers are in [`crate::service`].
 //!
-//! - [`listen`] binds the listeners. [`shards`] runs the I/O workers, one single-threaded runtime per core.
-//! - [`places`] limits connections, [`entrance`] does the TLS handshake, and [`client`] tracks each connection's memory.
+//! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
+//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] tracks each connection's
+//! memory.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inflow`] and [`authority`] rewrite input for h2.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] feeds it calls in JSON.
 //! - [`reply`] frames responses, and [`noted`] reports calls to the audit log.
@@ -9,7 +10,7 @@
 //! gRPC framing is our own, on top of hyper. Only the status type comes from tonic.
 //!
 //! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound bytes per
-//! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`unfinished`]).
+//! connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests ([`partial`]).
 
 mod authority;
 mod call;

@@ -5,12 +5,12 @@
 //! JSON gateway share them. Only [`status`] maps a refusal to a gRPC code and text.
 //!
 //! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
-//! - [`judged`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
-//! - [`lanes`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
+//! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
+//! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
 //! - [`range_answer`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`long_answer`] reads
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
-//! - [`places`] limits the number of expensive streams.
-//! - [`leader`] and [`errands`] are the peer RPCs.
+//! - [`stream_slots`] limits the number of expensive streams.
+//! - [`peer_rpc`] and [`errands`] are the peer RPCs.
 //!
 //! Apart from open streams, handlers keep no state between requests.
 

@@ -206,8 +206,8 @@ impl Prepared {
         self.0.rules.match_op(op)
     }
 
-    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a new instance
-    /// after a trap. Based on the plugin's limits and its recent call times.
+    /// Whether a call may take more than about ten milliseconds, too long for an I/O worker. That includes starting a new
+    /// instance after a trap. Based on the plugin's limits and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
         self.0.may_take_long || self.0.template.plugin.pace.is_slow()

@@ -50,7 +50,7 @@ impl Cache {
     pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Cache {
         let cache = Cache { dir: dir.to_owned(), fingerprint };
         if let Err(error) = cache.clear() {
-            warn!("compiled code may not be kept", path = dir.to_owned(), error = error.to_string());
+            warn!("the cache of compiled code is unusable", path = dir.to_owned(), error = error.to_string());
         }
         cache
     }

@@ -62,15 +62,15 @@ impl State {
         Ok(())
     }
 
-    /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this is
-    /// a backup target call.
+    /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this
+    /// is a backup target call.
     fn outside<T>(&mut self, work: impl FnOnce(&mut State) -> T) -> wasmtime::Result<Option<T>> {
         if self.call.kind != CallKind::BackupTarget {
             return Ok(None);
         }
         if self.call.outside > OUTSIDE_MAX {
             let seconds = OUTSIDE_MAX.as_secs();
-            return Err(wasmtime::Error::msg(format!("it waited for servers and disks for more than {seconds} s")));
+            return Err(wasmtime::Error::msg(format!("it waited for network and disk I/O for more than {seconds} s")));
         }
         let began = engine::now();
         let done = work(self);

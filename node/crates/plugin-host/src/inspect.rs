@@ -98,7 +98,7 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
 
 /// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
 pub(super) fn broken(error: &BinaryReaderError) -> String {
-    format!("the file is damaged or cut short: {error}")
+    format!("the file is corrupt or truncated: {error}")
 }
 
 fn at_most<T: PartialOrd + std::fmt::Display>(what: &str, count: T, max: T) -> Result<(), String> {

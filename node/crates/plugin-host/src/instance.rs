@@ -217,7 +217,7 @@ pub enum Failure {
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Failure::Quarantined => f.write_str("it failed too often and is not asked for a while"),
+            Failure::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
             Failure::StartsSlowly => f.write_str("it takes long to start"),
             Failure::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
             Failure::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
@@ -230,7 +230,7 @@ impl std::fmt::Display for Failure {
             Failure::Internal(text) => write!(f, "it says that it is broken: {text}"),
             Failure::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
             Failure::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
-            Failure::NotAsked => f.write_str("it has no answer to this kind of question"),
+            Failure::NotAsked => f.write_str("it does not implement this kind of policy"),
         }
     }
 }
@@ -470,10 +470,7 @@ fn trapped(store: &mut Store<State>, error: &wasmtime::Error) -> Failure {
     }
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
         // An OS error, such as a lack of memory, may be transient.
-        return Failure::Transient {
-            text: one_line(&format!("the system gives this member nothing: {error:#}")),
-            retry_ms: 0,
-        };
+        return Failure::Transient { text: one_line(&format!("the OS refused a resource: {error:#}")), retry_ms: 0 };
     }
     // The cause is last in the error chain, after the Wasm backtrace.
     let cause = error.root_cause().to_string();

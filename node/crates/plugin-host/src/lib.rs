@@ -226,15 +226,16 @@ pub struct Host {
 type Digest = [u8; 32];
 
 impl Host {
-    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the operator.
+    /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the
+    /// operator.
     pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Host, String> {
-        let runtime = Runtime::start().map_err(|error| format!("the engine of plugins does not start: {error:#}"))?;
-        let took = runtime.self_test().map_err(|problem| format!("the engine of plugins is not safe: {problem}"))?;
+        let runtime = Runtime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
+        let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
         debug!("an endless loop was stopped in time", took = took);
         let cache = Cache::open(cache_dir, engine::fingerprint(runtime.engine()));
         let mut linker = Linker::new(runtime.engine());
         bindings::AnyPlugin::add_to_linker::<State, HasSelf<State>>(&mut linker, |state| state)
-            .map_err(|error| format!("the calls of plugins can't be linked: {error:#}"))?;
+            .map_err(|error| format!("the host functions can't be linked: {error:#}"))?;
         let (listener, outside, prepared) = (None, Outside::default(), Mutex::default());
         let memory = Arc::new(TotalMemory::of_machine());
         Ok(Host { runtime, linker, cache, compiler, reader, listener, outside, memory, prepared })
@@ -325,7 +326,7 @@ impl Host {
             false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
         })?;
         if let Err(error) = self.cache.put(file, &code) {
-            warn!("compiled code is not kept, and will be made again", error = error.to_string());
+            warn!("compiled code can't be cached, and will be recompiled", error = error.to_string());
         }
         Ok(component)
     }
@@ -335,13 +336,13 @@ impl Host {
             Ok(Lookup::Found(code)) => match self.load_code(&code) {
                 Ok(component) => return Some(component),
                 Err(error) => {
-                    warn!("compiled code is not taken, and made again", error = one_line(&format!("{error:#}")));
+                    warn!("cached code is rejected, and is recompiled", error = one_line(&format!("{error:#}")));
                     if let Err(error) = self.cache.remove(file) {
                         warn!("compiled code can't be removed", error = error.to_string());
                     }
                 }
             },
-            Ok(Lookup::Damaged) => warn!("compiled code was damaged on disk, and is made again"),
+            Ok(Lookup::Damaged) => warn!("compiled code was corrupt on disk, and is recompiled"),
             Ok(Lookup::Missing) => {}
             Err(error) => warn!("compiled code can't be read", error = error.to_string()),
         }
@@ -440,7 +441,7 @@ fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
     }
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| exports(kind.as_str())).collect();
     if kinds.is_empty() {
-        return Err("the component answers no kind of question".to_owned());
+        return Err("the component exports no policy interface".to_owned());
     }
     Ok(kinds)
 }
@@ -491,11 +492,11 @@ fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<Kind>, 
 
 fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
     if manifest.quota.is_some() && !kinds.contains(&Kind::Quota) {
-        return Err("the manifest has [quota], and the component does not answer it".to_owned());
+        return Err("the manifest has [quota], and the component does not export it".to_owned());
     }
     match (kinds.contains(&Kind::Admission), &manifest.admission) {
-        (true, None) => Err("the manifest has no [admission], and the component answers admission".to_owned()),
-        (false, Some(_)) => Err("the manifest has [admission], and the component does not answer it".to_owned()),
+        (true, None) => Err("the manifest has no [admission], and the component exports admission".to_owned()),
+        (false, Some(_)) => Err("the manifest has [admission], and the component does not export it".to_owned()),
         (true, Some(_)) | (false, None) => Ok(()),
     }
 }
@@ -638,7 +639,7 @@ impl Prepared {
                 let (plugin, revision) = (plugin.name.as_str(), plugin.number);
                 let error = failure.to_string();
                 warn!(
-                    "a plugin failed too often, and is not asked for a while",
+                    "a plugin failed too often, and is quarantined for a while",
                     plugin = plugin,
                     revision = revision,
                     kind = kind.as_str(),

@@ -107,7 +107,7 @@ impl ValueShown {
     }
 }
 
-/// What happens to a matched request if the call fails. `Closed` refuses it, `Open` lets it pass.
+/// The policy for a matched request if the call fails. `Closed` refuses it, `Open` lets it pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnFailure {

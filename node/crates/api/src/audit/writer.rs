@@ -108,7 +108,7 @@ impl Writer {
             Err(error) => {
                 self.counts.lost.fetch_add(lost, Ordering::Relaxed);
                 self.counts.lose(*count);
-                self.tell("the audit log can't be written; calls go on without it", &error);
+                self.tell("the audit log can't be written; calls are served without it", &error);
             }
         }
         lines.clear();
@@ -119,7 +119,7 @@ impl Writer {
         let Output::File(path, _) = &self.output else { return };
         match Output::open(Some(path.clone())) {
             Ok(output) => self.output = output,
-            Err(error) => self.tell("the audit log can't be opened anew; the file before stays in use", &error),
+            Err(error) => self.tell("the audit log can't be reopened; the previous file stays in use", &error),
         }
     }
 

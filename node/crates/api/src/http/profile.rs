@@ -50,5 +50,5 @@ async fn threads(
 
 async fn count(node: &Node, caller: &Caller) -> Result<Threads, Response<Body>> {
     let counted = node.lanes.medium.run(caller.peer, Threads::now).await.map_err(|_| busy())?;
-    counted.map_err(|cause| error(StatusCode::NOT_IMPLEMENTED, &format!("/proc does not tell of threads: {cause}")))
+    counted.map_err(|cause| error(StatusCode::NOT_IMPLEMENTED, &format!("cannot read threads from /proc: {cause}")))
 }

@@ -26,7 +26,7 @@ pub(super) async fn metrics(
     State(node): State<Arc<Node>>,
     Extension(caller): Extension<Arc<Caller>>,
 ) -> Response<Body> {
-    let busy = || error(StatusCode::SERVICE_UNAVAILABLE, "too much waits for clients to read it");
+    let busy = || error(StatusCode::SERVICE_UNAVAILABLE, "the client buffer is full; try again later");
     if node.room(Use::Page).await.is_err() {
         return busy();
     }

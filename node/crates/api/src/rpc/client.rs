@@ -155,7 +155,7 @@ impl Client {
 
     pub(super) fn warn_of_vain(&self) {
         warn!(
-            "a client sends what its calls don't take, and others need the memory; its connection is closed",
+            "a client sends more than its calls consume, and memory is short; its connection is closed",
             client = self.address.to_string()
         );
     }
@@ -284,7 +284,7 @@ impl Connections {
             }
             if connection.is_stuck() && is_short {
                 warn!(
-                    "a client does not read its answers and others need the room; its connection is closed",
+                    "a client does not read its responses, and memory is short; its connection is closed",
                     client = connection.client.address.to_string(),
                     "waiting-bytes" = connection.client.waiting_bytes.load(Ordering::Relaxed)
                 );

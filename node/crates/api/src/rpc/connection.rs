@@ -2,7 +2,7 @@
 //!
 //! A client can make this process hold only bounded memory. Until the first byte, a connection is only its socket. The HTTP/2
 //! preface or the request head has a timeout, and waiting for it costs no CPU. HTTP/2 flow control bounds the bytes in flight.
-//! A connection without a request is evicted when all slots are taken ([`super::places`]).
+//! A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
 //!
 //! Pings are not rate-limited. etcd disconnects clients that ping more often than every five seconds, which hits legitimate ones.
 

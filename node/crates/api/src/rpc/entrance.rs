@@ -5,7 +5,7 @@
 //!
 //! Limits on unauthenticated clients: no cryptography runs before the whole ClientHello has arrived, and a handshake times out
 //! after ten seconds. An I/O worker computes for one handshake at a time, and runs its other tasks in between. A connection
-//! without a request is evicted when all slots are taken ([`super::places`]).
+//! without a request is evicted when all slots are taken ([`super::connection_slots`]).
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -68,12 +68,12 @@ pub(super) async fn enter(socket: TcpStream, entrance: &Entrance, client: &Clien
             refuse(
                 client,
                 &Known::default(),
-                "TLS is spoken, but this URL begins with http://: call http://, or serve https://",
+                "client uses TLS, but this URL begins with http://: call http://, or serve https://",
             );
             None
         }
         (false, _) if !entrance.is_open => {
-            refuse(client, &Known::default(), "no TLS is spoken, but this URL begins with https://: call https://");
+            refuse(client, &Known::default(), "client uses no TLS, but this URL begins with https://: call https://");
             None
         }
         (false, _) => plain(socket, client.role).await,
@@ -115,7 +115,7 @@ async fn begins_with(socket: &TcpStream, words: &[u8]) -> io::Result<bool> {
     }
 }
 
-/// What is logged about a rejected client.
+/// The details that are logged about a rejected client.
 #[derive(Default)]
 struct Known {
     /// The SNI name.
@@ -148,7 +148,7 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
         Ok(Ok(stream)) => Some(Entered::Http(Socket::Secure(Box::new(stream)))),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             // Only at debug level, since every TCP health probe causes this.
-            debug!("a connection ended before it was secured", "remote-addr" = client.address.to_string());
+            debug!("a connection ended during the TLS handshake", "remote-addr" = client.address.to_string());
             None
         }
         Ok(Err(error)) => {

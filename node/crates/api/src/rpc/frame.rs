@@ -4,7 +4,7 @@
 //! empty call costs a microsecond. A message within one DATA frame is not copied. The buffer holds at most the size limit plus
 //! one DATA frame, and an oversized message is refused by its header alone.
 //!
-//! A partial message is counted until it is complete ([`super::unfinished`]). A compressed message is inflated in a thread
+//! A partial message is counted until it is complete ([`super::partial`]). A compressed message is inflated in a thread
 //! pool, unless the result is small.
 
 use std::future::poll_fn;
@@ -173,7 +173,8 @@ where
         Ok((self.slice[0], self.slice.slice(HEADER_BYTES..HEADER_BYTES + length)))
     }
 
-    /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for cancellation safety.
+    /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for cancellation
+    /// safety.
     async fn take(&mut self) -> Result<Bytes, Fault> {
         let (flag, message) = self.first()?;
         let bytes = HEADER_BYTES + message.len();

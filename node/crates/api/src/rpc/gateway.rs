@@ -1,7 +1,7 @@
 //! Serves the JSON gateway. Its calls take the same path as gRPC calls, with the same checks, budgets and metrics.
 //!
 //! ```text
-//!  JSON -> [`asked`]: framed messages -> grpc::begin -> framed messages, status -> [`given`]: JSON
+//!  JSON -> [`request`]: framed messages -> grpc::begin -> framed messages, status -> [`response`]: JSON
 //! ```
 //!
 //! The JSON mapping itself is in [`crate::http::gateway`].

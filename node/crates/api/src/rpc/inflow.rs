@@ -73,8 +73,8 @@ impl Body {
 }
 
 impl Drop for Body {
-    /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection once it has
-    /// reset a thousand such streams. Drained bytes count as consumed.
+    /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection once it
+    /// has reset a thousand such streams. Drained bytes count as consumed.
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
         let (Some(passing), Ok(runtime)) = (self.client.passes_over(), Handle::try_current()) else { return };
@@ -208,8 +208,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
     }
 
     /// Returns false before the first write, so that small responses share a write. h2 asks once before it writes. After true it
-    /// writes each message of 256 bytes or more separately, and after false only those of 1,024 or more (`CHAIN_THRESHOLD`). Later
-    /// calls only decide how it writes.
+    /// writes each message of 256 bytes or more separately, and after false only those of 1,024 or more (`CHAIN_THRESHOLD`).
+    /// Later calls only decide how it writes.
     fn is_write_vectored(&self) -> bool {
         self.has_written && self.socket.is_write_vectored()
     }
@@ -389,7 +389,7 @@ mod tests {
         (frames, streams)
     }
 
-    /// What remains of `sent` when it is read in pieces of `step` bytes.
+    /// Rewrites `sent`, read in pieces of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
         let (mut frames, mut headers) = (Frames::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();

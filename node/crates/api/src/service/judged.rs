@@ -64,7 +64,7 @@ impl Drop for InLane {
 impl SlowLane {
     /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
     pub fn start(threads: usize) -> std::io::Result<SlowLane> {
-        let lane = Lane::start("judge", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
+        let lane = Lane::start("admission", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
         Ok(SlowLane { lane, threads, judged: Arc::default() })
     }
 

@@ -230,7 +230,7 @@ fn refusal_of(code: u8) -> Refusal {
         Some((Refusal::Stopped, _)) => Refusal::NotLeader,
         Some((refusal, _)) => refusal.clone(),
         None if code == FAILED => {
-            Refusal::Internal("it failed on the member that was asked, whose log says why".to_owned())
+            Refusal::Internal("the request failed on another member; see that member's log".to_owned())
         }
         None => Refusal::Timeout,
     }

@@ -248,7 +248,7 @@ pub struct Upload {
 impl Upload {
     pub async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<Upload, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
-            return Err(Refusal::Invalid("an upload begins with what is uploaded".to_owned()));
+            return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
         let PluginUploadBegin { sha256, component_bytes } = begin;
         if sha256.len() != Sha256::output_size() {
@@ -307,7 +307,7 @@ impl Upload {
     /// Accepts the next bytes.
     pub async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
         let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
-            return Err(Refusal::Invalid("an upload goes on with bytes of the component".to_owned()));
+            return Err(Refusal::Invalid("after its first message, an upload must send only chunks".to_owned()));
         };
         self.place.moved(bytes.len());
         self.received_bytes += bytes.len() as u64;

@@ -1,8 +1,8 @@
 //! Chooses where a read runs, so that it does not delay other clients.
 //!
-//! A read starts on the I/O worker. If it exceeds a small limit, it restarts in the medium thread pool (see [`super::lanes`]).
-//! If it exceeds that pool's limit too, it restarts in the pool for long reads. The same thread encodes the result, once the
-//! budget has capacity for it.
+//! A read starts on the I/O worker. If it exceeds a small limit, it restarts in the medium thread pool (see
+//! [`super::thread_pool`]). If it exceeds that pool's limit too, it restarts in the pool for long reads. The same thread encodes
+//! the result, once the budget has capacity for it.
 
 use std::sync::Arc;
 use std::time::Duration;

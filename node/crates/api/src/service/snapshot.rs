@@ -2,7 +2,7 @@
 //!
 //! A dedicated thread reads the store and builds the file while it is sent. That thread blocks on the client, so no I/O worker
 //! does. If the client disconnects, the thread ends at its next piece, or soon if it is still reading the store. A slow client
-//! loses its slot when others wait ([`super::places`]).
+//! loses its slot when others wait ([`super::stream_slots`]).
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -157,7 +157,7 @@ impl Pieces<'_> {
         let bytes = message.len();
         for _ in 0..QUEUE_POLLS_MAX {
             if self.place.is_lost() {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "others wait, and its client is the slowest"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "evicted as the slowest client while others wait"));
             }
             match self.client.try_send(message) {
                 Ok(()) => {
@@ -169,7 +169,7 @@ impl Pieces<'_> {
             }
             std::thread::sleep(QUEUE_POLL);
         }
-        Err(io::Error::new(io::ErrorKind::TimedOut, "the client takes nothing"))
+        Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading"))
     }
 }
 

@@ -57,13 +57,13 @@ const ANSWER_TOO_LARGE: &str =
 const NO_REVISIONS: &str =
     "kuorum: the store's revisions are nearly used up; copy the keys into a new cluster with `etcdctl make-mirror`";
 const NO_PLACE: &str = "kuorum: too many snapshots or uploads are under way; try again later, or ask another member";
-const PLACE_LOST: &str = "kuorum: the client was too slow, and others waited for its place; try again later";
+const PLACE_LOST: &str = "kuorum: the client was too slow, and others waited for its slot; try again later";
 const LEARNER_NOT_PREPARED: &str =
     "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` tells why";
 const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
-const STALE_POLICY: &str = "kuorum: the policies changed while the request was judged; send it again";
-const SLOW_POLICY: &str = "kuorum: policies that take long were not asked; send it again";
-const STALE_READS: &str = "kuorum: keys that policies read changed while the request was judged; send it again";
+const STALE_POLICY: &str = "kuorum: the policies changed during the admission check; send the request again";
+const SLOW_POLICY: &str = "kuorum: slow policies were not called; send the request again";
+const STALE_READS: &str = "kuorum: keys that policies read changed during the admission check; send it again";
 
 /// Code and text of the refusals that carry no values. `None` for those that do.
 #[expect(clippy::too_many_lines, reason = "a table with a line for each refusal")]
@@ -105,7 +105,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
         // etcd has no text for this: its client waits until the request times out.
         Refusal::ReconfigurationPending => {
-            (Code::Unavailable, "etcdserver: another change of the members is under way; try again when it is done")
+            (Code::Unavailable, "etcdserver: another membership change is under way; try again when it is done")
         }
         // etcd's table says ResourceExhausted, but what goes over its wire is Unknown, and clients know it by its text.
         Refusal::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
@@ -170,8 +170,8 @@ fn denial_code(code: DenialCode) -> Code {
 
 fn unjudged_text(Unjudged { plugin, failure }: &Unjudged) -> String {
     match failure {
-        Some(failure) => format!("kuorum: plugin {plugin}, which has to be asked, did not answer: {failure}"),
-        None => format!("kuorum: plugin {plugin}, which has to be asked, is not ready on this member yet"),
+        Some(failure) => format!("kuorum: plugin {plugin}, which is enforced, did not answer: {failure}"),
+        None => format!("kuorum: plugin {plugin}, which is enforced, is not ready on this member yet"),
     }
 }
 

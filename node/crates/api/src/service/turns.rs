@@ -2,7 +2,7 @@
 //!
 //! As in etcd's client library, a candidate is a key `NAME/LEASE`, attached to that lease. So server-side and client-side
 //! candidates meet in the same election. All steps use the ordinary services, with the caller's rights and limits. Only the key
-//! of a caller that has gone is deleted with the cluster's rights ([`place`]).
+//! of a caller that has gone is deleted with the cluster's rights ([`guard`]).
 
 mod place;
 

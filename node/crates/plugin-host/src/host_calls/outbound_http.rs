@@ -22,7 +22,7 @@ impl Host for State {
                 if trouble.lacks_credentials { trouble } else { Trouble { text, ..trouble } }
             })
         })?;
-        match answer.unwrap_or_else(|| Err(Trouble::denied("servers are for plugins of backups"))) {
+        match answer.unwrap_or_else(|| Err(Trouble::denied("only backup target plugins may send HTTP requests"))) {
             Ok(response) => {
                 self.call.backoff.after(&response);
                 self.call.trouble = None;
@@ -30,7 +30,7 @@ impl Host for State {
                 Ok(Ok(response))
             }
             Err(trouble) => {
-                self.tell_trouble("a request of a plugin has no answer", &trouble.text);
+                self.tell_trouble("a plugin's HTTP request failed", &trouble.text);
                 Ok(Err(self.call.trouble.insert(trouble).error))
             }
         }

@@ -107,7 +107,7 @@ impl Credentials {
             match read(path) {
                 Ok(read) => *kept = read,
                 Err(error) if kept.refused.as_ref() != Some(&stamp) => {
-                    warn!("credentials of plugins stay as they were", error = error);
+                    warn!("plugin credentials are not reloaded; the previous ones stay in use", error = error);
                     kept.refused = Some(stamp);
                 }
                 Err(_) => {}

@@ -40,10 +40,10 @@ impl Place {
             return Err("the URL of a server has no user in it: credentials have a file of their own".to_owned());
         }
         let wrong = |what: &str| format!("{url:?} has no {what}: a server is written as https://host:port/path");
-        let (host, port) = split_port(authority).ok_or_else(|| wrong("port that can be"))?;
-        let host = host_of(host).ok_or_else(|| wrong("host that can be"))?;
+        let (host, port) = split_port(authority).ok_or_else(|| wrong("valid port"))?;
+        let host = host_of(host).ok_or_else(|| wrong("valid host"))?;
         let path = if path.is_empty() { "/" } else { path };
-        let prefix = canonical_path(path).ok_or_else(|| wrong("path that can be"))?.trim_end_matches('/').to_owned();
+        let prefix = canonical_path(path).ok_or_else(|| wrong("valid path"))?.trim_end_matches('/').to_owned();
         let port = port.unwrap_or(if is_https { 443 } else { 80 });
         Ok(Place { is_https, host, port, prefix })
     }

@@ -191,7 +191,7 @@ fn another_world_is_refused() {
     );
     let lifecycle = r#"(instance $i) (export "kuorum:policy/lifecycle@0.1.0" (instance $i))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {lifecycle})"));
-    assert_eq!(refusal, "the component answers no kind of question");
+    assert_eq!(refusal, "the component exports no policy interface");
     let compaction = r#"(export "kuorum:policy/compaction@0.1.0" (instance $i))"#;
     let wasi = r#"(import "wasi:cli/environment@0.2.0" (instance (export "f" (func))))"#;
     let refusal = prepare_text(&test, &format!("(component {manifest} {wasi} {lifecycle} {compaction})"));
@@ -215,7 +215,7 @@ fn a_file_that_is_cut_short_or_is_something_else_is_refused() {
     for bytes in [whole.len() - 1, whole.len() / 2, 9] {
         revision.component = whole.slice(..bytes);
         let refusal = test.host.prepare(&revision).err().unwrap().to_string();
-        assert!(refusal.contains("damaged or cut short") || refusal.contains("no section"), "{bytes}: {refusal}");
+        assert!(refusal.contains("corrupt or truncated") || refusal.contains("no section"), "{bytes}: {refusal}");
     }
     revision.component = Bytes::from_static(b"#!/bin/sh\n");
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();

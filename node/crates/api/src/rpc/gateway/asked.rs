@@ -1,6 +1,6 @@
 //! Converts a JSON request body to framed gRPC messages.
 //!
-//! The size of each JSON object is bounded, and so is the total of all partial ones ([`crate::rpc::unfinished`]).
+//! The size of each JSON object is bounded, and so is the total of all partial ones ([`crate::rpc::partial`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,8 +71,8 @@ impl Texts {
         self.framed(text.unwrap_or_default()).await
     }
 
-    /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the connection if it
-    /// responds before the body has ended.
+    /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the connection if
+    /// it responds before the body has ended.
     async fn pass_over_rest(&mut self) {
         let mut left = REST_BYTES_MAX;
         let pass_over = async {

@@ -99,7 +99,7 @@ impl Given {
             match frame.into_data() {
                 Ok(chunk) => {
                     let written = self.write(chunk, &mut out);
-                    written.map_err(|Unreadable| Status::internal("an answer can not be described in JSON"))?;
+                    written.map_err(|Unreadable| Status::internal("a response cannot be converted to JSON"))?;
                 }
                 Err(trailers) => {
                     let status = trailers.trailers_ref().and_then(Status::from_header_map);

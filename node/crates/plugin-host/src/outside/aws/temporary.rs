@@ -1,7 +1,7 @@
 //! Temporary access keys, from STS for a web identity token (IRSA) or from a container endpoint (ECS, EKS Pod Identity).
 //!
 //! A key is fetched by the first request that needs it, and again shortly before it expires. If that fails, the old key serves
-//! for as long as it is valid. Token files are read anew each time, since the kubelet rotates them.
+//! for as long as it is valid. Token files are reread each time, since the kubelet rotates them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;

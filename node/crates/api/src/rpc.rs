@@ -1,8 +1,7 @@
 //! Client connections, and gRPC on them. The handlers are in [`crate::service`].
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
-//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] tracks each connection's
-//! memory.
+//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inflow`] and [`authority`] rewrite input for h2.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] feeds it calls in JSON.
 //! - [`reply`] frames responses, and [`noted`] reports calls to the audit log.

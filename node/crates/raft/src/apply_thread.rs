@@ -1,5 +1,5 @@
-//! The apply thread: batches of committed entries in, answers and events out. A lone member that is idle does the same on
-//! its raft thread, see [`Queue::try_apply`].
+//! The apply thread: batches of committed entries in, responses and watch events out. An idle sole voter applies on its raft
+//! thread instead, see [`Queue::try_apply`].
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -27,10 +27,10 @@ use crate::consensus::effects::Committed;
 use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 
-/// Entries applied in one batch of the store. Large enough that the batch's fixed cost is spread thin, small enough
-/// that the first answer of a long backlog does not wait for the last.
+/// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that the first
+/// response of a long backlog does not wait for the last.
 const BATCH_ENTRIES_MAX: usize = 1_024;
-/// How long the thread sleeps when there is nothing to do; it is woken by work, so this is only a bound.
+/// How long the thread sleeps when idle. Work wakes it, so this is only a bound.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// A task of the apply thread.
@@ -38,20 +38,20 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 pub enum Task {
     /// Committed entries, in index order.
     Apply(Vec<Committed>),
-    /// Another member's rows, as of this entry, take the place of the store.
+    /// Replaces the store with the received Raft snapshot at this index.
     Install(Index),
-    /// Reads to release once the index beside them is applied.
+    /// Reads to release, each once its read index is applied.
     Read(Vec<(Index, Waiter)>),
-    /// Finish what came before, then end.
+    /// Finishes the earlier tasks, then ends the thread.
     Stop,
 }
 
-/// A store that takes the place of the one before.
+/// The store of an installed Raft snapshot.
 pub struct Installed {
     pub store: Store,
     pub writer: Writer,
     pub applied: AppliedMark,
-    /// Has requests read it from now on.
+    /// Switches readers to this store.
     pub show: Box<dyn FnOnce()>,
 }
 
@@ -61,24 +61,24 @@ pub struct Parts {
     pub delivery: Delivery,
     pub shared: Arc<Shared>,
     pub feed: Feed,
-    /// Where backups take the entries.
+    /// Passes applied entries to backups.
     pub tap: Tap,
-    /// Compactions to be carried out on disk.
+    /// The queue for physical compaction.
     pub compactions: Compactions,
     pub applied: AppliedMark,
-    /// The raft thread, told of changes of the members once they are committed to the store.
+    /// The raft thread's inbox. It gets each ConfChange once the store has committed it.
     pub raft: Arc<Inbox<Event>>,
-    /// Called before it is, for the connections to members.
+    /// Called before the raft thread gets a ConfChange, to update the peer connections.
     pub members_changed: Box<dyn Fn() + Send>,
-    /// Called once changes of plugins are committed to the store.
+    /// Called once plugin changes are committed to the store.
     pub plugins_changed: Box<dyn Fn() + Send>,
-    /// Puts the store that arrived as of this entry in the place of the one in use, durably.
+    /// Durably replaces the store with the received Raft snapshot at this index.
     pub install: Box<dyn FnMut(Index) -> Installed + Send>,
     /// Called with the error that ends the process.
     pub failed: Box<dyn Fn(&StorageError) + Send>,
-    /// Told how much each batch added, so that a quota holds between two looks at the disk.
+    /// Gets the bytes that each batch adds, so that the quota holds between two measurements of the disk.
     pub sizes: Sizes,
-    /// How long a batch may take before the log says so (etcd: --warning-apply-duration).
+    /// How long a batch may take before a warning is logged (etcd: --warning-apply-duration).
     pub slow: Duration,
 }
 
@@ -93,10 +93,9 @@ pub fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
     Ok((queue, thread))
 }
 
-/// The way to the apply thread.
-// A lock rather than an owner: an idle lone member applies a single entry on the raft thread, which saves a wake-up of
-// two that a put at one client waits for. Whoever holds the lock empties the inbox first or finds it empty, so entries
-// stay in order.
+/// The task queue of the apply thread.
+// A lock rather than an owner: an idle sole voter applies a single entry on the raft thread. That saves one of the two wakeups
+// that a lone client's put waits for. The lock holder drains the inbox first or finds it empty, so entries stay in order.
 #[derive(Clone)]
 pub struct Queue {
     inbox: Arc<Inbox<Task>>,
@@ -104,7 +103,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A queue that somebody empties by [`Queue::take_turn`]: the thread, or the simulation in its place.
+    /// Makes a queue that [`Queue::take_turn`] drains, on the apply thread or in the simulation.
     pub fn new(parts: Parts) -> Queue {
         let applying = Applying { parts, reads: Vec::new() };
         Queue { inbox: Arc::new(Inbox::new()), applying: Arc::new(Mutex::new(applying)) }
@@ -114,8 +113,8 @@ impl Queue {
         self.inbox.push(task);
     }
 
-    /// Applies on the calling thread, unless something is being applied or waits for it: then the entries come back.
-    /// Only for the one thread that pushes, which needs a stack of [`TXN_STACK_BYTES`].
+    /// Applies on the calling thread. Returns the entries instead if apply is busy or has queued tasks. Only the one thread that
+    /// pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
     pub(crate) fn try_apply(&self, committed: Vec<Committed>) -> Result<(), Vec<Committed>> {
         match self.applying.try_lock() {
             Some(mut applying) if self.inbox.is_empty() => {
@@ -136,7 +135,7 @@ impl Queue {
         }
     }
 
-    /// Carries out everything that waits. Returns whether it was told to stop. `tasks` is empty before and after.
+    /// Runs all queued tasks. Returns whether one was [`Task::Stop`]. `tasks` is empty before and after.
     pub fn take_turn(&self, tasks: &mut Vec<Task>) -> bool {
         let mut applying = self.applying.lock();
         self.inbox.take(tasks, Duration::ZERO);
@@ -157,7 +156,7 @@ impl Queue {
         stop
     }
 
-    /// Whether nothing waits.
+    /// Whether no task is queued.
     #[cfg(any(test, feature = "testing"))]
     pub fn is_empty(&self) -> bool {
         self.inbox.is_empty()
@@ -166,7 +165,7 @@ impl Queue {
 
 struct Applying {
     parts: Parts,
-    /// Reads whose index is not applied yet. Bounded by the requests that may wait on the shards.
+    /// Reads whose read index is not applied yet. Bounded by the requests that may wait on the I/O workers.
     reads: Vec<(Index, Waiter)>,
 }
 
@@ -176,7 +175,7 @@ impl Applying {
         while entries.len() > 0 {
             self.parts.shared.begin_apply();
             self.apply_batch(&mut entries);
-            // Nobody waits for those behind him.
+            // Responds after each batch, so that no request waits for later batches.
             self.release_reads();
             self.parts.delivery.send();
         }
@@ -231,12 +230,12 @@ impl Applying {
         }
         assert!(
             answers.len() + reconfigured.len() == entries,
-            "{entries} entries up to {} have {} answers and {} changes of the members",
+            "{entries} entries up to {} have {} answers and {} ConfChanges",
             self.parts.applied.index,
             answers.len(),
             reconfigured.len()
         );
-        // Watchers hear of a change before its writer does: etcd notifies inside the write.
+        // Watchers get a change before its writer does, because etcd notifies inside the write.
         self.parts.feed.publish(committed);
         self.parts.sizes.add_allocated_bytes(bytes);
         if !reconfigured.is_empty() {
@@ -257,28 +256,28 @@ impl Applying {
         }
     }
 
-    /// Counts the entry that was just applied.
+    /// Records the metrics of the entry that was just applied.
     fn count(&mut self, answer: &Answer, stopwatch: &mut Stopwatch) {
         let Some(command) = self.parts.applier.take_command() else { return };
-        // A read of what was compacted counts as done, as in etcd.
+        // A read of a compacted revision counts as a success, as in etcd.
         let succeeded = matches!(answer, Ok(_) | Err(Refusal::Compacted));
         metrics::get().latencies.applies.record(command, succeeded, stopwatch.lap());
     }
 
-    /// Goes on with the store that another member's rows were made into.
+    /// Installs the received Raft snapshot at `index`.
     fn install(&mut self, index: Index) {
         metrics::get().server.snapshot_applies.set(1.0);
         let Installed { store, writer, applied, show } = (self.parts.install)(index);
         let before = self.parts.applied.index;
         assert!(
             applied.index == index && index > before,
-            "a store as of entry {} came for entry {index}, in the place of one as of entry {before}",
+            "a Raft snapshot at index {} was installed for index {index}, over a store at index {before}",
             applied.index
         );
         let replaced = self.parts.applier.replace(&store, writer, show);
         replaced.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
         self.parts.applied = applied;
-        // Carried out by its sender or not: the disk thread finds out.
+        // The sender may not have compacted physically yet. The disk thread finds out.
         self.parts.compactions.push(store.compacted());
         self.parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
         info!("applied snapshot", "snapshot-index" = applied.index.get(), revision = store.revision().0);
@@ -300,7 +299,7 @@ impl Applying {
     }
 }
 
-/// Ends the process: memory may be ahead of what the store holds, and only a restart finds out.
+/// Ends the process. Memory may be ahead of the store, and only a restart reconciles them.
 fn stop_for(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
     failed(error);
     fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
@@ -410,7 +409,7 @@ mod tests {
         assert_eq!(late_read.recv().unwrap(), Ok(Reply::Empty));
         assert_eq!(to_compact.recv().unwrap(), Revision(2));
 
-        // On this thread, unless something is under way.
+        // Applies on this thread, unless apply is busy.
         let here = vec![committed(4, put("here"), Waiter::None)];
         let here = {
             let _under_way = queue.applying.lock();
@@ -419,7 +418,7 @@ mod tests {
         queue.try_apply(here).unwrap();
         assert_eq!(shared.applied(), Index::new(4));
 
-        // What came before the stop is done before it, in more than one batch.
+        // The entries before the stop are applied first, in more than one batch.
         let count = 2 * BATCH_ENTRIES_MAX as u64 + 1;
         queue.push(Task::Apply((5..5 + count).map(|index| committed(index, put("b"), Waiter::None)).collect()));
         queue.push(Task::Stop);

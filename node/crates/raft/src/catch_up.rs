@@ -1,17 +1,17 @@
-//! A member's whole state on its way to another that lacks more than the log holds.
+//! Raft snapshot transfer, to a member that needs entries which the leader's log has dropped.
 //!
-//! The leader takes all rows of its store as of its last commit and streams them over a connection of their own, at a
-//! bounded pace ([`send`]). The receiver makes a store of them beside the one in use ([`receive`]), and says so once it is
-//! durable. Raft then decides whether it takes the store's place; the apply thread puts it there. A transfer that breaks off
-//! begins anew. At most one is under way in each direction.
+//! The leader exports all records of its store as of its last commit, and streams them over a dedicated connection at a limited
+//! rate ([`send`]). The receiver imports them into a new store next to the one in use ([`receive`]), and acknowledges once that
+//! is durable. Raft then decides whether to install the snapshot, and the apply thread installs it. An interrupted transfer
+//! starts over. At most one transfer runs in each direction.
 //!
 //! ```text
-//! leader                                   the other member
-//!   Head  term, entry, members      ->
-//!   Rows  the store's size          ->     it is refused if the disk has no room for it
-//!   Rows  space, rows ...           ->     rows are taken into a store of their own
-//!   End   how many, their checksum  ->     it is made durable and opened, raft is told
-//!                                   <-     Taken
+//! leader                                       receiver
+//!   header   term, last entry, members   ->
+//!   records  the store's size            ->    refuses if its disk lacks the space
+//!   records  keyspace, records ...       ->    imports them into a new store
+//!   end      record count, checksum      ->    syncs and opens the store, tells Raft
+//!                                        <-    acknowledgement
 //! ```
 
 #[cfg(any(test, feature = "fuzz"))]

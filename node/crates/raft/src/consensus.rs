@@ -1,10 +1,9 @@
-//! Agreement on the order of entries: who leads, what is committed, when a read is linearizable.
+//! Raft consensus: who leads, which entries are committed, and when a read is linearizable.
 //!
-//! [`driver`] owns the raft state machine and is a plain function from an event to effects; nothing in it does I/O,
-//! reads a clock or draws a random number, so a simulation can replay it. [`round`] carries out the effects (log, apply
-//! queue, answers) in the order that safety asks for, in the node and in the simulation. [`runner`] has the node's threads.
-//! [`inlet`] is where other members' messages come in, in the form that [`wire`] gives them. Everyone else holds a
-//! [`Handle`].
+//! [`driver`] owns the raft-rs node and is a plain function from events to effects. It does no I/O, reads no clock and draws no
+//! random number, so a simulation can replay it. [`round`] executes the effects (WAL writes, apply, responses) in the order that
+//! safety requires, both in the server and in the simulation. [`runner`] has the server's threads. [`inlet`] receives peer
+//! messages, which [`wire`] encodes. All other code holds a [`Handle`].
 //!
 //! Only the modules below name the crate `raft`.
 

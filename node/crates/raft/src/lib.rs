@@ -1,9 +1,9 @@
-//! Replication.
+//! Replication with Raft.
 //!
-//! Owns the Raft driver, the threads that write the WAL and apply committed entries, the connections between members, and the
-//! transfer of Raft snapshots. No other crate names raft-rs.
+//! Owns the Raft driver (elections, proposals, ReadIndex, ConfChanges, leadership transfer), the threads that write the WAL and
+//! apply committed entries, the peer transport, and the transfer of Raft snapshots. No other crate names raft-rs.
 //!
-//! Knows nothing of clients, gRPC or plugins. What a command does is decided in `kuorum-state`.
+//! Knows nothing of clients, gRPC or plugins. `kuorum-state` decides what a command does, and `kuorum-wal` how it is stored.
 
 pub mod apply_thread;
 pub mod catch_up;

@@ -1,16 +1,15 @@
-//! Connections between members.
+//! The peer transport: connections between members.
 //!
-//! Every member keeps one connection to every other for each [`Stream`], and writes to those only; what comes to it comes
-//! over the connections that the others keep. Both kinds go to the peer URL, beside the pages for members, and begin with
-//! [`MAGIC`] and a greeting that says who calls whom. Nothing is known here of what the frames mean: they go to an
-//! [`Inlet`].
+//! Every member dials one connection to every peer for each [`Stream`], and writes only to those. It reads from the connections
+//! that its peers have dialled. Both kinds share the peer URL with the peer HTTP endpoints. They begin with [`MAGIC`] and a
+//! handshake that identifies both sides. This module does not interpret frames: it passes them to an [`Inlet`].
 //!
-//! - [`call`]: reaching another member
-//! - [`frame`]: frames on a connection
-//! - [`hello`]: greetings, and the reasons to refuse them
-//! - [`link`]: the way out to one member, [`inbound`]: the ways in
-//! - [`conversation`]: a connection for one transfer, on which both sides speak
-//! - [`socket`]: a connection as its one thread has it
+//! - [`call`]: dialling a peer
+//! - [`frame`]: framing
+//! - [`hello`]: the handshake, and the reasons to refuse it
+//! - [`link`]: the outbound connection to one peer; [`inbound`]: the inbound ones
+//! - [`conversation`]: a two-way connection for one snapshot transfer
+//! - [`socket`]: a TCP or TLS connection that one thread owns
 
 mod call;
 mod conversation;
@@ -42,41 +41,40 @@ use inbound::Inbound;
 use link::Link;
 pub use socket::{PROTOCOL, Socket};
 
-/// A connection on which nothing came, or nothing could be written, for so long is given up.
+/// A connection is closed when nothing could be read or written for this long.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// How long a member that is one no more is still heard and told: if it led, it has leadership to hand over.
+/// How long the connections to a removed member stay open. If it led, it must still transfer leadership.
 const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Callers that this member's log does not know, and that it answers all the same while they are connected. Past it others
-/// are refused.
+/// How many *guests* may be connected: peers that this member's log does not list yet. They are served, and more are refused.
 const GUESTS_MAX: usize = 16;
 
-/// Where frames from other members go, and news of the connections.
+/// The handler of peer frames and connection events.
 pub trait Inlet: Send + Sync {
-    /// Takes in a frame. May wait while too much of this member's has not been looked at yet.
+    /// Handles a frame. May block while too many of this peer's frames are unprocessed.
     ///
     /// # Errors
-    /// What is wrong with the frame; the connection is then closed.
+    /// Why the frame is invalid. The connection is then closed.
     fn frame(&self, from: MemberId, kind: Kind, payload: &[u8]) -> Result<(), String>;
 
-    /// A frame for this member was never written to a connection.
+    /// A frame for this peer was never written to a connection.
     fn unsent(&self, to: MemberId, kind: Kind, payload: &[u8]);
 
-    /// A member has something large to send, on a connection of its own. Runs on the connection's thread.
+    /// A peer has opened a connection for a snapshot transfer. Runs on the connection's thread.
     fn converse(&self, from: MemberId, connection: Conversation);
 
-    /// There is a connection to this member.
+    /// A connection to this peer was established.
     fn reached(&self, member: MemberId);
 
-    /// There is no connection to this member, and what was sent last may be lost.
+    /// This peer is unreachable, and the last frames to it may be lost.
     fn lost(&self, member: MemberId);
 
-    /// A member's connections have ended, and nobody is there any more: its process has ended.
+    /// A peer's connection has ended and nothing listens at its address: its process has exited.
     fn gone(&self, member: MemberId);
 
-    /// A connection for requests to or from this member has ended, and answers may be lost.
+    /// A request stream to or from this peer has ended, and responses may be lost.
     fn unheard(&self, member: MemberId);
 
-    /// A member that this one knows refuses to talk to us.
+    /// A known member has refused this member's handshake.
     fn refused(&self, by: MemberId, reason: Reason, sentence: &str);
 }
 
@@ -84,12 +82,12 @@ pub trait Inlet: Send + Sync {
 #[derive(Clone)]
 pub struct Peers(Arc<Inner>);
 
-/// The facts about this member that it needs to call others.
+/// What this member needs to know about itself to dial peers.
 #[derive(Clone)]
 pub struct Own {
-    /// The number of its data directory, 0 when it has none.
+    /// The id of its data directory, 0 if it has none.
     pub data_dir: u64,
-    /// The peer URLs that it advertises. The log may not say them yet, or say others.
+    /// The peer URLs that it advertises. The member list may not have them yet, or may have others.
     pub urls: Vec<String>,
     /// The credentials for connections to https:// URLs.
     pub credentials: Credentials,
@@ -97,7 +95,7 @@ pub struct Own {
 
 #[cfg(test)]
 impl Own {
-    /// The facts of a member without certificates.
+    /// Makes the settings of a member without certificates.
     pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Own {
         let credentials = Credentials::load(&kuorum_config::SecurityConfig::default()).unwrap();
         Own { data_dir, urls, credentials }
@@ -110,22 +108,21 @@ struct Inner {
     inlet: Arc<dyn Inlet>,
     inbound: Arc<Inbound>,
     members: Members,
-    // A lock: the raft thread sends while a change of the members adds and removes links. Write-locked for those alone, and
-    // for callers that are not known yet.
+    // A lock, because the raft thread sends while links are added and removed. Only membership changes and guests write-lock it.
     links: RwLock<BTreeMap<MemberId, Links>>,
 }
 
-/// The ways out to one member.
+/// The outbound links to one peer.
 struct Links {
     streams: [Link; 2],
-    /// It has called, and this member's log does not say yet that it is one.
+    /// The peer has connected, but this member's log does not list it yet.
     is_guest: bool,
-    /// It is no member any more, and has last words to say and to hear.
+    /// The peer was removed, and its links stay open for [`LAST_WORDS`].
     is_leaving: bool,
 }
 
 impl Peers {
-    /// No connections yet; see [`Peers::follow_members`].
+    /// Makes the transport without connections. [`Peers::follow_members`] opens them.
     pub fn new(identity: Identity, own: Own, members: Members, inlet: Arc<dyn Inlet>) -> Peers {
         let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
             let inbound = Arc::new(Inbound::new(Weak::clone(weak), Arc::clone(&inlet)));
@@ -134,11 +131,10 @@ impl Peers {
         Peers(inner)
     }
 
-    /// Keeps connections to the members as they are now and to no others, but for those who have called and are not known
-    /// to have been removed.
+    /// Opens and closes links to match the member list. A guest keeps its links unless it is known to be removed.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// When the OS can't start a thread.
     pub fn follow_members(&self) -> std::io::Result<()> {
         let me = self.0.identity.member_id;
         let mut others = self.0.members.list();
@@ -191,12 +187,12 @@ impl Peers {
         Ok(())
     }
 
-    /// Whether this is a member still.
+    /// Whether `id` is still a member.
     pub fn knows(&self, id: MemberId) -> bool {
         self.0.members.get(id).is_some()
     }
 
-    /// The counters of another member. `None` for a stranger.
+    /// The metrics of a peer. `None` if it is not a member.
     fn counts(&self, id: MemberId) -> Option<metrics::Peer> {
         self.0.members.get(id).map(|_| self.series(id))
     }
@@ -210,8 +206,8 @@ impl Peers {
         Ok([start(Stream::Messages)?, start(Stream::Requests)?])
     }
 
-    /// Whether a caller is welcome. One that this member does not know may be: one that was added while this one was away, or
-    /// any when this one has just joined.
+    /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was down, or this
+    /// member may have just joined.
     fn admit(&self, hello: &Hello) -> Result<(), (Reason, String)> {
         check(self.0.identity, &self.0.members, hello)?;
         let links = self.0.links.read();
@@ -227,51 +223,51 @@ impl Peers {
         Err((Reason::Stranger, format!("member {} is not known here, and {hinders}", hello.from)))
     }
 
-    /// Looks at a caller again that was let in before this member's log said which data directory it has: right after a
-    /// start, say. Returns whether that is known now.
+    /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start. Returns
+    /// whether that id is known now.
     ///
     /// # Errors
-    /// Why it is not welcome any more.
+    /// Why the peer is refused now.
     fn look_again(&self, hello: &Hello) -> Result<bool, String> {
         check(self.0.identity, &self.0.members, hello).map_err(|(_, sentence)| sentence)?;
         Ok(self.0.members.get(hello.from).is_some_and(|known| known.data_dir != 0))
     }
 
-    /// A caller is connected. If this member does not know it, it is answered where it says that it is.
+    /// Registers an inbound connection. An unknown peer gets links to the URLs that it advertises.
     fn meet(&self, hello: &Hello) {
         if let Some(known) = self.0.links.read().get(&hello.from) {
-            // Each of two members may say that it is at localhost.
+            // Two members may both advertise localhost.
             let urls: Vec<String> = hello.peer_urls.iter().filter(|url| !self.is_at(url)).cloned().collect();
             return known.streams.iter().for_each(|link| link.call_back(&urls));
         }
         let mut links = self.0.links.write();
-        // A change of the members may just have made it known.
+        // A membership change may have just added its links.
         let Entry::Vacant(place) = links.entry(hello.from) else { return };
         match self.links_to(hello.from, &hello.peer_urls) {
             Ok(streams) => drop(place.insert(Links { streams, is_guest: true, is_leaving: false })),
-            Err(error) => kuorum_base::warn!("a peer's connection gets no thread", error = error.to_string()),
+            Err(error) => kuorum_base::warn!("can't start a thread for a peer connection", error = error.to_string()),
         }
     }
 
-    /// A connection from a member or a guest has ended, perhaps the last of them.
+    /// Handles the end of an inbound connection. `is_last` says that the peer has no other.
     fn caller_left(&self, from: MemberId, is_last: bool) {
         match self.0.links.read().get(&from) {
             Some(known) if known.is_guest && is_last => {}
-            // Its process may have ended.
+            // The peer's process may have exited.
             Some(known) => return known.streams.iter().for_each(Link::look),
             None => return,
         }
-        // It is met again when it calls again. Strangers leave nothing behind.
+        // A guest leaves nothing behind. It is registered again when it reconnects.
         let mut links = self.0.links.write();
         if links.get(&from).is_some_and(|known| known.is_guest) {
             links.remove(&from).into_iter().for_each(Links::stop);
         }
     }
 
-    /// Opens a connection to a member for a transfer.
+    /// Opens a connection to a member for a snapshot transfer.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Why no connection could be opened.
     pub fn converse(&self, to: MemberId) -> std::io::Result<Conversation> {
         let urls = {
             let links = self.0.links.read();
@@ -291,11 +287,11 @@ impl Peers {
         Err(failure)
     }
 
-    /// The URLs at which the members know this one, and those that it advertises. It may have moved.
+    /// This member's URLs in the member list, and those that it advertises, which differ if it has moved.
     fn own_urls(&self) -> Vec<String> {
         let own = self.0.members.get(self.0.identity.member_id);
         let mut urls = own.map_or_else(Vec::new, |own| own.peer_urls);
-        // Only the first start needs the flag. Later its default would lead each of the others to itself.
+        // Only the first start needs the flag. Later its default would point each peer to itself.
         let is_first = urls.is_empty();
         for url in self.0.own.urls.iter().filter(|url| is_first || *url != DEFAULT_PEER_URL) {
             if !urls.contains(url) {
@@ -310,8 +306,8 @@ impl Peers {
         self.0.own.urls.iter().any(|own| own == url)
     }
 
-    /// The URLs at which any other member may be if addresses have changed hands. That is so if this member is where another is known
-    /// to be. Otherwise there are none.
+    /// The URLs at which any peer may be if members have swapped addresses, which shows in this member having a peer's URL.
+    /// Otherwise there are none.
     fn other_places(&self, others: &[Member]) -> Vec<String> {
         let known = || others.iter().flat_map(|other| &other.peer_urls);
         if !known().any(|url| self.is_at(url)) {
@@ -326,13 +322,13 @@ impl Peers {
         Call { hello, credentials: self.0.own.credentials.clone() }
     }
 
-    /// For how long there has been a connection to this member; `None` when there is none.
+    /// How long this peer has been connected. `None` if it is not.
     pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let links = self.0.links.read();
         links.get(&member).and_then(|links| links.streams[Stream::Messages as usize].connected_for())
     }
 
-    /// Sends a frame. Returns false when it is lost already: the member is unknown, or does not keep up.
+    /// Queues a frame. Returns false if it was dropped, because the peer is unknown or does not keep up.
     pub fn send(
         &self,
         to: MemberId,
@@ -345,8 +341,7 @@ impl Peers {
         links.get(&to).is_some_and(|links| links.streams[stream as usize].send(urgent, kind, write))
     }
 
-    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still to be read. `guest` is dropped
-    /// when it ends.
+    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `guest` when it ends.
     pub fn accept(&self, connection: Socket, guest: impl Send + 'static) {
         self.0.inbound.accept(connection, guest);
     }
@@ -362,13 +357,13 @@ impl Peers {
 impl Links {
     fn stop(self) {
         for link in self.streams {
-            // Not waited for: a thread that still dials would keep the stop for seconds, and holds nothing.
+            // The thread is not joined. One that is dialling would delay the stop by seconds, and it holds nothing.
             drop(link.stop());
         }
     }
 }
 
-/// Whether a caller is who may call.
+/// Checks the identities in a handshake.
 fn check(identity: Identity, members: &Members, hello: &Hello) -> Result<(), (Reason, String)> {
     let Identity { cluster_id, member_id } = identity;
     let from = hello.from;
@@ -404,7 +399,7 @@ fn check(identity: Identity, members: &Members, hello: &Hello) -> Result<(), (Re
             ),
         ));
     }
-    // Unknown: this member may not have heard of it yet.
+    // An unknown peer passes: this member may not have applied its addition yet.
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
         return Err((

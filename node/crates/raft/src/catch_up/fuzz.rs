@@ -1,4 +1,4 @@
-//! Fuzzes the payloads of peer frames that carry a store.
+//! Fuzzes the payloads of peer frames that carry a Raft snapshot.
 
 use kuorum_wal::{Index, SnapshotMark, Term};
 
@@ -14,7 +14,7 @@ pub fn payloads() -> Vec<(Kind, Vec<u8>)> {
     vec![(Kind::Head, first), (Kind::Rows, rows), (Kind::End, end)]
 }
 
-/// Whatever is decoded is encoded to the same bytes.
+/// Every decoded payload encodes to the same bytes.
 pub fn check(kind: Kind, payload: &[u8]) -> bool {
     let mut again = Vec::new();
     let decoded = match kind {

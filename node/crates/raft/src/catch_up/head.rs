@@ -1,9 +1,9 @@
-//! What stands in the frames of a transfer. Numbers are little-endian.
+//! The frame payloads of a snapshot transfer. Numbers are little-endian.
 //!
 //! ```text
-//! head  term u64, index u64, term of that entry u64, voters: u32 and that many u64, learners: the same
-//! rows  space u8, for each row: key: u32 and that many bytes, value: the same; the first frame says the store's size
-//! end   rows u64, crc32c of the frames of rows u32
+//! header   leader's term u64, index u64, term of that entry u64, voters: u32 and that many u64, learners: the same
+//! records  keyspace u8, for each record: key: u32 and that many bytes, value: the same; the first frame has the store's size
+//! end      record count u64, crc32c of the record frames u32
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
@@ -11,12 +11,12 @@ use kuorum_state::cluster;
 use kuorum_store::storage::{Row, Space};
 use kuorum_wal::{Index, SnapshotMark, Term};
 
-/// Members that may be named: far more than a cluster has.
+/// Members that a header may list: far more than a cluster has.
 const MEMBERS_MAX: usize = 10_000;
-/// Words in a refusal by which the sender knows that the next try can wait.
+/// The text in a refusal that makes the sender back off longer. It is part of the peer protocol.
 pub(super) const NO_ROOM: &str = "no room for the leader's store";
 
-/// The store that is sent, and the term in which its sender leads.
+/// The metadata of a Raft snapshot, and the term of the leader that sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Head {
     pub(super) term: Term,
@@ -64,19 +64,19 @@ pub(super) fn encode_space(space: Space, out: &mut Vec<u8>) {
 
 pub(super) fn encode_row((key, value): &Row, out: &mut Vec<u8>) {
     for part in [key, value] {
-        out.put_u32_le(u32::try_from(part.len()).expect("a row is far smaller than 4 GiB"));
+        out.put_u32_le(u32::try_from(part.len()).expect("a record is far smaller than 4 GiB"));
         out.put_slice(part);
     }
 }
 
-/// Writes how many bytes the store takes, about. The size stands in the row that says whose store it is. No member takes over
-/// that row from another, so builds that do not know of the size pass over it.
+/// Encodes the approximate size of the store, under the key of the identity record. No member imports that record, so a
+/// receiver that does not know about the size skips it.
 pub(super) fn encode_size(bytes: u64, out: &mut Vec<u8>) {
     encode_space(Space::Sys, out);
     encode_row(&(Bytes::from_static(cluster::IDENTITY_ROW), Bytes::copy_from_slice(&bytes.to_le_bytes())), out);
 }
 
-/// The size of the store, if these rows say it.
+/// The size of the store, if these records carry it.
 pub(super) fn decode_size(space: Space, rows: &[Row]) -> Option<u64> {
     match rows {
         [(name, value)] if space == Space::Sys && name == cluster::IDENTITY_ROW => {
@@ -154,7 +154,7 @@ mod tests {
         encode_size(7 << 30, &mut bytes);
         let (space, rows) = decode_rows(&bytes).unwrap();
         assert_eq!((decode_size(space, &rows), decode_size(Space::Kv, &rows)), (Some(7 << 30), None));
-        assert_eq!(decode_size(space, &[(rows[0].0.clone(), "{}".into())]), None, "whose store it is");
+        assert_eq!(decode_size(space, &[(rows[0].0.clone(), "{}".into())]), None, "a real identity record");
         bytes.clear();
         encode_end(9, 8, &mut bytes);
         assert_eq!(decode_end(&bytes), Ok((9, 8)));

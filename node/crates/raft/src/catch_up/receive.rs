@@ -1,4 +1,4 @@
-//! The other member's side: rows are taken into a store of their own beside the one in use.
+//! The receiver of a Raft snapshot. It imports the records into a new store next to the one in use.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -21,13 +21,13 @@ use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 use crate::transport::{Conversation, Kind};
 
-/// How long the sender may be silent: it reads its store meanwhile.
+/// How long the sender may be silent while it reads its store.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Earlier arrivals that are kept while another comes.
+/// Earlier received snapshots that are kept while another one arrives.
 const ARRIVALS_KEPT: usize = 1;
 
-/// A store made of another member's rows, durable and open, that waits for raft's word.
+/// A received Raft snapshot: a durable, open store that waits for Raft to accept it.
 pub struct Arrival {
     pub mark: SnapshotMark,
     /// The name of its directory.
@@ -37,7 +37,7 @@ pub struct Arrival {
     pub applied: AppliedMark,
 }
 
-/// Where rows arrive. Cheap to clone.
+/// Receives Raft snapshots. Cheap to clone.
 #[derive(Clone)]
 pub struct Receiver(Arc<Inner>);
 
@@ -45,18 +45,18 @@ struct Inner {
     /// The directory with the store in use.
     dir: PathBuf,
     identity: Identity,
-    /// Rows removed by a compaction between two pauses.
+    /// Records that a compaction removes between two pauses.
     compaction_rows_max: usize,
     shared: Arc<Shared>,
     inbox: Arc<Inbox<Event>>,
-    // A lock between the connection that brings rows and the apply thread that takes them; held for a look.
+    // A lock between the receiving connection's thread and the apply thread. It is held only briefly.
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     receiving: bool,
-    /// The entry as of which rows were last taken.
+    /// The index of the last snapshot that was taken for installation.
     taken: Index,
     /// Oldest first.
     arrivals: VecDeque<Arrival>,
@@ -73,7 +73,7 @@ impl Receiver {
         Receiver(Arc::new(Inner { dir, identity, compaction_rows_max, shared, inbox, state: Mutex::default() }))
     }
 
-    /// Takes what arrived as of this entry.
+    /// Takes the received snapshot at this index.
     pub fn take(&self, index: Index) -> Option<Arrival> {
         let mut state = self.0.state.lock();
         let place = state.arrivals.iter().position(|arrival| arrival.mark.index == index)?;
@@ -81,14 +81,14 @@ impl Receiver {
         state.arrivals.remove(place)
     }
 
-    /// Whether rows as of this entry would tell nothing new, or are here: the store they would be made into may be in use.
+    /// Whether a snapshot at this index is obsolete or already received. Its directory may then be in use.
     fn is_here(&self, index: Index) -> bool {
         let state = self.0.state.lock();
         index <= state.taken.max(self.0.shared.applied())
             || state.arrivals.iter().any(|arrival| arrival.mark.index == index)
     }
 
-    /// Takes in what another member sends, on the thread of its connection.
+    /// Receives a snapshot, on the thread of its connection.
     pub fn converse(&self, from: MemberId, mut connection: Conversation) {
         {
             let mut state = self.0.state.lock();
@@ -106,11 +106,15 @@ impl Receiver {
         self.0.state.lock().receiving = false;
         match received {
             Ok(()) => {
-                // Lost with the connection: the leader then sends again, and raft does not need it.
+                // If the acknowledgement is lost, the leader sends again. Raft does not depend on it.
                 connection.send(Kind::Taken, |_| ()).ok();
             }
             Err(error) => {
-                warn!("a snapshot was not taken", "remote-peer-id" = from.to_string(), error = error.to_string());
+                warn!(
+                    "failed to receive a Raft snapshot",
+                    "remote-peer-id" = from.to_string(),
+                    error = error.to_string()
+                );
                 connection.refuse(&error.to_string());
             }
         }
@@ -156,8 +160,8 @@ impl Receiver {
         Ok(())
     }
 
-    /// One of those that came before this one and that raft has no use for, as far as can be told here: the last of them it may
-    /// have taken just now, and the apply thread then looks for it.
+    /// Takes out an earlier snapshot that Raft no longer needs. The newest one stays unless it is applied: Raft may have just
+    /// accepted it, and the apply thread then needs it.
     fn unwanted(&self) -> Option<Arrival> {
         let applied = self.0.shared.applied();
         let arrivals = &mut self.0.state.lock().arrivals;
@@ -174,7 +178,7 @@ impl Receiver {
         self.clear(&name).ok();
     }
 
-    /// Removes a store and its dump.
+    /// Removes a store and its index checkpoint.
     fn clear(&self, name: &str) -> io::Result<()> {
         let path = self.0.dir.join(name);
         if path.exists() {
@@ -188,12 +192,12 @@ impl Receiver {
     }
 }
 
-/// Where the key index of a store is dumped, by the name of the store's directory.
+/// The file name of a store's index checkpoint, from the name of the store's directory.
 pub fn index_dump(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
-/// Refuses rows for which there is no room beside the store in use.
+/// Refuses a snapshot that does not fit on the disk next to the store in use.
 fn check_room(dir: &Path, needed_bytes: u64) -> io::Result<()> {
     room::check(dir, needed_bytes).map_err(|error| {
         let (needed_mib, left_mib) = (needed_bytes.div_ceil(1 << 20), room::left_bytes(dir) >> 20);
@@ -206,9 +210,9 @@ fn check_room(dir: &Path, needed_bytes: u64) -> io::Result<()> {
     })
 }
 
-/// The rows of a connection, one by one.
+/// Reads the records of a snapshot from a connection, one by one.
 struct Rows<'a> {
-    /// Where they are stored.
+    /// The directory that receives them.
     dir: &'a Path,
     connection: &'a mut Conversation,
     waiting: VecDeque<(Space, Row)>,
@@ -234,7 +238,7 @@ impl Rows<'_> {
                     let own = |(name, _): &Row| space == Space::Sys && name == cluster::IDENTITY_ROW;
                     let before = rows.len();
                     self.waiting.extend(rows.into_iter().filter(|row| !own(row)).map(|row| (space, row)));
-                    // Counted though it is left out: whose store it is stays this member's affair.
+                    // Counted but not imported: this member keeps its own identity record.
                     self.count += (before - self.waiting.len()) as u64;
                 }
                 Kind::End => {
@@ -279,7 +283,7 @@ mod tests {
         receiver.0.state.lock().arrivals.push_back(arrival(dir.path(), 10));
         assert!(receiver.is_here(Index::new(10)) && !receiver.is_here(Index::new(9)));
         let taken = receiver.take(Index::new(10)).unwrap();
-        // Not applied yet by what everybody is told, and its directory is in use.
+        // The published applied index is still lower, but the snapshot's directory is in use.
         assert!(
             receiver.is_here(Index::new(10)) && receiver.is_here(Index::new(9)) && !receiver.is_here(Index::new(11))
         );

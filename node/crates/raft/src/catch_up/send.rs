@@ -1,4 +1,4 @@
-//! The leader's side: rows are made ready when raft asks for them, and streamed to the member that raft names.
+//! The sender of a Raft snapshot. The leader exports its store when Raft asks, and streams it to the member that Raft names.
 
 use std::io;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use crate::consensus::event::Event;
 use crate::consensus::handle::Shared;
 use crate::transport::{Conversation, Kind, Peers};
 
-/// Bytes of rows in one frame, or one larger row.
+/// Bytes of records in one frame, or one larger record.
 const FRAME_BYTES: usize = 256 << 10;
-/// Bytes sent in a second: as fast as a member takes them in, and slow enough that others are served meanwhile.
+/// The rate limit: as fast as a member can import, and slow enough that other work continues.
 const BYTES_PER_SECOND: u64 = 64 << 20;
-/// How long rows are held ready for raft to ask for them: several heartbeats of the slowest allowed.
+/// How long an export is held for Raft to use it: several heartbeats at the longest allowed interval.
 const READY_PATIENCE: Duration = Duration::from_secs(10);
-/// The pause after a transfer that failed.
+/// The backoff after a failed transfer.
 const FAILED_PAUSE: Duration = Duration::from_secs(3);
-/// The pause after a member had no room. Somebody has to make some first. Other members that need rows wait as well.
+/// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait too.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
-/// How long a member may take to make the rows durable and to read them once.
+/// How long the receiver may take to sync the snapshot and read it once.
 const TAKEN_PATIENCE: Duration = Duration::from_secs(600);
-/// How often it is looked meanwhile whether it is a member still.
+/// How often the sender checks meanwhile that the receiver is still a member.
 const TAKEN_LOOK: Duration = Duration::from_secs(5);
 
-/// Sends rows when the raft thread says so. Cheap to clone.
+/// Sends Raft snapshots for the raft thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Sender(Arc<Inner>);
 
@@ -42,7 +42,7 @@ struct Inner {
     peers: Peers,
     shared: Arc<Shared>,
     inbox: Arc<Inbox<Event>>,
-    // A lock between the raft thread and the one transfer under way; held for a look.
+    // A lock between the raft thread and the one running transfer. It is held only briefly.
     transfer: Mutex<Option<crossbeam_channel::Sender<SendSnapshot>>>,
 }
 
@@ -51,7 +51,7 @@ impl Sender {
         Sender(Arc::new(Inner { store, peers, shared, inbox, transfer: Mutex::default() }))
     }
 
-    /// Makes rows ready on a thread of their own, and tells the raft thread, unless a transfer is under way.
+    /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer.
     pub fn prepare(&self) {
         let mut transfer = self.0.transfer.lock();
         if transfer.is_some() {
@@ -62,21 +62,21 @@ impl Sender {
         let started = std::thread::Builder::new().name("snapshot-out".into()).spawn(move || {
             let (to, sent) = sender.transfer(&ordered);
             if let Err(pause) = sent {
-                // Raft asks again at once, and what went wrong may last.
+                // Raft asks again at once, and the failure may persist.
                 std::thread::sleep(pause);
             }
             *sender.0.transfer.lock() = None;
-            // An order that came a moment too late is not carried out.
+            // An order that came just too late is reported as failed.
             let late = ordered.try_recv().ok().map(|order| order.to);
             sender.0.inbox.push(Event::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
         });
         match started {
             Ok(_) => *transfer = Some(orders),
-            Err(error) => warn!("a snapshot for a member gets no thread", error = error.to_string()),
+            Err(error) => warn!("can't start a thread to send a Raft snapshot", error = error.to_string()),
         }
     }
 
-    /// Sends the rows that are ready to a member.
+    /// Sends the prepared snapshot to a member.
     pub fn send(&self, order: SendSnapshot) {
         let to = Some(order.to);
         let transfer = self.0.transfer.lock();
@@ -85,7 +85,7 @@ impl Sender {
         }
     }
 
-    /// Returns to whom rows were sent, if to anybody. If they are not safe there, returns how long the next try is to wait.
+    /// Runs one transfer. Returns its receiver, if there was one, and on failure the backoff.
     fn transfer(
         &self,
         ordered: &crossbeam_channel::Receiver<SendSnapshot>,
@@ -129,7 +129,7 @@ impl Sender {
         }
     }
 
-    /// The rows, and the entry and the members as of which they are.
+    /// Exports the store, with its Raft snapshot metadata.
     fn export(&self) -> Result<(Export, SnapshotMark), String> {
         let export = self.0.store.get().export().map_err(|error| error.to_string())?;
         let row = export.sys_get(cluster::MEMBERS_ROW).map_err(|error| error.to_string())?.unwrap_or_default();
@@ -138,7 +138,7 @@ impl Sender {
         Ok((export, mark))
     }
 
-    /// Sends a store, and waits for the other side's word. Returns how many bytes the rows took.
+    /// Sends a snapshot and waits for the acknowledgement. Returns the bytes of its records.
     fn stream(&self, to: MemberId, head: &Head, export: Export) -> io::Result<u64> {
         let mut connection = self.0.peers.converse(to)?;
         let bytes = self
@@ -149,7 +149,7 @@ impl Sender {
             match connection.receive(TAKEN_LOOK) {
                 Ok((Kind::Taken, _)) => return Ok(bytes),
                 Ok((_, words)) => return Err(io::Error::other(String::from_utf8_lossy(words).into_owned())),
-                // One that hangs and is removed must not keep the next one waiting.
+                // A member that hangs and is removed must not block the next transfer.
                 Err(error) if is_late(&error) && waited < TAKEN_PATIENCE && self.0.peers.knows(to) => {
                     waited += TAKEN_LOOK;
                 }
@@ -158,11 +158,11 @@ impl Sender {
         }
     }
 
-    /// Sends head, rows and end. Returns how many bytes the rows took.
+    /// Sends the header, the records and the end frame. Returns the bytes of the records.
     fn send_rows(&self, connection: &mut Conversation, head: &Head, export: Export) -> io::Result<u64> {
         connection.send(Kind::Head, |out| head.encode(out))?;
         let mut pace = Pace::begin();
-        // The row with the size counts.
+        // The record with the size counts too.
         let (mut rows, mut sum, mut open) = (1, 0, None);
         let mut frame = Vec::new();
         head::encode_size(self.0.store.get().sizes().in_use_bytes, &mut frame);
@@ -170,8 +170,8 @@ impl Sender {
             let (space, row) = found.map_err(io::Error::other)?;
             if open != Some(space) || frame.len() >= FRAME_BYTES {
                 if !self.0.shared.leads_in(head.term) {
-                    // Raft would not take them there, and those of the next leader would have to wait.
-                    return Err(io::Error::other("this member leads no longer"));
+                    // The receiver's Raft would refuse this snapshot, and the next leader's would have to wait.
+                    return Err(io::Error::other("this member is no longer the leader"));
                 }
                 flush(connection, &mut frame, &mut sum, &mut pace)?;
                 head::encode_space(space, &mut frame);
@@ -212,7 +212,7 @@ fn flush(connection: &mut Conversation, frame: &mut Vec<u8>, sum: &mut u32, pace
     Ok(())
 }
 
-/// Holds a transfer to [`BYTES_PER_SECOND`].
+/// Throttles a transfer to [`BYTES_PER_SECOND`].
 struct Pace {
     begun: Instant,
     bytes: u64,

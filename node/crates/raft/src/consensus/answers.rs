@@ -1,14 +1,14 @@
-//! The way back from the raft and apply threads to the request that waits on a shard.
+//! Returns results from the raft and apply threads to the requests that wait on I/O workers.
 //!
-//! A shard is one thread with its own runtime. It keeps a table of waiting requests; a [`Ticket`] names a place in it
-//! and travels with the proposal. Whoever finishes requests collects their answers in a [`Delivery`] and hands each
-//! shard all of its answers at once, so that a batch of a hundred answers wakes a shard once, not a hundred times.
-//! Where a hundred requests have the same question, the shard asks it once, see [`ask_together`].
+//! An I/O worker is one thread with its own runtime. It keeps a table of pending requests. A [`Ticket`] names a slot in it and
+//! travels with the proposal. The thread that completes requests collects their results in a [`Delivery`], and posts all results
+//! for a worker at once. So a batch of a hundred results wakes a worker once, not a hundred times. Concurrent linearizable reads
+//! on a worker share one ReadIndex request, see [`ask_together`].
 //!
-//! A request waits for a bounded time. Whoever should answer it may be a thread that waits for a disk, so the shard
-//! itself, which never does, gives it up.
+//! Every request has a timeout. The thread that should complete it may be blocked on a disk, so the worker, which never is,
+//! enforces the timeout itself.
 //!
-//! Bounds: [`WAITING_MAX`] requests a shard; a mailbox never holds more than the tickets its shard has given out.
+//! Bounds: [`WAITING_MAX`] requests per worker. A mailbox never holds more results than its worker has issued tickets.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -23,41 +23,41 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-/// Requests that may wait on one shard. A bound against a client that never stops opening streams; the backlog rule of
-/// admission refuses long before.
+/// Requests that may wait on one I/O worker. It stops a client that opens streams without end. Normally the limit on the apply
+/// backlog refuses long before.
 const WAITING_MAX: usize = 65_536;
-/// How often a shard looks for requests that have waited too long.
+/// How often an I/O worker checks for requests that timed out.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// A place in a shard's table of waiting requests.
+/// A slot in an I/O worker's table of pending requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ticket {
     shard: u16,
     slot: u32,
-    /// Tells this use of the slot from earlier ones: a request that gave up frees its slot, and its late answer must
-    /// not reach the next holder.
+    /// Distinguishes this use of the slot from earlier ones. A cancelled request frees its slot, and its late result must not
+    /// reach the next holder.
     generation: u32,
 }
 
-/// Who waits for an answer.
+/// The recipient of a result.
 #[derive(Clone, Debug)]
 pub enum Waiter {
-    /// A request on a shard.
+    /// A request on an I/O worker.
     Shard(Ticket),
-    /// A thread outside the shards, such as lease expiry.
+    /// A thread other than the I/O workers, such as the one for lease expiry.
     Thread(crossbeam_channel::Sender<Answer>),
     /// Nobody.
     None,
 }
 
-/// A shard's letter box, shared between the shard and those who answer.
+/// An I/O worker's mailbox, shared with the threads that complete requests.
 pub struct Mailbox {
-    // A lock, since three threads post here; held for a push or a swap.
+    // A lock, because three threads post here. It is held for a push or a swap.
     letters: Mutex<Vec<(Ticket, Answer)>>,
     posted: Notify,
 }
 
-/// The letter boxes of all shards, indexed by shard.
+/// The mailboxes of all I/O workers, indexed by worker.
 #[derive(Clone)]
 pub struct PostOffice(Arc<Vec<Mailbox>>);
 
@@ -71,19 +71,19 @@ impl PostOffice {
         u16::try_from(self.0.len()).expect("built from a u16")
     }
 
-    /// Makes the calling thread the shard with this number and sorts its mail until the runtime stops. A request that
-    /// nobody answers is told so at most a second after `patience`: the raft thread, which does the same to the tick,
-    /// is given the chance to say why.
+    /// Makes the calling thread the I/O worker with this number, and dispatches its results until the runtime stops. A request
+    /// without a result times out at most a second after `patience`. The raft thread enforces the same timeout to the tick, so
+    /// it gets the chance to report the cause first.
     ///
-    /// To be spawned once on each shard's runtime before the shard serves.
+    /// Spawn this once on each worker's runtime, before the worker serves.
     pub async fn run_shard(self, shard: u16, patience: Duration) {
         TABLE.with_borrow_mut(|table| table.shard = shard);
         let mailbox = &self.0[usize::from(shard)];
-        // One more than fit: the first comes early.
+        // One extra check, because the first comes early.
         let looks_max = patience.as_millis().div_ceil(LOOK_EVERY.as_millis()) + 1;
         let looks_max = u32::try_from(looks_max).unwrap_or(u32::MAX);
         let mut looks = tokio::time::interval(LOOK_EVERY);
-        // Looks made up for after a pause would take a request that has just come for an old one.
+        // A burst of missed checks after a pause would time out a request that has just arrived.
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -102,7 +102,7 @@ impl PostOffice {
     }
 }
 
-/// Answers on their way, sorted by shard.
+/// A batch of results, grouped by I/O worker.
 pub struct Delivery {
     office: PostOffice,
     by_shard: Vec<Vec<(Ticket, Answer)>>,
@@ -118,14 +118,14 @@ impl Delivery {
         match waiter {
             Waiter::Shard(ticket) => self.by_shard[usize::from(ticket.shard)].push((ticket, answer)),
             Waiter::Thread(sender) => {
-                // The thread may have stopped waiting; then nobody wants the answer.
+                // The thread may have stopped waiting, and then the result is not needed.
                 drop(sender.try_send(answer));
             }
             Waiter::None => {}
         }
     }
 
-    /// Posts what was added; each shard with mail is woken once.
+    /// Posts the batch. Each worker with results is woken once.
     pub fn send(&mut self) {
         for (mailbox, letters) in self.office.0.iter().zip(&mut self.by_shard) {
             if letters.is_empty() {
@@ -148,15 +148,15 @@ struct Table {
     shard: u16,
     places: Vec<Place>,
     free: Vec<u32>,
-    /// Requests that wait for the next question of [`ask_together`].
+    /// Requests that share the next call of [`ask_together`].
     together: Vec<Ticket>,
-    /// How often the shard has looked for late requests.
+    /// The number of timeout checks so far.
     looks: u32,
 }
 
 struct Place {
     generation: u32,
-    /// The number of looks when the request came: a clock read for nothing.
+    /// The number of timeout checks when the request arrived. It serves as a clock that is free to read.
     since_looks: u32,
     slot: Slot,
 }
@@ -188,13 +188,13 @@ impl Table {
     }
 
     fn answer(&mut self, ticket: Ticket, answer: Answer) {
-        // No such slot: the request gave up, and what it asked for happened all the same.
+        // Without a slot the request was cancelled, though it took effect.
         if let Some(slot) = self.slot(ticket) {
             slot.answer(answer);
         }
     }
 
-    /// Looks once more, and answers those that have seen more than `looks_max` looks.
+    /// Counts a timeout check, and times out the requests that have seen more than `looks_max` checks.
     fn give_up_late(&mut self, looks_max: u32) {
         self.looks = self.looks.wrapping_add(1);
         for place in &mut self.places {
@@ -223,11 +223,11 @@ impl Slot {
     }
 }
 
-/// A request's wait for its answer. To be polled on the shard that opened it.
+/// The future of a request's result. Poll it on the I/O worker that opened it.
 pub struct Pending(Ticket);
 
 impl Pending {
-    /// Takes a place in this shard's table.
+    /// Takes a slot in this worker's table.
     ///
     /// # Errors
     /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
@@ -269,8 +269,8 @@ impl Drop for Pending {
     }
 }
 
-/// Asks a question once for all requests that come here together, and returns this request's wait for the answer. It has to be the same
-/// question for all. It goes out once every request that the shard has read by now had its turn. To be called on a shard.
+/// Coalesces identical requests: runs one future for all that arrive together, and returns this request's share of the result.
+/// The future starts after every request that the worker has already read has had its turn. Call this on an I/O worker.
 ///
 /// # Errors
 /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
@@ -285,9 +285,9 @@ where
     });
     if is_first {
         let question = question();
-        // Tasks run in the order in which they were woken. So the other requests come before this one.
+        // Tasks run in the order in which they were woken, so the other requests run before this task.
         tokio::spawn(async move {
-            // A request that comes from here on needs a later answer.
+            // A request that arrives from here on needs a later result.
             let together = TABLE.with_borrow_mut(|table| std::mem::take(&mut table.together));
             let answer = question.await.map(|()| Reply::Empty);
             TABLE.with_borrow_mut(|table| {

@@ -1,17 +1,16 @@
-//! The consensus driver: owns the Raft state machine; events in, effects out.
+//! The Raft driver: owns the raft-rs `RawNode`; events in, effects out.
 //!
-//! Synchronous and free of I/O, clocks and randomness (the election jitter comes from the seed it is given), so that a
-//! simulated run replays. Its callers are the runner and the simulation. [`super::proposals`] and [`super::read_index`]
-//! are parts of it.
+//! It is synchronous and free of I/O, clocks and randomness (the election jitter comes from a seed), so a simulated run replays.
+//! Its callers are the runner and the simulation. [`super::proposals`] and [`super::read_index`] are parts of it.
 //!
-//! What it holds to:
-//! - what vouches for the log (votes, acknowledged appends) leaves only once the log is durable; heartbeats, reads and a
-//!   leader's own appends wait for no disk, except for that of a lone voter that has just elected itself;
-//! - a leader whose disk stands still for an election timeout hands leadership over: it could answer nobody;
-//! - what waits for the disk or for apply is bounded; past it a leader refuses proposals, as etcd does, and another
-//!   member takes no entries;
-//! - whoever waits is always answered: applied, replaced by another leader's entry, or out of time;
-//! - a message that raft would die of is never given to it.
+//! Invariants:
+//! - Votes and append responses are sent only once the WAL is synced. Heartbeats, reads and a leader's own appends wait for no
+//!   disk, unless a sole voter has just elected itself.
+//! - A leader whose disk stalls for an election timeout transfers leadership, because it could answer no client.
+//! - The backlog of the WAL and of apply is bounded. Past the bound a leader refuses proposals, as etcd does, and a follower
+//!   drops appends.
+//! - Every waiter gets a result: applied, overwritten by another leader's entry, or timed out.
+//! - raft-rs never gets a message that would make it panic.
 
 mod elections;
 mod membership;
@@ -41,39 +40,38 @@ use crate::consensus::proposals::{Declined, Payload, Place, Proposal, Proposals}
 use crate::consensus::read_index::Reads;
 use crate::consensus::tail::Tail;
 
-/// Entries committed and not yet applied past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
+/// Committed but unapplied entries past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
 const BACKLOG_ENTRIES_MAX: u64 = 5_000;
-/// Bytes of entries in the log that are not applied yet, with what each takes in memory. They wait for the disk or for
-/// apply. Past it no more are taken.
+/// Memory of the entries that wait for the WAL or for apply, including their overhead. Past it no more are accepted.
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
-/// Messages that wait until the log is written. Past it they are lost, as on a network.
+/// Messages that may wait for a WAL sync. Past it they are dropped, as on a network.
 const VOUCHING_MAX: usize = 4_096;
-/// Payload of one append message (etcd: maxSizePerMsg). With raft's default of 0 each entry would be a message of its own.
+/// Payload of one append message (etcd: maxSizePerMsg). With raft-rs's default of 0, each entry would be its own message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight to one peer. Together they fit into its queue.
 const INFLIGHT_MESSAGES_MAX: usize = 64;
-/// Payload proposed and not yet committed; past it proposals are refused.
+/// Bytes of uncommitted proposals past which proposals are refused.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
-/// Payload handed to apply in one round, so that one round can't hold everything.
+/// Bytes of committed entries in one `Ready`, so that no single one holds the whole backlog.
 const COMMITTED_BYTES_MAX: u64 = 8 << 20;
-/// Log kept in memory; past it the store is made durable and the log's head released early.
+/// The size of the in-memory Raft log past which the store is synced and the log is compacted early.
 const TAIL_BYTES_MAX: u64 = 128 << 20;
-/// Log kept in memory for members that lack it; past it they get it from the disk.
+/// The size up to which the in-memory log keeps entries for lagging members. Past it they are read from the WAL.
 const LACKED_TAIL_BYTES_MAX: u64 = 2 * TAIL_BYTES_MAX;
-/// Entries applied between two releases while the log is larger than [`TAIL_BYTES_MAX`], or bytes by which it grows.
+/// While the log exceeds [`TAIL_BYTES_MAX`], it is compacted after this many applied entries, or this much growth.
 const LARGE_TAIL_ENTRIES: u64 = 1_000;
 const LARGE_TAIL_STEP_BYTES: u64 = TAIL_BYTES_MAX / 4;
-/// A batch with more than this has large commands. Raft takes a batch as a whole or not at all.
+/// A refused batch larger than this is split and retried, because Raft accepts a batch whole or not at all.
 const SPLIT_BYTES: usize = 1 << 20;
-/// Ticks after which an unanswered read-index round is asked anew (etcd: 500 ms).
+/// The time after which an unanswered ReadIndex request is retried (etcd: 500 ms).
 const READ_RETRY_MS: u64 = 500;
 
-/// Ticks after which a leader that was removed hands over: the others need a round or two to apply the removal.
+/// Ticks after which a removed leader transfers leadership. The others need a round or two to apply the removal.
 const LEAVE_AFTER_TICKS: u64 = 2;
-/// Ticks a member that has just started waits less than others for a leader (etcd: --initial-election-tick-advance).
+/// Ticks that a starting member waits for a leader before it campaigns (etcd: --initial-election-tick-advance).
 const FIRST_ELECTION_TICKS: u64 = 2;
 
-/// The facts that the driver is told at its start.
+/// The configuration and start state of the driver.
 pub struct Options {
     pub member_id: MemberId,
     pub tick_ms: u64,
@@ -81,17 +79,17 @@ pub struct Options {
     pub pre_vote: bool,
     /// Whether the first election need not wait a whole election timeout.
     pub early_first_election: bool,
-    /// Log entries applied since the last release after which the store is made durable and the head released.
+    /// Applied entries after which the store is synced and the Raft log is compacted.
     pub snapshot_entries: u64,
-    /// Entries kept behind the release point for members that lag a little.
+    /// Entries that a log compaction keeps for members that lag a little.
     pub catch_up_entries: u64,
-    /// Index up to which the store holds the log's effects.
+    /// The store's applied index.
     pub applied: Index,
-    /// Unlike in any earlier run of this member, so that read contexts never repeat.
+    /// Differs from every earlier run of this member, so that ReadIndex contexts never repeat.
     pub boot_nonce: u64,
     /// The seed of the election jitter.
     pub seed: u64,
-    /// The time of day at the start, in milliseconds since 1970. Only terms that can't be honest are measured by it.
+    /// The wall-clock time at the start, in Unix milliseconds. It only serves to detect impossible terms.
     pub started_unix_ms: u64,
 }
 
@@ -106,55 +104,54 @@ pub struct Driver {
     vacancy: Vacancy,
     doubts: Doubts,
     transfer: Option<Transfer>,
-    /// Term, leader and role at the last look.
+    /// Term, leader and role at the last check.
     seen: (Term, Option<MemberId>, StateRole),
-    /// Index of the last release asked for, so that it is asked once.
+    /// The applied index at which a log compaction was last requested, so that it is requested once.
     release_asked: Index,
     /// The log's memory at that time, or less if it has shrunk since.
     release_held_bytes: u64,
-    /// Index of the last entry handed on as committed. Raft's own commit index runs ahead of it.
+    /// The index of the last entry handed to apply. Raft's own commit index runs ahead of it.
     handed_on: Index,
     applying: Applying,
-    /// Changes of the members that are handed on and of which the apply thread has not told yet, in index order. Bounded by
-    /// the entries that may be committed and not applied.
+    /// The ConfChanges that were handed to apply and are not reported back yet, in index order. Bounded by the apply backlog.
     reconfigurations: VecDeque<Index>,
-    /// A change of the members and the entries behind it. They wait until the log says that they are committed.
+    /// A ConfChange and the entries after it. They wait until the WAL has a commit index that covers the ConfChange.
     withheld: Option<Withheld>,
-    /// When this member was found to lead a cluster that it was removed from.
+    /// The tick at which this member found that it leads a cluster that has removed it.
     removed_ticks: Option<u64>,
-    /// Another member's rows that take the place of the store.
+    /// The Raft snapshot that is being installed.
     installing: Option<Installing>,
-    /// Up to where rows have come: what the store tells of earlier changes of the members is known already.
+    /// The index of the last accepted Raft snapshot. Its configuration already includes earlier ConfChanges.
     installed: Index,
-    /// The end of the log when the members last changed: others may have what lies before it.
+    /// The last log index at the last ConfChange. Other members may have the entries up to it.
     shared_until: Index,
-    /// When each member was last heard of, in ticks.
+    /// The tick at which each member was last active.
     heard: BTreeMap<u64, u64>,
-    /// Rows on their way to members. The log is kept from there on.
+    /// Raft snapshots in flight, by receiver. The log is retained from their index on.
     sending: BTreeMap<MemberId, Sending>,
     /// [`LACKED_TAIL_BYTES_MAX`], and less in tests.
     lacked_bytes_max: u64,
     effects: Effects,
 }
 
-/// The appends on their way to the log, and to members that are probed.
+/// The state of appends in flight: to the WAL, and to members in the probe state.
 #[derive(Default)]
 struct Appends {
-    /// The last append to each such member, by the index before it, and its tick.
+    /// The last probe of each such member: the index before its entries, and its tick.
     probes: BTreeMap<u64, (u64, u64)>,
-    /// Number of each, and the tick at which it was given out.
+    /// The WAL appends in flight: the number of each, and the tick at which it was issued.
     outstanding: VecDeque<(u64, u64)>,
-    /// Messages that wait until an append is written, and its number.
+    /// Messages that wait until a WAL append is persisted, each with that append's number.
     vouching: VecDeque<(u64, Message)>,
-    /// The append that writes the term in which this member elected itself, the only voter. No member hears of that term
-    /// before: a start after a crash would lead in it again, with other entries.
+    /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent before it:
+    /// after a crash the member would lead the same term again, with other entries.
     own_term: Option<u64>,
-    /// A newer commit index that no append has carried yet. It alone is not worth a write: a restart finds it again.
+    /// A commit index that no append has carried yet. It is not worth a write of its own, because a restart recovers it.
     commit_unsaved: Option<HardState>,
 }
 
 impl Appends {
-    /// Keeps a message until this append is written.
+    /// Holds a message back until this append is persisted.
     fn hold_back(&mut self, number: u64, message: Message) {
         if self.vouching.len() < VOUCHING_MAX {
             self.vouching.push_back((number, message));
@@ -162,18 +159,18 @@ impl Appends {
     }
 }
 
-/// Entries that nobody hears of before their commit is on disk. Once a removal is in force the removed member may be gone for
-/// good: a start that had forgotten the commit would wait for its vote.
+/// Committed entries that are kept secret until their commit index is in the WAL. Once a removal takes effect, the removed member
+/// may be gone for good. A member that restarted and had forgotten the commit would wait for its vote.
 struct Withheld {
-    /// The index of the change of the members.
+    /// The index of the ConfChange.
     index: Index,
-    /// The number of the append that writes the commit.
+    /// The number of the append that persists the commit index.
     number: u64,
-    /// The change and the entries that follow it.
+    /// The ConfChange and the entries that follow it.
     committed: Vec<Committed>,
 }
 
-/// A command and who gets to know what becomes of it.
+/// A command to propose, by origin: a local client, a follower that forwarded it, or this leader with no waiter.
 enum Offer {
     Here(Proposal, u64),
     There { from: MemberId, payload: Payload },
@@ -181,7 +178,7 @@ enum Offer {
 }
 
 impl Offer {
-    /// The entry that would hold it.
+    /// The Raft entry for the command.
     fn entry(&self) -> Entry {
         let (kind, data) = match self {
             Offer::Here(Proposal { payload, .. }, _) | Offer::There { payload, .. } => (payload.kind, &payload.data),
@@ -207,16 +204,16 @@ impl Offer {
     }
 }
 
-/// The raft thread's view, for whoever asks.
+/// The Raft state that the raft thread publishes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Standing {
     pub leader: Option<MemberId>,
     pub term: Term,
     pub committed: Index,
     pub is_leader: bool,
-    /// Leads, and everything that earlier leaders committed is applied here.
+    /// This member leads, and has applied everything that earlier leaders committed.
     pub is_settled: bool,
-    /// Is the only member, and nobody can have heard from another of what is not applied here.
+    /// This is the only member, and it has applied every entry that a former member may have shown to a client.
     pub is_sole: bool,
 }
 
@@ -243,10 +240,10 @@ fn raft_config(options: &Options) -> Config {
 }
 
 impl Driver {
-    /// A driver over the log as recovered.
+    /// Makes a driver over the recovered log.
     ///
     /// # Errors
-    /// A sentence when log, commit and applied index contradict each other.
+    /// A message if the log, the commit index and the applied index contradict each other.
     pub fn new(tail: Tail, options: Options) -> Result<Driver, String> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             return Err(format!(
@@ -269,10 +266,10 @@ impl Driver {
         let alone = tail.conf_state().get_voters() == [options.member_id.0];
         let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| error.to_string())?;
         if alone {
-            // Nobody else can vote: there is nothing to wait an election timeout for.
+            // A sole voter need not wait for an election timeout.
             node.campaign().map_err(|error| error.to_string())?;
         } else if options.early_first_election && options.pre_vote {
-            // Harmless where there is a leader: who hears from one grants no vote that is asked for in advance.
+            // Harmless if there is a leader: members that hear from it grant no pre-vote.
             node.raft.election_elapsed = in_memory(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));
         }
         node.mut_store().set_applied(options.applied);
@@ -308,13 +305,13 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Time passes by one tick: elections, heartbeats, and requests that run out of time.
+    /// Advances time by one tick: elections, heartbeats and timeouts.
     pub fn tick(&mut self) {
         self.now_ticks += 1;
         if !self.leads() && !self.may_stand() {
             self.node.raft.election_elapsed = 0;
         }
-        // Raft forgets it from time to time, to ask anew.
+        // Raft resets `recent_active` at every quorum check, so it is recorded here.
         let heard = self.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
         self.heard.extend(heard.map(|(id, _)| (*id, self.now_ticks)));
         self.node.tick();
@@ -331,7 +328,7 @@ impl Driver {
         }
     }
 
-    /// Takes in one round of events. `applied` is how far the apply thread has come.
+    /// Handles one round of events. `applied` is the apply thread's applied index.
     pub fn handle(&mut self, events: &mut Vec<Event>, applied: Index) {
         let mut offers = Vec::new();
         for event in events.drain(..) {
@@ -377,7 +374,7 @@ impl Driver {
         self.ask_reads();
     }
 
-    /// Returns the effects that are due. The caller asks again until none of them changes the driver.
+    /// Returns the pending effects. The caller repeats this until executing them no longer changes the driver.
     pub fn effects(&mut self) -> Effects {
         loop {
             while self.node.has_ready() {
@@ -395,7 +392,7 @@ impl Driver {
         std::mem::take(&mut self.effects)
     }
 
-    /// Proposals of this member in the log that are not committed yet.
+    /// The number of local proposals that are in the log and not committed yet.
     pub fn pending(&self) -> u64 {
         self.proposals.pending()
     }
@@ -403,7 +400,7 @@ impl Driver {
     pub fn standing(&self) -> Standing {
         let raft = &self.node.raft;
         let is_leader = raft.state == StateRole::Leader;
-        // An entry of its own term follows all of theirs.
+        // An entry of its own term follows all entries of earlier leaders.
         let is_settled = is_leader && raft.raft_log.term(raft.raft_log.applied).is_ok_and(|term| term == raft.term);
         Standing {
             leader: self.leader(),
@@ -423,7 +420,7 @@ impl Driver {
         self.node.store().conf_state().get_voters() == [self.options.member_id.0]
     }
 
-    /// Who votes and who learns by raft, sorted; `None` while raft has not heard of every change that is handed on.
+    /// Raft's voters and learners, sorted. `None` while a ConfChange or a snapshot is still being applied.
     #[cfg(any(test, feature = "testing"))]
     pub fn in_force(&self) -> Option<(Vec<u64>, Vec<u64>)> {
         let conf_state = self.node.store().conf_state();
@@ -438,14 +435,14 @@ impl Driver {
 
     /// The newest commit index no append has carried, for a last write before a clean stop.
     pub(crate) fn unsaved_commit(&mut self) -> Option<HardState> {
-        // While rows are being put in place, the log does not reach that far yet.
+        // While a snapshot is being installed, the WAL does not reach that index yet.
         self.appends.commit_unsaved.take().filter(|_| self.installing.is_none())
     }
 
-    /// Whether so much has been applied since the last release that the store should be made durable now.
-    /// Says so once; the answer to it is [`Event::StoreDurable`].
+    /// Whether enough was applied since the last log compaction that the store should be synced now. Returns true once. The
+    /// reply is [`Event::StoreDurable`].
     pub(crate) fn wants_durable_store(&mut self, applied: Index) -> bool {
-        // Past the bound what others still need is kept a while: not every entry is a reason to ask again.
+        // The log may stay above the bound for lagging members, so not every entry triggers another request.
         let held_bytes = self.node.store().held_bytes();
         let is_large = held_bytes > TAIL_BYTES_MAX;
         self.release_held_bytes = self.release_held_bytes.min(held_bytes);
@@ -463,7 +460,7 @@ impl Driver {
         due
     }
 
-    /// Five seconds and two election timeouts, as etcd's request timeout.
+    /// The request timeout: five seconds and two election timeouts, as in etcd.
     fn request_ticks(&self) -> u64 {
         5_000 / self.options.tick_ms + 2 * self.options.election_ticks
     }
@@ -472,7 +469,7 @@ impl Driver {
         Term::new(self.node.raft.term)
     }
 
-    /// How far raft knows the store to have come.
+    /// The applied index as Raft knows it.
     fn applied(&self) -> Index {
         Index::new(self.node.raft.raft_log.applied)
     }
@@ -486,17 +483,17 @@ impl Driver {
         (leader != 0).then_some(MemberId(leader))
     }
 
-    /// The member to ask, when it is another.
+    /// The leader, unless it is this member.
     fn other_leader(&self) -> Option<MemberId> {
         self.leader().filter(|leader| *leader != self.options.member_id)
     }
 
-    /// Proposes commands as one batch, and each change of the members by itself, if none is under way.
+    /// Proposes normal commands as one batch, and each ConfChange by itself unless another one is pending.
     fn propose(&mut self, offers: Vec<Offer>) {
         let (changes, commands): (Vec<_>, Vec<_>) = offers.into_iter().partition(Offer::is_change);
         self.propose_batch(commands);
         for change in changes {
-            // Raft would quietly make an empty entry of a second one.
+            // raft-rs would silently turn a second ConfChange into an empty entry.
             if self.leads() && self.node.raft.has_pending_conf() {
                 self.decline(vec![change], Declined::ReconfigurationPending);
             } else {
@@ -525,7 +522,7 @@ impl Driver {
         let before = Index::new(raft.raft_log.last_index());
         let term = self.term();
         if self.node.step(message).is_err() {
-            // Too much is uncommitted: nothing of the batch is in the log. Without the large ones there may be room.
+            // Too much is uncommitted, and nothing of the batch was appended. A part without the large commands may fit.
             if offers.len() > 1 && offers.iter().map(Offer::bytes).sum::<usize>() > SPLIT_BYTES {
                 let rest = offers.split_off(offers.len() / 2);
                 self.propose_batch(offers);
@@ -550,14 +547,14 @@ impl Driver {
         }
     }
 
-    /// None of these went into this member's log.
+    /// Refuses or forwards commands that were not appended to this member's log.
     fn decline(&mut self, offers: Vec<Offer>, declined: Declined) {
         let leader = self.other_leader();
         let mut elsewhere = Vec::new();
         for offer in offers {
             match offer {
                 Offer::Here(proposal, expires_ticks) => match declined.refusal() {
-                    // Never proposed, so no failed proposal either, as in etcd.
+                    // As in etcd, a command that was never proposed does not count as a failed proposal.
                     Some(refusal) => self.effects.answers.push((proposal.waiter, Err(refusal))),
                     None => elsewhere.push((proposal, expires_ticks)),
                 },
@@ -568,7 +565,7 @@ impl Driver {
         self.proposals.send(leader, elsewhere, &mut self.effects);
     }
 
-    /// Proposals that waited for a leader, once there is one.
+    /// Submits the proposals that waited for a leader, once there is one.
     fn let_go_of_held(&mut self) {
         if let Some(leader) = self.other_leader() {
             self.proposals.send_held(leader, &mut self.effects);
@@ -578,11 +575,11 @@ impl Driver {
         }
     }
 
-    /// Tells raft how far the store has come: not past a change of the members that raft has not heard of yet, or it might
-    /// let another begin, or stand for election without knowing who votes.
+    /// Reports the applied index to Raft, but not past a ConfChange that Raft has not applied. Otherwise it might accept another
+    /// ConfChange, or campaign with a stale configuration.
     fn advance_applied(&mut self, applied: Index) {
         self.node.mut_store().set_applied(applied);
-        // Rows are in place a moment before the log has heard of it.
+        // A snapshot is installed a moment before the WAL records it.
         let applied = applied.min(Index::new(self.node.raft.raft_log.persisted));
         let applied = self.reconfigurations.front().map_or(applied, |index| applied.min(*index - 1));
         if applied > self.applied() {
@@ -590,8 +587,8 @@ impl Driver {
         }
     }
 
-    /// Whether raft asks the voters about reads, or this member is the only one. Raft asks nobody where one voter is left, and that
-    /// one may have begun to lead, if this member leads on after its removal.
+    /// Whether ReadIndex is safe here. With a single voter raft-rs skips the quorum check. If this member is a removed leader,
+    /// that voter is another member, which may lead already.
     fn may_confirm_reads(&self) -> bool {
         self.node.raft.promotable() || self.node.store().conf_state().get_voters().len() > 1
     }
@@ -609,7 +606,7 @@ impl Driver {
         self.node.read_index(context.iter().flat_map(|part| part.to_be_bytes()).collect());
     }
 
-    /// Starts over what hung on the leader, when that has changed.
+    /// After a change of term, leader or role: restarts reads, completes a leadership transfer, and submits held proposals.
     fn notice_leader(&mut self) {
         let now = (self.term(), self.leader(), self.node.raft.state);
         if now == self.seen {
@@ -617,7 +614,7 @@ impl Driver {
         }
         self.seen = now;
         if self.leads() {
-            // All members may be at the same large deletion. Each leads for a while then, and not for a tick.
+            // All members may be busy with the same large delete. Each then leads for a while, not for just one tick.
             self.applying.begin_anew(self.now_ticks);
         }
         self.reads.restart();
@@ -630,7 +627,7 @@ impl Driver {
     }
 
     fn take_ready(&mut self, mut ready: Ready) {
-        // Read states come after the commits of their own round: a read at index i must find i handed to apply before it.
+        // Read states are handled after this Ready's commits: entry i must reach apply before a read at index i.
         let read_states = ready.take_read_states();
         let mark = (!ready.snapshot().is_empty()).then(|| SnapshotMark::from(ready.snapshot()));
         if let Some(mark) = &mark {
@@ -656,7 +653,7 @@ impl Driver {
         self.commit(committed);
         let messages = ready.take_messages().into_iter().map(|message| self.in_place(message)).collect();
         self.send(messages);
-        // Those of a leader that was deposed in this round are among them.
+        // These include the messages of a leader that was deposed in this round.
         let vouching = ready.take_persisted_messages().into_iter().map(|message| self.in_place(message)).collect();
         if let Some(mark) = mark {
             self.install(number, mark, &entries, hard_state);
@@ -670,9 +667,9 @@ impl Driver {
         self.refuse_reads_if_apply_stands_still();
     }
 
-    /// Gives an append the place of its entries. Raft 0.7 glues entries to an append that waits to be sent and looks at
-    /// their place only if that append has some (`try_batching`): an empty one, which told of a commit, gets those from
-    /// another place when the member has just said what it lacks. No member takes such an append.
+    /// Repairs the index and log term of an append. raft-rs 0.7 batches entries into a queued append, and checks continuity only
+    /// if that append has entries (`try_batching`). So an empty append that announced a commit can get entries from another
+    /// position, just after the follower has rejected an append. No member accepts the result.
     fn in_place(&self, mut message: Message) -> Message {
         let Some(first) = message.entries.first().map(|entry| entry.index) else { return message };
         if message.get_msg_type() != MessageType::MsgAppend || message.index + 1 == first {
@@ -680,17 +677,17 @@ impl Driver {
         }
         match self.node.raft.raft_log.term(first - 1) {
             Ok(term) if term > 0 || first == 1 => (message.index, message.log_term) = (first - 1, term),
-            // Let go of meanwhile: raft's word for it is no term. The empty append is right as it was.
+            // The entry was compacted meanwhile, so raft-rs returns term 0. The append was correct while it was empty.
             Ok(_) | Err(_) => message.entries.clear(),
         }
         message
     }
 
-    /// Messages of a member that does not lead. What vouches for its log waits until all that it was given is written.
+    /// Sends raft-rs's persisted messages. Those that assert a vote or log contents wait for all outstanding WAL appends.
     fn vouch(&mut self, messages: Vec<Message>) {
         let after = self.appends.outstanding.back().map(|(number, _)| *number);
         for message in messages {
-            // Of a member that stopped leading in this very round: nobody sends its rows any more.
+            // This member stopped leading in this very round, so its snapshot is not sent.
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 continue;
             }
@@ -704,7 +701,7 @@ impl Driver {
     fn append(&mut self, number: u64, must_sync: bool, entries: &[Entry], hard_state: Option<HardState>) {
         if !must_sync {
             self.appends.commit_unsaved = hard_state.or(self.appends.commit_unsaved.take());
-            // Nothing to write. Raft wants to hear of it all the same, in order; a later report covers it.
+            // Nothing to write. Raft still needs the persist notification, in order. A later one covers this one.
             if self.appends.outstanding.is_empty() {
                 self.node.on_persist_ready(number);
             }
@@ -723,13 +720,17 @@ impl Driver {
 
     fn persisted(&mut self, number: u64) {
         let last = self.node.store().last();
-        assert!(self.handed_on <= last, "entry {} is handed on, and the log ends at entry {last}", self.handed_on);
+        assert!(
+            self.handed_on <= last,
+            "entry {} is handed to apply, and the log ends at entry {last}",
+            self.handed_on
+        );
         while self.appends.outstanding.pop_front_if(|(first, _)| *first <= number).is_some() {}
         self.appends.own_term.take_if(|first| *first <= number);
         self.node.on_persist_ready(number);
         if let Some(written) = self.withheld.take_if(|withheld| withheld.number <= number) {
             self.effects.committed.extend(written.committed);
-            // The others have it in their logs, and no message since has told them that it is committed.
+            // The followers have the ConfChange in their logs, but no message has told them that it is committed.
             self.node.ping();
         }
         while let Some((_, message)) = self.appends.vouching.pop_front_if(|(first, _)| *first <= number) {
@@ -778,7 +779,7 @@ impl Driver {
     }
 }
 
-/// Whether a message says something of the sender's log or vote, which a crash must not make a lie of.
+/// Whether a message asserts the sender's log contents or vote, which must survive a crash.
 fn vouches(kind: MessageType) -> bool {
     if kind == MessageType::MsgRequestVoteResponse && is_on(Sabotage::VoteWithoutFsync) {
         return false;

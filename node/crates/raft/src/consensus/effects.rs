@@ -1,6 +1,6 @@
-//! What must happen after the driver has looked at a round of events. The runner carries the parts out in field order.
+//! The effects of one round of driver events. The runner executes them in field order.
 
-// The simulation names it too, and the crate `raft` is named here alone.
+// Re-exported for the simulation, because only this crate may name raft-rs.
 pub use raft::eraftpb::Message;
 
 use kuorum_state::apply::Answer;
@@ -14,39 +14,39 @@ use crate::consensus::proposals::{Declined, Payload, Place, Placement};
 
 #[derive(Default)]
 pub struct Effects {
-    /// Refusals, known at once.
+    /// Results that need no apply, mostly refusals.
     pub answers: Vec<(Waiter, Answer)>,
-    /// Messages to other members. Those that vouch for what the log holds are here only once it does.
+    /// Messages to peers. Votes and append responses appear here only once the WAL is synced.
     pub messages: Vec<Message>,
-    /// Commands for the leader to propose.
+    /// Proposals to forward to the leader.
     pub(crate) forwards: Vec<Forward>,
-    /// Placements of commands that other members sent, each with its receiver.
+    /// Responses to forwarded proposals, each with its receiver.
     pub(crate) placements: Vec<(MemberId, Placement)>,
-    /// Appends to make durable, in this order; each is reported back by its number.
+    /// WAL appends to persist, in this order. Each is reported back by its number.
     pub(crate) appends: Vec<Append>,
     /// Entries to apply, in index order.
     pub committed: Vec<Committed>,
-    /// A member needs more than the log holds: rows are to be made ready for it.
+    /// A member needs compacted entries, so a Raft snapshot must be prepared.
     pub(crate) snapshot_wanted: bool,
-    /// Rows that were made ready are to be sent.
+    /// The prepared Raft snapshot must be sent.
     pub snapshot: Option<SendSnapshot>,
-    /// A member lacks entries that are no longer in memory: they are to be read from the log.
+    /// A member lacks entries that are no longer in memory, so they must be read from the WAL.
     pub lacked: Option<Lacked>,
-    /// Rows that arrived, as of this entry, are to take the place of the store, after all that is committed above.
+    /// The received Raft snapshot at this index must be installed, after the entries in `committed`.
     pub install: Option<Index>,
-    /// Reads to answer once the index beside them is applied.
+    /// Reads to release, each once its read index is applied.
     pub reads: Vec<(Index, Waiter)>,
-    /// The log may forget entries up to the mark's index, after the mark itself is written.
+    /// A log compaction. The WAL writes the snapshot mark first, and may then drop entries up to its index.
     pub release: Option<Release>,
-    /// This member must not go on; the sentence says why and what to do.
+    /// A fatal error. The text says why this member must stop, and what to do.
     pub dead: Option<String>,
-    /// Lines for the log about odd messages of other members.
+    /// Warnings to log about dropped peer messages.
     pub(crate) remarks: Vec<String>,
-    /// This member leads and its disk writes nothing; another is asked to lead.
+    /// This leader's disk has stalled, and it is transferring leadership.
     pub(crate) disk_stands_still: bool,
-    /// Proposals that raft did not take, lost, or did not commit in time.
+    /// Proposals that Raft dropped, overwrote, or did not commit in time.
     pub(crate) proposals_failed: u64,
-    /// Reads that gave up, and rounds of reads that had to be asked again.
+    /// Reads that timed out, and ReadIndex rounds that were retried.
     pub(crate) reads_failed: u64,
     pub(crate) reads_slow: u64,
 }
@@ -57,7 +57,7 @@ impl Effects {
         self.proposals_failed += 1;
     }
 
-    /// Adds what became of one command of another member's to what it is told.
+    /// Adds the outcome of one forwarded proposal to the response for its sender.
     pub(super) fn judge(&mut self, to: MemberId, number: u64, outcome: Result<Place, Declined>) {
         if let Some((last_to, last)) = self.placements.last_mut()
             && *last_to == to
@@ -70,31 +70,31 @@ impl Effects {
     }
 }
 
-/// Commands for the leader.
+/// Proposals that are forwarded to the leader.
 #[derive(Debug)]
 pub struct Forward {
     pub to: MemberId,
     pub entries: Vec<Payload>,
 }
 
-/// The rows as of `mark`, for a member.
+/// An order to send the Raft snapshot at `mark` to a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SendSnapshot {
     pub to: MemberId,
-    /// In which the sender leads.
+    /// The term of the sending leader.
     pub term: Term,
     pub mark: SnapshotMark,
 }
 
-/// One write to the log.
+/// One write to the WAL.
 #[derive(Debug)]
 pub struct Append {
     pub number: u64,
-    /// The store came from another member, up to here: what the log held is of no more use, and the entries follow this.
+    /// An installed Raft snapshot. It makes the earlier log obsolete, and `entries` follow it.
     pub mark: Option<SnapshotMark>,
     pub entries: Vec<LogEntry>,
     pub hard_state: Option<HardState>,
-    /// A vote, a term or an entry is in it; without one the write may stay in the page cache.
+    /// True if the append has a vote, a term or an entry. Otherwise it may stay in the page cache.
     pub sync: bool,
 }
 
@@ -118,20 +118,20 @@ impl Append {
     }
 }
 
-/// A committed entry and who waits for it.
+/// A committed entry and its waiter.
 #[derive(Debug)]
 pub struct Committed {
     pub entry: LogEntry,
     pub waiter: Waiter,
 }
 
-/// A truncation of the log's head.
+/// A Raft log compaction, which truncates the head of the log.
 #[derive(Debug)]
 pub struct Release {
     pub mark: SnapshotMark,
     /// Entries up to here are no longer needed, not even for a member that lags.
     pub through: Index,
-    /// Entries up to here have left memory. Those after `through` are kept for members that lag, while the log is not too long.
+    /// Entries up to here have left memory. The WAL retains those after `through` for lagging members, unless it is too long.
     pub(crate) unloaded: Index,
 }
 

@@ -11,47 +11,45 @@ use crate::consensus::proposals::{Payload, Placement, Proposal};
 
 #[derive(Debug)]
 pub enum Event {
-    /// A command that passed admission, encoded. The waiter is answered once the entry is applied here, or refused.
+    /// An admitted, encoded command. The waiter gets a result once the entry is applied here, or refused.
     Propose(Proposal),
-    /// A command that only the leader of this term may propose; anyone else drops it.
+    /// A command that only the leader of this term may propose. Any other member drops it.
     ProposeInTerm { data: Bytes, term: Term },
-    /// A request to be told when everything committed before now is applied here.
+    /// A ReadIndex request. The waiter gets a result once everything committed before now is applied here.
     Read { waiter: Waiter },
-    /// The log holds this append, and everything before it, durably.
+    /// The WAL has synced this append and all before it.
     Persisted { number: u64 },
-    /// The change of the members in this entry is applied, and means this for who votes. The waiter is answered once that
-    /// is in force.
+    /// The state machine has applied the ConfChange at `index`. The waiter gets `answer` once Raft has applied it too.
     Reconfigured { index: Index, reconfiguration: Reconfiguration, waiter: Waiter, answer: Answer },
-    /// A question of whether this learner has come far enough to vote.
+    /// Asks whether this learner has caught up enough to be promoted.
     CaughtUp { learner: MemberId, waiter: Waiter },
-    /// The state machine is durable up to this index: the log may let go of what came before.
+    /// The store is durable up to this index, so the Raft log may be compacted.
     StoreDurable { index: Index },
-    /// A message from another member, of a form that raft takes.
+    /// A decoded Raft message from a peer.
     Message(Box<Message>),
-    /// Commands that another member's clients want proposed.
+    /// Proposals that a follower forwarded.
     Forwarded { from: MemberId, entries: Vec<Payload> },
-    /// A leader says where it has placed commands that were sent to it.
+    /// The leader's response to proposals that this member forwarded.
     Placed(Placement),
-    /// Entries that a member lacks were read from the log. There are none if the log no longer has them.
+    /// Entries that were read from the WAL for a lagging member. Empty if the WAL no longer has them.
     Reread(Vec<LogEntry>),
-    /// The store's rows as of this entry can be sent to a member that needs them.
+    /// A Raft snapshot with this metadata is ready to be sent.
     SnapshotReady(SnapshotMark),
-    /// They were sent to this member and are safe there, or were not; none are held ready any more. `None`: no member
-    /// wanted them.
+    /// The snapshot transfer has ended, and no snapshot is prepared any more. `arrived`: the snapshot is durable at the
+    /// receiver. `to` is `None` if no member needed it.
     SnapshotSent { to: Option<MemberId>, arrived: bool },
-    /// Another member's rows are here, from the leader of this term, and can take the place of the store.
+    /// A Raft snapshot from the leader of this term was received, and can be installed.
     SnapshotArrived { from: MemberId, term: Term, mark: SnapshotMark },
-    /// They have taken its place, durably.
+    /// The received snapshot has replaced the store and is synced.
     Installed { index: Index },
-    /// There is a connection to this member.
+    /// A connection to this peer was established.
     Reached { member: MemberId },
-    /// The last messages to this member may be lost.
+    /// This peer is unreachable, and the last messages to it may be lost.
     Lost { member: MemberId },
-    /// The process of this member has ended, as far as can be seen from here.
+    /// This peer's process has exited, as far as this member can tell.
     Gone { member: MemberId },
-    /// A request to hand leadership to a member, or to the one that has come furthest. The waiter is answered once another
-    /// member leads.
+    /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is told once another member leads.
     Transfer { to: Option<MemberId>, waiter: Waiter },
-    /// The process stops: refuse what waits.
+    /// The process stops. All waiters are refused.
     Stop,
 }

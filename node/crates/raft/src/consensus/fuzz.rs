@@ -27,7 +27,7 @@ pub fn payloads() -> Vec<(Kind, Vec<u8>)> {
         Payload { number: 1, kind: EntryKind::Normal, data: "command".into() },
         Payload { number: 2, kind: EntryKind::ConfChange, data: change.encode(2) },
     ];
-    let placement = wire::decode_placement(&[0; 25]).expect("a place, and one number");
+    let placement = wire::decode_placement(&[0; 25]).expect("a position, and one request id");
     vec![
         message(MessageType::MsgAppend, 5..7),
         message(MessageType::MsgReadIndex, 0..1),
@@ -37,7 +37,7 @@ pub fn payloads() -> Vec<(Kind, Vec<u8>)> {
     ]
 }
 
-/// Whatever is decoded comes back from its encoding.
+/// Every decoded payload survives a round trip.
 pub fn check(kind: Kind, payload: &[u8]) -> bool {
     let checked = match kind {
         Kind::Message => wire::decode(payload).map(|message| {

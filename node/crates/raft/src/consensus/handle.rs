@@ -1,4 +1,4 @@
-//! How the rest of the node reaches consensus: propose, ask for a linearizable read, look at the standing.
+//! The interface to Raft for the rest of the server: proposals, linearizable reads, leadership transfer and status.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,7 +18,7 @@ use crate::consensus::driver::Standing;
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Payload, Proposal};
 
-/// Written by the raft and apply threads, read by everyone.
+/// The Raft status in atomics. The raft and apply threads write it, and all threads read it.
 #[derive(Default)]
 pub struct Shared {
     leader: AtomicU64,
@@ -31,12 +31,12 @@ pub struct Shared {
     is_applying: AtomicBool,
     leader_changes: AtomicU64,
     pending: AtomicU64,
-    /// The number of the last proposal. Starts anywhere, so that two members hardly ever have the same in flight.
+    /// The next request id. It starts at a random value, so that two members almost never have the same id in flight.
     numbers: AtomicU64,
 }
 
 impl Shared {
-    /// `first_number` is to be random.
+    /// `first_number` must be random.
     pub fn new(applied: Index, first_number: u64) -> Shared {
         let (applied, numbers) = (AtomicU64::new(applied.get()), AtomicU64::new(first_number));
         Shared { applied, numbers, ..Shared::default() }
@@ -45,7 +45,7 @@ impl Shared {
     /// Returns whether leader or term changed.
     pub fn publish(&self, standing: Standing) -> bool {
         let leader = standing.leader.map_or(0, |leader| leader.0);
-        // Nobody may see it beside a later term.
+        // Cleared first, so that no reader sees a stale true together with a later term.
         self.is_settled.fetch_and(standing.is_settled, Ordering::AcqRel);
         let old_leader = self.leader.swap(leader, Ordering::AcqRel);
         let old_term = self.term.swap(standing.term.get(), Ordering::AcqRel);
@@ -59,7 +59,7 @@ impl Shared {
         old_leader != leader || old_term != standing.term.get()
     }
 
-    /// To be called before anything is sent that another member could answer its clients by.
+    /// Call before sending anything from which another member could answer its clients.
     pub(super) fn is_sole_no_more(&self) {
         self.is_sole.store(false, Ordering::Release);
     }
@@ -72,12 +72,12 @@ impl Shared {
         self.committed.store(index.get(), Ordering::Release);
     }
 
-    /// To be called before entries change what clients are told of, be it in memory alone.
+    /// Call before entries change any state that clients can observe, even if only in memory.
     pub(crate) fn begin_apply(&self) {
         self.is_applying.store(true, Ordering::Release);
     }
 
-    /// Everything up to this entry is there for readers.
+    /// Publishes the applied index. Readers can see every entry up to it.
     pub(crate) fn set_applied(&self, index: Index) {
         let before = Index::new(self.applied.swap(index.get(), Ordering::AcqRel));
         assert!(before <= index, "entry {index} is applied after entry {before}");
@@ -93,7 +93,7 @@ impl Shared {
     }
 }
 
-/// This member's standing, for Status, health checks and metrics.
+/// This member's Raft status, for the Status RPC, health checks and metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RaftStatus {
     pub leader: Option<MemberId>,
@@ -101,7 +101,7 @@ pub struct RaftStatus {
     pub committed: Index,
     pub applied: Index,
     pub is_leader: bool,
-    /// Leads, and everything that earlier leaders committed is applied here.
+    /// This member leads, and has applied everything that earlier leaders committed.
     pub is_settled: bool,
     /// Leaders seen since this process started.
     pub leader_changes: u64,
@@ -109,11 +109,11 @@ pub struct RaftStatus {
     pub pending: u64,
 }
 
-/// Counts a proposal with its time when it ends, be it that nobody waits for it any more.
+/// Records a proposal's latency when it is dropped, even if its request was cancelled.
 struct Timed {
     command: &'static str,
     begun: Stopwatch,
-    /// Whether the cluster carried it out or refused it.
+    /// Whether apply accepted or refused the proposal.
     is_decided: bool,
 }
 
@@ -122,8 +122,8 @@ impl Timed {
         Timed { command: command.name(), begun: Stopwatch::start(), is_decided: false }
     }
 
-    /// Looks whether the answer is that of apply. The others say that nobody knows, or that the command got no place in the
-    /// log.
+    /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command was
+    /// never appended.
     fn end(&mut self, answer: Answer) -> Answer {
         self.is_decided = !matches!(
             answer,
@@ -145,7 +145,7 @@ impl Drop for Timed {
     }
 }
 
-/// Cheap to clone.
+/// A handle to the raft thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     inbox: Arc<Inbox<Event>>,
@@ -157,9 +157,9 @@ impl Handle {
         Handle { inbox, shared }
     }
 
-    /// Proposes the command; resolves when it is applied on this member. To be polled on a shard.
+    /// Proposes the command, and resolves when this member has applied it. Poll it on an I/O worker.
     ///
-    /// A caller that gives up early has not undone anything: the command may still be applied.
+    /// Dropping the future undoes nothing: the command may still be applied.
     pub async fn propose(&self, command: Admitted) -> Answer {
         let mut timed = Timed::begin(&command);
         let pending = Pending::open()?;
@@ -167,7 +167,7 @@ impl Handle {
         timed.end(pending.await)
     }
 
-    /// Does the same as [`Handle::propose`], for a thread outside the shards. Waits at most `patience`.
+    /// The blocking form of [`Handle::propose`], for threads other than I/O workers. Waits at most `patience`.
     pub fn propose_and_wait(&self, command: Admitted, patience: Duration) -> Answer {
         let mut timed = Timed::begin(&command);
         let (sender, receiver) = crossbeam_channel::bounded(1);
@@ -175,28 +175,28 @@ impl Handle {
         timed.end(receiver.recv_timeout(patience).map_err(|_| Refusal::Timeout)?)
     }
 
-    /// Proposes the command if this member still leads in `term` when it comes to that, and does not wait for what becomes
-    /// of it. For what a leader decides by its own clock: a later leader has another.
+    /// Proposes the command only if this member still leads in `term`, and does not wait for the result. It serves decisions
+    /// that a leader makes by its own clock, which a later leader does not share.
     pub fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
         let (_, data) = command.into_entry(0);
         self.offer(Event::ProposeInTerm { data, term })
     }
 
-    /// Hands leadership to this member, or to the one that has come furthest. Waits until another leads.
+    /// Transfers leadership to `to`, or to the most up-to-date voter. Blocks until another member leads.
     pub fn transfer_and_wait(&self, to: Option<MemberId>, patience: Duration) -> Answer {
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.inbox.push(Event::Transfer { to, waiter: Waiter::Thread(sender) });
         receiver.recv_timeout(patience).map_err(|_| Refusal::TransferTimeout)?
     }
 
-    /// Does the same as [`Handle::transfer_and_wait`], on a shard.
+    /// The async form of [`Handle::transfer_and_wait`], for I/O workers.
     pub async fn transfer(&self, to: MemberId) -> Result<(), Refusal> {
         let pending = Pending::open()?;
         self.offer(Event::Transfer { to: Some(to), waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
-    /// Resolves when this member has applied everything that anybody was told of before the call. To be polled on a shard.
+    /// Resolves when this member has applied everything that any client saw before the call. Poll it on an I/O worker.
     pub async fn read_barrier(&self) -> Result<(), Refusal> {
         if self.needs_no_barrier() {
             return Ok(());
@@ -208,27 +208,27 @@ impl Handle {
         pending.await.map(drop)
     }
 
-    /// Whether this member alone tells clients what is done, and all of that can be read. A lease is known to be gone while
-    /// its keys are still being deleted.
+    /// Whether this is the only member and no batch is being applied. During a batch, a lease can be seen as revoked while its
+    /// keys are still being deleted.
     pub fn needs_no_barrier(&self) -> bool {
         self.shared.is_sole.load(Ordering::Acquire) && !self.shared.is_applying.load(Ordering::Acquire)
     }
 
-    /// Does the same as [`Handle::read_barrier`], and always asks the raft thread: for whoever wants to know whether it works.
+    /// Like [`Handle::read_barrier`], but always goes through the raft thread, so it also shows that Raft works.
     pub async fn confirm(&self) -> Result<(), Refusal> {
         let pending = Pending::open()?;
         self.offer(Event::Read { waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
-    /// Does the same as [`Handle::confirm`], for a thread outside the shards. Waits at most `patience`.
+    /// The blocking form of [`Handle::confirm`], for threads other than I/O workers. Waits at most `patience`.
     pub fn confirm_and_wait(&self, patience: Duration) -> Result<(), Refusal> {
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.offer(Event::Read { waiter: Waiter::Thread(sender) })?;
         receiver.recv_timeout(patience).map_err(|_| Refusal::Timeout)?.map(|_| ())
     }
 
-    /// Whether this learner has come far enough to vote; only the leader can tell. To be polled on a shard.
+    /// Checks that this learner has caught up enough to be promoted. Only the leader can tell. Poll it on an I/O worker.
     ///
     /// # Errors
     /// `LearnerNotReady` when it has not, `NotLeader`, or `MemberNotFound`.
@@ -244,7 +244,7 @@ impl Handle {
         RaftStatus {
             leader: (leader != 0).then_some(MemberId(leader)),
             term: Term::new(self.shared.term.load(Ordering::Acquire)),
-            // The raft thread tells of a commit at the end of its round; the apply thread may be done with it by then.
+            // The raft thread publishes the commit index at the end of its round. The apply thread may be ahead by then.
             committed: Index::new(self.shared.committed.load(Ordering::Acquire)).max(applied),
             applied,
             is_leader: self.shared.is_leader.load(Ordering::Acquire),
@@ -254,7 +254,7 @@ impl Handle {
         }
     }
 
-    /// The store is durable up to this entry; the log may let go of its head.
+    /// Reports that the store is durable up to this index, so the Raft log may be compacted.
     pub fn store_is_durable(&self, index: Index) {
         self.inbox.push(Event::StoreDurable { index });
     }

@@ -1,4 +1,4 @@
-//! What comes from other members, on its way to the raft thread.
+//! The peer message handler. It decodes frames from peers, and routes them to the raft thread and other receivers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,30 +14,29 @@ use crate::consensus::wire;
 use crate::transport::hello::Reason;
 use crate::transport::{self, Conversation, Kind};
 
-/// How often this member may be told that it was removed before it believes that and ends: some seconds of calling two others
-/// over two streams each.
+/// How often peers must report this member's removal before it exits: some seconds of dialling two peers on two streams each.
 const REMOVALS_TOLD_MAX: u32 = 40;
 
-/// Where frames of other members go that ask something of this process rather than of its log.
+/// The receiver of peer RPCs: requests between members that do not go through the Raft log.
 pub trait Questions: Send + Sync {
-    /// Takes in a question or an answer.
+    /// Handles a request or a response.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Why the payload is invalid.
     fn take(&self, from: MemberId, kind: Kind, payload: &[u8]) -> Result<(), String>;
 
-    /// Tells that the last messages to this member may be lost, and its answers too.
+    /// Reports that the last requests to this member, and their responses, may be lost.
     fn lost(&self, member: MemberId);
 }
 
-/// Hands frames to whom they concern.
+/// Routes each frame to its receiver.
 pub struct Inlet {
     inbox: Arc<Inbox<Event>>,
     questions: Arc<dyn Questions>,
     snapshots: catch_up::Receiver,
     /// Whether this member's own log says that it was removed.
     is_removed: Box<dyn Fn() -> bool + Send + Sync>,
-    /// How often other members have said that this one was removed.
+    /// How often peers have reported that this member was removed.
     removals_told: AtomicU32,
 }
 
@@ -67,7 +66,9 @@ impl transport::Inlet for Inlet {
                 let entries = wire::decode_forward(payload).map_err(named("commands"))?;
                 Event::Forwarded { from, entries }
             }
-            Kind::Placed => Event::Placed(wire::decode_placement(payload).map_err(named("a verdict"))?),
+            Kind::Placed => {
+                Event::Placed(wire::decode_placement(payload).map_err(named("a response to forwarded proposals"))?)
+            }
             Kind::Ask | Kind::Answer => return self.questions.take(from, kind, payload),
             Kind::Ping
             | Kind::Hello
@@ -77,7 +78,7 @@ impl transport::Inlet for Inlet {
             | Kind::Rows
             | Kind::End
             | Kind::Taken => {
-                return Err(format!("a frame that has no place here: {kind:?}"));
+                return Err(format!("a frame of an unexpected kind: {kind:?}"));
             }
         };
         self.inbox.push_from_peer(event, payload.len());
@@ -85,7 +86,7 @@ impl transport::Inlet for Inlet {
     }
 
     fn unsent(&self, _to: MemberId, kind: Kind, payload: &[u8]) {
-        // Of everything else the loss is noticed by whoever waits for an answer.
+        // The loss of any other frame is noticed by whoever waits for its response.
         if kind == Kind::Forward
             && let Ok(entries) = wire::decode_forward(payload)
         {
@@ -118,19 +119,19 @@ impl transport::Inlet for Inlet {
     fn refused(&self, by: MemberId, reason: Reason, sentence: &str) {
         let for_good = match reason {
             Reason::Wiped => true,
-            // This member's own log may say so, or be about to. It then hands over and ends in order, which may take two
-            // election timeouts.
+            // This member's own log may have the removal, or get it soon. It then transfers leadership and stops cleanly,
+            // which may take two election timeouts.
             Reason::Removed => {
                 !(self.is_removed)() && self.removals_told.fetch_add(1, Ordering::Relaxed) >= REMOVALS_TOLD_MAX
             }
             Reason::Stranger | Reason::Protocol => false,
         };
         if for_good && reason == Reason::Removed {
-            // Start scripts wait for these words of etcd's.
+            // Start scripts wait for this text of etcd's.
             fatal!("the member has been permanently removed from the cluster", by = by.to_string(), reason = sentence);
         }
         if for_good {
-            fatal!("another member refuses this one for good", by = by.to_string(), reason = sentence);
+            fatal!("another member permanently refuses this one", by = by.to_string(), reason = sentence);
         }
     }
 }

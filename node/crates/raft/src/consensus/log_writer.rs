@@ -1,7 +1,7 @@
-//! Writes to the log: the appends and releases that the raft thread gives out, in their order.
+//! Writes the raft thread's appends and log compactions to the WAL, in order.
 //!
-//! The log thread takes up one [`Job`] after the other. Appends that wait behind each other become one write with one
-//! sync. A lone member's raft thread writes by itself while the log thread is idle. The simulation calls the same code.
+//! The WAL thread runs one [`Job`] after the other. Consecutive queued appends become one write with one sync (group commit).
+//! A sole voter's raft thread writes by itself while the WAL thread is idle. The simulation calls the same code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +14,18 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::consensus::effects::{Append, Release};
 
-/// Bytes of payload past which an append is joined by no other: a write of more is no faster, and takes memory.
+/// The payload size at which a group commit is closed. A larger write is no faster, and takes memory.
 const JOINED_BYTES_MAX: usize = 8 << 20;
-/// How long a write that found the disk full waits before it is tried again.
+/// The retry interval of a write that found the disk full.
 pub const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// A piece of work for the log thread.
+/// A job for the WAL thread.
 pub enum Job {
     Append(Append),
     Release(Release),
 }
 
-/// Joins the appends that wait behind `append` to it. `next` gives the job that waits, if there is one. Returns the first
-/// job that can't be joined.
+/// Merges the queued appends into `append`. `next` yields the next queued job. Returns the first job that can't be merged.
 pub fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) -> Option<Job> {
     let mut bytes = append.payload_bytes();
     loop {
@@ -40,13 +39,13 @@ pub fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) 
     }
 }
 
-/// The log for those who write to it. Cheap to clone.
-// The log sits behind a lock because a lone member's raft thread writes itself while the log thread is idle. The numbers of
-// the appends given and reported keep the two from ever wanting it at once.
+/// The writing side of the WAL. Cheap to clone.
+// A lock, because a sole voter's raft thread writes by itself while the WAL thread is idle. The numbers of the issued and the
+// persisted appends keep the two from ever contending.
 #[derive(Clone)]
 pub struct LogWriter {
     log: Arc<Mutex<Log>>,
-    /// Told while a write waits for room on the disk.
+    /// Gets a flag while a write is blocked by a full disk.
     room: Room,
 }
 
@@ -64,10 +63,10 @@ impl LogWriter {
         self.room.log_waits()
     }
 
-    /// Writes, or finds that there is no room and returns false. Then the same write is to be tried again before any other.
+    /// Writes an append. Returns false if the disk is full. The same append must then be retried before any other.
     ///
     /// # Errors
-    /// The disk does not hold what the member believes. The member must stop, and only a restart finds out the truth.
+    /// The WAL may differ from the member's state in memory. The member must stop, and only a restart reconciles them.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
     pub fn write(&self, append: &Append) -> Result<bool, LogError> {
         rest::note_write();
@@ -85,7 +84,7 @@ impl LogWriter {
             }
             Err(error) if error.is_no_space() => {
                 if !self.room.set_log_waits(true) {
-                    error!("the disk is full: writes wait until there is room", error = error.to_string());
+                    error!("the disk is full: writes wait until there is free space", error = error.to_string());
                 }
                 Ok(false)
             }
@@ -109,8 +108,8 @@ impl LogWriter {
         log.append(&append.entries, append.hard_state.as_ref(), append.sync)
     }
 
-    /// Lets go of the log's head. On a full disk it stays until the next release, and nothing is lost. A member whose entries go
-    /// because the log is too long gets the whole store.
+    /// Truncates the head of the WAL. On a full disk this waits for the next compaction, and nothing is lost. If the WAL is too
+    /// long, it also drops the entries retained for lagging members, which then get a Raft snapshot.
     ///
     /// # Errors
     /// The same as for [`LogWriter::write`].
@@ -121,7 +120,10 @@ impl LogWriter {
         match log.mark_snapshot(&release.mark).and_then(|()| log.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
-                warn!("no room to note that the log's head is no longer needed", error = error.to_string());
+                warn!(
+                    "the disk is full: the WAL is not truncated until there is free space",
+                    error = error.to_string()
+                );
                 Ok(())
             }
             Err(error) => Err(error),

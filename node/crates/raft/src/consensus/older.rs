@@ -1,7 +1,7 @@
-//! Entries that have left memory. The log on disk still has them, for members that lack them.
+//! Entries that were evicted from memory. The WAL still has them, for lagging members.
 //!
-//! Raft asks for them as for any others. It is told to ask again, and a chunk of them is read from the log meanwhile. So the
-//! raft thread never waits for the disk.
+//! Raft fetches them like any others, and gets `LogTemporarilyUnavailable` while a chunk is read from the WAL. So the raft thread
+//! never waits for the disk.
 
 use std::cell::Cell;
 
@@ -11,19 +11,19 @@ use raft::eraftpb::{Entry, EntryType};
 use raft::{GetEntriesContext, StorageError};
 
 pub(super) struct Older {
-    /// Where each term begins. The first place is that of the entry before the first that the log has.
+    /// The first index of each term. The first item is the entry before the first one in the WAL.
     terms: Vec<(Index, Term)>,
-    /// The entries that change the members.
+    /// The indexes of ConfChange entries.
     changes: Vec<Index>,
     /// The entries that were read last.
     chunk: Vec<Entry>,
-    /// The next question for which entries are to be read, and the first of them. Raft asks through `&self`.
+    /// The next fetch to read for, with its first index. A `Cell`, because Raft fetches through `&self`.
     asked: Cell<Option<(Index, GetEntriesContext)>>,
-    /// The question for which entries are being read, and the first of them.
+    /// The fetch that is being read for, with its first index.
     reading: Option<(Index, GetEntriesContext)>,
 }
 
-/// Entries that are to be read from the log.
+/// A range of entries to read from the WAL.
 pub struct Lacked {
     first: Index,
     last: Index,
@@ -32,18 +32,18 @@ pub struct Lacked {
 }
 
 impl Older {
-    /// Begins behind this entry.
+    /// Starts empty, after the entry `before`.
     pub(super) fn new(before: (Index, Term)) -> Older {
         let (terms, changes) = (vec![before], Vec::new());
         Older { terms, changes, chunk: Vec::new(), asked: Cell::default(), reading: None }
     }
 
-    /// Begins anew behind this entry. What is being read is reported all the same, and must not answer a later question.
+    /// Restarts after the entry `before`. A running read still reports back, and must not satisfy a later fetch.
     pub(super) fn restart(&mut self, before: (Index, Term)) {
         *self = Older { reading: self.reading.take(), ..Older::new(before) };
     }
 
-    /// The entry before the first that the log has.
+    /// The index before the first entry in the WAL.
     pub(super) fn before(&self) -> Index {
         self.terms[0].0
     }
@@ -52,7 +52,7 @@ impl Older {
         term_of(&self.terms, index)
     }
 
-    /// Takes in the next entry that leaves memory.
+    /// Records the next entry that is evicted from memory.
     pub(super) fn push(&mut self, entry: &Entry) {
         let (index, term) = (Index::new(entry.index), Term::new(entry.term));
         if self.terms.last().is_none_or(|(_, last)| *last != term) {
@@ -63,7 +63,7 @@ impl Older {
         }
     }
 
-    /// Forgets entries up to `through`, which has left memory.
+    /// Forgets entries up to `through`, which must be evicted already.
     pub(super) fn release(&mut self, through: Index) {
         let Some(last) = self.terms.partition_point(|(first, _)| *first <= through).checked_sub(1) else { return };
         self.terms.drain(..last);
@@ -74,12 +74,12 @@ impl Older {
         }
     }
 
-    /// Returns what was read from `low` on.
+    /// Returns the entries from `low` on that were read from the WAL.
     ///
     /// # Errors
-    /// `LogTemporarilyUnavailable` if `low` has to be read first, and `Compacted` if the log no longer has it.
+    /// `LogTemporarilyUnavailable` if `low` has to be read first, and `Compacted` if the WAL no longer has it.
     pub(super) fn entries(&self, low: Index, question: GetEntriesContext) -> raft::Result<&[Entry]> {
-        // Raft can wait for what a member lacks, but not for what is to be applied. That is always in memory.
+        // Raft can wait for entries to replicate, but not for entries to apply. Those are always in memory.
         if low <= self.before() || !question.can_async() {
             return Err(StorageError::Compacted.into());
         }
@@ -90,26 +90,26 @@ impl Older {
         }
         let is_being_read = self.reading.as_ref().is_some_and(|(first, _)| *first == low);
         if !is_being_read {
-            // Another member's question stays, or one that asks often would keep the others waiting. Raft asks again.
+            // Another member's queued fetch stays, or a member that asks often would starve the others. Raft asks again.
             let earlier = self.asked.take().filter(|(first, _)| *first != low);
             self.asked.set(earlier.or(Some((low, question))));
         }
         Err(StorageError::LogTemporarilyUnavailable.into())
     }
 
-    /// The entries to read for the next question, up to `last`. `None` while others are being read.
+    /// The range to read for the next fetch, up to `last`. `None` while a read is running.
     pub(super) fn lacked(&mut self, last: Index) -> Option<Lacked> {
         if self.reading.is_some() {
             return None;
         }
-        // Entries that were released since are not looked for. That search would end only with the log.
+        // Skips entries that were compacted since. Searching for them would scan the whole WAL.
         let (first, question) = self.asked.take().filter(|(first, _)| *first > self.before())?;
         self.reading = Some((first, question));
         Some(Lacked { first, last, terms: self.terms.clone(), changes: self.changes.clone() })
     }
 
-    /// Takes in entries that were read, and returns the question for which that was done. If there are none, the log no longer
-    /// has the first that was asked for. It may still have later ones, which other members lack.
+    /// Stores entries that were read, and returns the context of their fetch. No entries means that the WAL no longer has the
+    /// first one. It may still have later ones, which other members need.
     pub(super) fn take(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
         let (first, question) = self.reading.take()?;
         if entries.is_empty() {
@@ -121,16 +121,16 @@ impl Older {
 }
 
 impl Lacked {
-    /// Reads the first of them. Returns none if the log no longer has them.
+    /// Reads the first chunk of the range. Returns no entries if the WAL no longer has them.
     pub fn read(&self, log: &mut Reader) -> Vec<LogEntry> {
         let is_valid = |entry: &LogEntry| {
-            // A member that went on alone has emptied changes of the members, and its log has both entries, of one term.
+            // --force-new-cluster replaces ConfChanges with empty entries. The WAL then has both, with the same term.
             let is_change = entry.kind != EntryKind::Normal;
             term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.changes.contains(&entry.index)
         };
         log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
             warn!(
-                "a member lacks entries that are no longer in the log, and gets the whole store",
+                "a member lacks entries that are no longer in the WAL, and gets a Raft snapshot",
                 index = self.first.get(),
                 error = error.to_string()
             );
@@ -157,7 +157,7 @@ mod tests {
         LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data: "data".into() }
     }
 
-    /// Entries 1 to 9 have left memory.
+    /// Entries 1 to 9 are evicted.
     fn older() -> Older {
         let mut older = Older::new((Index::new(0), Term::new(0)));
         for index in 1..=9 {
@@ -166,12 +166,12 @@ mod tests {
         older
     }
 
-    /// Asks for entries from `low` on. Returns how many are there.
+    /// Fetches entries from `low` on. Returns how many are available.
     fn ask(older: &Older, low: u64) -> raft::Result<usize> {
         older.entries(Index::new(low), GetEntriesContext::empty(true)).map(<[Entry]>::len)
     }
 
-    /// The first entry that is to be read.
+    /// The first index to read from the WAL.
     fn lacked(older: &mut Older) -> Option<u64> {
         older.lacked(Index::new(9)).map(|lacked| lacked.first.get())
     }

@@ -1,4 +1,4 @@
-//! What a message promises on behalf of its sender's disk, for the simulation: a crash must not make a lie of it.
+//! What a message asserts about its sender's WAL. The simulation checks that it still holds after a crash.
 
 use kuorum_wal::{Index, Term};
 use raft::eraftpb::{Message, MessageType};
@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 /// A promise, made in a term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Promise {
-    /// The sender's vote is this candidate's.
+    /// The sender has voted for this candidate.
     Vote { term: Term, to: u64 },
     /// The sender's log holds the leader's entries up to here.
     Holds { term: Term, index: Index },
@@ -18,7 +18,7 @@ impl Promise {
             MessageType::MsgRequestVoteResponse if !message.reject => {
                 Some(Promise::Vote { term: Term::new(message.term), to: message.to })
             }
-            // Who stands for election or leads has voted for itself, and must not do so in the same term again.
+            // A candidate or leader has voted for itself, and must not vote again in that term.
             MessageType::MsgRequestVote | MessageType::MsgAppend | MessageType::MsgHeartbeat => {
                 Some(Promise::Vote { term: Term::new(message.term), to: message.from })
             }

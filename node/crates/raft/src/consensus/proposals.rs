@@ -1,11 +1,10 @@
-//! Proposals of this member's clients on their way to being applied, wherever the leader is.
+//! Tracks this member's proposals until they are committed, whichever member leads.
 //!
-//! A leader puts a proposal into its own log and finds who waits by the entry's place. Another member sends it to the
-//! leader under a number, which is in the entry too, and finds who waits by that number when the entry is committed; the
-//! leader's word on where it put the entry only serves to tell early that another leader's entry took the place. While
-//! there is no leader a proposal is held, as in etcd. A proposal is sent to another leader only if one has said that it
-//! did not take it: everything else could carry it out twice. Where the leader's process has ended, whoever waits is told
-//! so once the next leader's log shows that the proposal is not in it.
+//! A leader appends a proposal to its own log, and finds the waiter by the entry's index and term. A follower forwards it with a
+//! request id that is also in the entry, and finds the waiter by that id when the entry is committed. The leader's [`Placement`]
+//! only serves to detect early that another leader overwrote the entry. While there is no leader a proposal is held, as in etcd.
+//! A proposal is forwarded again only if a leader has declined it, because any other retry could apply it twice. If the leader's
+//! process has exited, the waiter is failed once the next leader's log shows that the proposal is not in it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,22 +18,21 @@ use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 use crate::consensus::answers::Waiter;
 use crate::consensus::effects::{Effects, Forward};
 
-/// Proposals held while there is no leader, and on their way to another. Past it they are refused: as many as the inbox
-/// takes from clients in one round.
+/// Held and forwarded proposals past which more are refused. The inbox takes as many from clients in one round.
 const ELSEWHERE_MAX: usize = 16_384;
-/// Bytes of all these. Past it they are refused too: as many as a leader takes that are not committed.
+/// Bytes of held and forwarded proposals past which more are refused. It equals a leader's limit on uncommitted bytes.
 const ELSEWHERE_BYTES_MAX: usize = 64 << 20;
 
 /// The content of a future entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Payload {
-    /// Unlike that of any other proposal in flight, and in the bytes too.
+    /// The request id, unique among proposals in flight. `data` contains it too.
     pub number: u64,
     pub kind: EntryKind,
     pub data: Bytes,
 }
 
-/// A command to be put into the log.
+/// A command to append to the Raft log, and its waiter.
 #[derive(Debug)]
 pub struct Proposal {
     pub payload: Payload,
@@ -45,17 +43,17 @@ pub struct Proposal {
 pub(super) struct Proposals {
     /// In this member's log and not yet committed, in index order.
     placed: VecDeque<Placed>,
-    /// Sent to the leader, by number.
+    /// Forwarded to the leader, by request id.
     sent: BTreeMap<u64, Sent>,
-    /// Places that leaders named for those of `sent`: (index, number).
+    /// The positions that leaders reported for `sent`: (index, request id).
     places: BTreeSet<(Index, u64)>,
-    /// No leader is known for them, in the order of their arrival.
+    /// Proposals that wait for a leader, in the order of their arrival.
     held: VecDeque<Held>,
     /// Bytes of `sent` and `held`.
     elsewhere_bytes: usize,
-    /// The term in which a leader's process ended that had some of `sent`.
+    /// The term in which a leader exited that had some of `sent`.
     orphaned_in: Option<Term>,
-    /// When the next of `sent` may be late, so that not all are looked at in each tick.
+    /// The earliest deadline in `sent`, so that not every tick scans it.
     next_expiry: u64,
 }
 
@@ -71,7 +69,7 @@ struct Sent {
     waiter: Waiter,
     expires_ticks: u64,
     leader: MemberId,
-    /// The leader's process has ended, so it takes this no more if it has not yet.
+    /// The leader's process has exited, so it can no longer append this proposal.
     is_orphan: bool,
 }
 
@@ -80,16 +78,16 @@ struct Held {
     expires_ticks: u64,
 }
 
-/// A leader's answer to proposals that another member sent.
+/// A leader's response to forwarded proposals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
-    /// In the order in which they were sent.
+    /// The request ids, in the order in which they were forwarded.
     pub numbers: Vec<u64>,
     pub outcome: Result<Place, Declined>,
 }
 
 impl Placement {
-    /// Whether the next proposal fared as these did, and so belongs to them.
+    /// Whether the next proposal's outcome continues this placement, so that it can be added.
     pub(super) fn is_followed_by(&self, outcome: &Result<Place, Declined>) -> bool {
         match (self.outcome, outcome) {
             (Ok(first), Ok(next)) => first.term == next.term && first.index + self.numbers.len() as u64 == next.index,
@@ -99,14 +97,14 @@ impl Placement {
     }
 }
 
-/// Where the first of some proposals stands in the log; the others follow it.
+/// The log position of the first of some consecutive proposals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Place {
     pub index: Index,
     pub term: Term,
 }
 
-/// Why proposals are in no log.
+/// Why proposals were not appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Declined {
     NotLeader,
@@ -115,7 +113,7 @@ pub enum Declined {
 }
 
 impl Declined {
-    /// The refusal for the one who waits. `None` when another leader is to take the proposal.
+    /// The refusal for the waiter. `None` if the proposal should go to another leader.
     pub(super) fn refusal(self) -> Option<Refusal> {
         match self {
             Declined::NotLeader => None,
@@ -131,16 +129,16 @@ impl Proposals {
         self.placed.len() as u64
     }
 
-    /// The waiter's proposal went into the log here.
+    /// Records that the waiter's proposal was appended to the local log at this position.
     pub(super) fn place(&mut self, place: Place, waiter: Waiter, expires_ticks: u64, effects: &mut Effects) {
-        // Of an earlier term of this member's, and cut off the log since.
+        // Proposals at or past this index are from an earlier term, and were truncated since.
         while let Some(cut) = self.placed.pop_back_if(|last| last.index >= place.index) {
             effects.fail_proposal(cut.waiter, Refusal::LeaderChanged);
         }
         self.placed.push_back(Placed { index: place.index, term: place.term, waiter, expires_ticks });
     }
 
-    /// Sends proposals to the leader, or holds them until there is one. Each comes with the tick at which it gives up.
+    /// Forwards proposals to the leader, or holds them until there is one. Each comes with its deadline in ticks.
     pub(super) fn send(&mut self, leader: Option<MemberId>, proposals: Vec<(Proposal, u64)>, effects: &mut Effects) {
         let mut sendable = Vec::new();
         for (proposal, expires_ticks) in proposals {
@@ -162,7 +160,7 @@ impl Proposals {
         }
     }
 
-    /// Sends the held proposals, now that another member leads.
+    /// Forwards the held proposals, now that another member leads.
     pub(super) fn send_held(&mut self, leader: MemberId, effects: &mut Effects) {
         if is_on(Sabotage::DoubleApply) {
             let entries = self.sent.values().map(|sent| sent.payload.clone()).collect();
@@ -201,7 +199,7 @@ impl Proposals {
         Some(sent)
     }
 
-    /// The process of this member has ended, in this term: what was sent to it is in the log by now or never will be.
+    /// Records that this leader's process exited in `term`. Proposals forwarded to it are in the log by now, or never will be.
     pub(super) fn orphan(&mut self, leader: MemberId, term: Term) {
         for sent in self.sent.values_mut().filter(|sent| sent.leader == leader) {
             sent.is_orphan = true;
@@ -209,8 +207,7 @@ impl Proposals {
         }
     }
 
-    /// A leader's word on what was sent to it.
-    /// `handed_on` is the last entry that was looked for in [`Proposals::waiter_of`].
+    /// Handles a leader's response to forwarded proposals. `handed_on` is the last index passed to [`Proposals::waiter_of`].
     pub(super) fn judged(&mut self, placement: &Placement, handed_on: Index, effects: &mut Effects) {
         match placement.outcome {
             Ok(Place { index, .. }) => {
@@ -221,7 +218,7 @@ impl Proposals {
                             self.places.insert((index, *number));
                         }
                     } else if let Some(lost) = self.take_sent(*number) {
-                        // Committed here without having been found: another leader's entry stands there.
+                        // That index is committed and did not hold this proposal: another leader overwrote it.
                         effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
                     }
                 }
@@ -241,8 +238,7 @@ impl Proposals {
         }
     }
 
-    /// Entries up to here will not be looked at: another member's store holds what they did. What became of the proposals
-    /// among them is not known.
+    /// Skips the entries up to `index`, which a Raft snapshot covers. The outcome of the proposals among them is unknown.
     pub(super) fn pass_over(&mut self, index: Index, effects: &mut Effects) {
         while let Some(first) = self.placed.pop_front_if(|first| first.index <= index) {
             effects.fail_proposal(first.waiter, Refusal::Timeout);
@@ -255,14 +251,14 @@ impl Proposals {
         }
     }
 
-    /// Who waits for this entry, which is committed now.
+    /// Returns the waiter of an entry that has just been committed.
     pub(super) fn waiter_of(&mut self, entry: &LogEntry, effects: &mut Effects) -> Waiter {
         let mut found = Waiter::None;
         while let Some(first) = self.placed.pop_front_if(|first| first.index <= entry.index) {
             if first.index == entry.index && first.term == entry.term {
                 found = first.waiter;
             } else {
-                // Another leader's entry took the place.
+                // Another leader overwrote the entry.
                 effects.fail_proposal(first.waiter, Refusal::LeaderChanged);
             }
         }
@@ -279,7 +275,7 @@ impl Proposals {
             }
         }
         if self.orphaned_in.take_if(|term| entry.term > *term).is_some() {
-            // The first entry of a later leader, and all before it have been looked at.
+            // This is the first entry of a later leader, so every entry of the exited one has been seen.
             for (_, lost) in self.sent.extract_if(.., |_, sent| sent.is_orphan) {
                 self.elsewhere_bytes -= lost.payload.data.len();
                 effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
@@ -288,12 +284,12 @@ impl Proposals {
         found
     }
 
-    /// Tells those who have waited long enough.
+    /// Fails the proposals that have timed out.
     pub(super) fn expire(&mut self, now_ticks: u64, effects: &mut Effects) {
         while let Some(late) = self.placed.pop_front_if(|first| first.expires_ticks <= now_ticks) {
             effects.fail_proposal(late.waiter, Refusal::Timeout);
         }
-        // Those that were given back stand behind younger ones.
+        // Declined proposals are queued after younger ones, so the queue is not sorted by deadline.
         let is_late = |held: &Held| held.expires_ticks <= now_ticks;
         if self.held.iter().any(is_late) {
             let (late, rest): (VecDeque<_>, _) = std::mem::take(&mut self.held).into_iter().partition(is_late);
@@ -313,7 +309,7 @@ impl Proposals {
         self.next_expiry = self.sent.values().map(|sent| sent.expires_ticks).min().unwrap_or(0);
     }
 
-    /// Everyone who waits.
+    /// Removes and returns all waiters.
     pub(super) fn drain(&mut self) -> Vec<Waiter> {
         let placed = self.placed.drain(..).map(|placed| placed.waiter);
         let sent = std::mem::take(&mut self.sent).into_values().map(|sent| sent.waiter);

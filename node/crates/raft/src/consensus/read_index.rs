@@ -1,9 +1,9 @@
-//! Linearizable reads: rounds in which a leader confirms that it still leads.
+//! Linearizable reads by ReadIndex: rounds in which a quorum confirms that the leader still leads.
 //!
-//! All reads that wait when a round begins share it. With other members one round is under way at a time: reads that come
-//! meanwhile form the next, so that a round of messages serves as many reads as there are. A context is sent once
-//! (member, boot nonce, counter): a resent one could be answered by an older round (etcd#20418). A read waits while there
-//! is no leader or the leader has not committed in its term; `raft` would drop it silently.
+//! All reads that wait when a round begins share it. With several voters, one round runs at a time. Reads that arrive meanwhile
+//! form the next, so one round of messages serves any number of reads. A context (member, boot nonce, counter) is sent only once,
+//! because an older round could answer a resent one (etcd#20418). A read waits while there is no leader or the leader has not
+//! committed in its term, because raft-rs would drop it silently.
 
 use kuorum_base::sabotage::{Sabotage, is_on};
 use kuorum_state::refusal::Refusal;
@@ -13,12 +13,12 @@ use raft::ReadState;
 use crate::consensus::answers::Waiter;
 use crate::consensus::effects::Effects;
 
-/// Reads that wait for a leader's word.
+/// The reads that wait for a read index.
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Not yet asked for; with the tick at which each gives up.
+    /// Reads that are in no round yet, each with its deadline in ticks.
     new: Vec<(Waiter, u64)>,
-    /// Asked for, the oldest round first.
+    /// The rounds in flight, oldest first.
     asked: Vec<Round>,
     counter: u64,
     /// The last term in which a leader has committed.
@@ -27,11 +27,11 @@ pub(super) struct Reads {
 
 struct Round {
     waiters: Vec<(Waiter, u64)>,
-    /// The counters in the contexts under which it was asked for. The way to the others and back may take longer than the pause
-    /// between them, so an answer to any of them will do.
+    /// The counters of all contexts sent for this round. A round trip may take longer than the retry interval, so a response to
+    /// any of them counts.
     counters: Vec<u64>,
     retry_ticks: u64,
-    /// Whether it is to be asked for once more.
+    /// Whether the round must be retried.
     is_late: bool,
 }
 
@@ -40,8 +40,8 @@ impl Reads {
         self.new.push((waiter, expires_ticks));
     }
 
-    /// Asks again for a round that is late. Else begins one for all that wait, unless none do or, among several members, one is under
-    /// way. Returns the counter for the context.
+    /// Retries a late round, or else begins one for all waiting reads. With several voters, no round begins while another runs.
+    /// Returns the counter for the context.
     pub(super) fn begin(&mut self, alone: bool, retry_ticks: u64) -> Option<u64> {
         let late = self.asked.iter().position(|round| round.is_late);
         if late.is_none() && (self.new.is_empty() || !(alone || self.asked.is_empty())) {
@@ -62,33 +62,32 @@ impl Reads {
         Some(self.counter)
     }
 
-    /// Notes that an entry of this term is committed. Until the first one a leader drops questions without a word, so those under way are
-    /// asked once more.
+    /// Records a commit in this term. Before its first commit a leader drops ReadIndex requests, so running rounds are retried.
     pub(super) fn leader_has_begun(&mut self, term: Term) {
         if std::mem::replace(&mut self.begun, term) != term {
             self.asked.iter_mut().for_each(|round| round.is_late = true);
         }
     }
 
-    /// Takes in what raft says of rounds.
+    /// Completes the rounds for which Raft has returned a read state.
     pub(super) fn answer(&mut self, states: Vec<ReadState>, effects: &mut Effects) {
         for state in states {
             let Some(counter) = state.request_ctx.last_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)) else {
                 continue;
             };
-            // An answer to a round that has one already, or that was given up.
+            // The round is complete already, or was abandoned.
             let Some(place) = self.asked.iter().position(|round| round.counters.contains(&counter)) else { continue };
             let round = self.asked.remove(place);
             effects.reads.extend(round.waiters.into_iter().map(|(waiter, _)| (Index::new(state.index), waiter)));
         }
     }
 
-    /// Gives up every round under way: its leader is one no more, or may be.
+    /// Abandons every running round, because leadership may have changed. Their reads wait for the next round.
     pub(super) fn restart(&mut self) {
         self.new.extend(self.asked.drain(..).flat_map(|round| round.waiters));
     }
 
-    /// Notes rounds that were not answered in time, and gives up reads that have waited long enough.
+    /// Marks late rounds for a retry, and fails the reads that have timed out.
     pub(super) fn expire(&mut self, now_ticks: u64, has_leader: bool, effects: &mut Effects) {
         for round in self.asked.iter_mut().filter(|round| round.retry_ticks <= now_ticks && !round.is_late) {
             effects.reads_slow += 1;
@@ -105,7 +104,7 @@ impl Reads {
         self.asked.retain(|round| !round.waiters.is_empty());
     }
 
-    /// Everyone who waits.
+    /// Removes and returns all waiters.
     pub(super) fn drain(&mut self) -> Vec<Waiter> {
         self.restart();
         self.new.drain(..).map(|(waiter, _)| waiter).collect()

@@ -1,18 +1,18 @@
-//! One round of the raft thread: what has arrived goes to the driver, and what the driver asks for is carried out.
+//! One round of the raft thread: it passes the queued events to the driver, and executes the driver's effects.
 //!
-//! The order of the effects is what safety rests on, so it stands here alone. The node and the simulation both run this
-//! code, each around its own [`Outside`].
+//! Safety depends on the order of the effects, so only this module defines it. The server and the simulation both run this code,
+//! each with its own [`Outside`].
 //!
 //! ```text
 //!               messages           appends         committed entries
-//!  events ->  driver ---> members    |  ---> log      |  ---> store ---> answers
+//!  events ->  driver ---> peers      |  ---> WAL      |  ---> store ---> responses
 //!               ^                    v                v
-//!               +------------- it is on disk    read at their index
+//!               +--------------- persisted      reads at their index
 //! ```
 //!
-//! Entries that arrive while a write is under way form the next round, so batches grow with load. A single entry on the idle
-//! log of a lone member is written and applied at once, on the raft thread. The hop to two other threads would cost more
-//! than it saves (measured with one client: p50 0.14 ms against 0.23 ms).
+//! Entries that arrive during a write form the next round, so batches grow with load. A sole voter with an idle WAL writes and
+//! applies a single entry at once, on the raft thread. The hops to two other threads would cost more than they save (measured
+//! with one client: p50 0.14 ms against 0.23 ms).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,50 +38,50 @@ use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
 use crate::transport::{Kind, Stream};
 
-/// Entries in one append up to which a lone member's raft thread writes it itself.
+/// The largest append that a sole voter's raft thread writes by itself.
 const INLINE_ENTRIES_MAX: usize = 1;
-/// Ticks made up for at once after the thread was held up; more would only start needless elections.
+/// Missed ticks that are replayed after the thread stalled. More would only start needless elections.
 const CATCH_UP_TICKS_MAX: u32 = 3;
 
-/// The world around a round: connections, the log, and rows for other members.
+/// The I/O of a round: peer connections, the WAL, and snapshot transfers.
 pub trait Outside {
-    /// Takes note of a message of raft before it is sent.
+    /// Observes a Raft message before it is sent.
     fn notice(&mut self, message: &Message);
 
-    /// Sends a frame that `write` fills. Returns false when it is lost already.
+    /// Sends a frame that `write` fills. Returns false if the frame was dropped.
     fn send(&mut self, frame: Frame, write: impl FnOnce(&mut Vec<u8>)) -> bool;
 
-    /// Writes to the log at once. Returns false when there is no room.
+    /// Writes to the WAL on this thread. Returns false if the disk is full.
     fn write(&mut self, append: &Append) -> bool;
 
-    /// Gives the log thread a job. Never waits: the driver bounds what lies there.
+    /// Queues a job for the WAL thread. Never blocks: the driver bounds the queue.
     fn give(&mut self, job: Job);
 
-    /// Reads entries from the log, and reports them with [`Event::Reread`]. Never waits for the disk.
+    /// Reads entries from the WAL, and reports them with [`Event::Reread`]. Never waits for the disk.
     fn reread(&mut self, lacked: Lacked);
 
-    /// Makes rows ready for a member that needs more than the log holds.
+    /// Prepares a Raft snapshot for a member that needs compacted entries.
     fn prepare_rows(&mut self);
 
     fn send_rows(&mut self, order: SendSnapshot);
 
-    /// Takes note of committed entries before they are applied.
+    /// Observes committed entries before they are applied.
     fn commit(&mut self, _: &[Committed]) {}
 
-    /// Tells the operator that leader or term have changed.
+    /// Reports a change of leader or term.
     fn announce(&mut self, _: Standing) {}
 
-    /// Ends this member, for the reason given.
+    /// Stops this member with a fatal error.
     fn end(&mut self, why: String);
 }
 
-/// A frame for another member.
+/// The routing of a frame to a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame {
     pub to: MemberId,
     pub stream: Stream,
     pub kind: Kind,
-    /// Whether it overtakes others that wait.
+    /// Whether the frame overtakes queued bulk frames.
     pub is_urgent: bool,
 }
 
@@ -92,7 +92,7 @@ pub struct Parts<O> {
     pub apply: apply_thread::Queue,
     pub delivery: Delivery,
     pub shared: Arc<Shared>,
-    /// Told when the store should be made durable so that the log can be released.
+    /// Signalled when the store should be synced so that the Raft log can be compacted.
     pub durability: Sender<()>,
     pub tick: Duration,
     pub outside: O,
@@ -100,7 +100,7 @@ pub struct Parts<O> {
 
 pub struct Round<O> {
     parts: Parts<O>,
-    /// The numbers of the last append given to the log thread, and of the last that it reported back.
+    /// The numbers of the last append queued for the WAL thread, and of the last that it reported as persisted.
     given: u64,
     reported: u64,
     /// The time of the next tick on the caller's clock, which begins at zero.
@@ -136,13 +136,13 @@ impl<O: Outside> Round<O> {
         self.next_tick
     }
 
-    /// Takes in these events and the ticks that are due, and carries out what comes of them.
+    /// Handles these events and the ticks that are due, and executes the effects.
     pub fn run(&mut self, events: &mut Vec<Event>, now: Duration) {
         for event in &*events {
             if let Event::Persisted { number } = event {
                 assert!(
                     (self.reported..=self.given).contains(number),
-                    "the log reports append {number}, which lies outside {} to {}, reported last and given last",
+                    "the WAL reports append {number}, outside the range from {} (last persisted) to {} (last queued)",
                     self.reported,
                     self.given
                 );
@@ -160,7 +160,7 @@ impl<O: Outside> Round<O> {
         self.carry_out();
     }
 
-    /// Carries out the driver's effects until it has none; an append written on the spot may commit more.
+    /// Executes the driver's effects until it has none. An append written inline may commit more entries.
     pub fn carry_out(&mut self) {
         loop {
             let effects = self.parts.driver.effects();
@@ -181,7 +181,7 @@ impl<O: Outside> Round<O> {
         );
         let is_news = shared.publish(standing);
         if driver.wants_durable_store(shared.applied()) {
-            // Full: one request to make the store durable is waiting already, and serves for both.
+            // If the channel is full, a sync request is pending already and serves for both.
             durability.try_send(()).ok();
         }
         if is_news {
@@ -202,7 +202,7 @@ impl<O: Outside> Round<O> {
             warn!("a message of another member is dropped", reason = remark);
         }
         if effects.disk_stands_still {
-            warn!("the disk of the leader stands still; another member is asked to lead");
+            warn!("the leader's disk has stalled; transferring leadership");
         }
         for (waiter, answer) in effects.answers {
             self.parts.delivery.add(waiter, answer);
@@ -228,8 +228,8 @@ impl<O: Outside> Round<O> {
         wrote
     }
 
-    /// Sends to other members. Commands that can't be sent come back. Raft finds out itself that a message is lost, by the
-    /// next one: the queue may still hold those before it, and would get them a second time.
+    /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported: Raft detects
+    /// the loss at the next one. A report would resend the earlier messages, which may still be queued.
     fn send(&mut self, messages: &[Message], forwards: Vec<Forward>, placements: Vec<(MemberId, Placement)>) {
         let Parts { outside, inbox, .. } = &mut self.parts;
         for message in messages {
@@ -247,23 +247,23 @@ impl<O: Outside> Round<O> {
         }
         for (to, placement) in placements {
             let frame = Frame { to, stream: Stream::Requests, kind: Kind::Placed, is_urgent: true };
-            // Lost: whoever waits finds the entry by its number, or runs out of time.
+            // If this frame is lost, the follower still finds the entry by its request id, or times out.
             outside.send(frame, |out| wire::encode_placement(&placement, out));
         }
     }
 
-    /// Writes appends, or gives them to the log thread. Returns true if it wrote one: the driver may have more to do then.
+    /// Writes appends inline, or queues them for the WAL thread. Returns true after an inline write: more effects may follow.
     fn write(&mut self, appends: Vec<Append>) -> bool {
         let Parts { driver, outside, shared, .. } = &mut self.parts;
         let mut wrote = false;
         for append in appends {
-            // Only alone: a leader must be heard by others however long its disk takes.
+            // Only a sole voter writes inline. A leader with peers must send heartbeats however slow its disk is.
             let is_idle = self.given == self.reported && append.entries.len() <= INLINE_ENTRIES_MAX;
             if is_idle && driver.is_alone() && outside.write(&append) {
                 driver.handle(&mut vec![Event::Persisted { number: append.number }], shared.applied());
                 wrote = true;
             } else {
-                assert!(append.number > self.given, "append {} is given out after {}", append.number, self.given);
+                assert!(append.number > self.given, "append {} is queued after {}", append.number, self.given);
                 self.given = append.number;
                 outside.give(Job::Append(append));
             }
@@ -271,14 +271,14 @@ impl<O: Outside> Round<O> {
         wrote
     }
 
-    /// Gives committed entries and reads to the apply thread. A single entry on an idle lone member is applied here, since no
-    /// peer has to be heard. Reads of entries that are applied already are answered at once.
+    /// Passes committed entries and reads to the apply thread. An idle sole voter applies a single entry inline, because it has
+    /// no peer to serve. Reads whose index is applied already complete at once.
     fn hand_on(&mut self, committed: Vec<Committed>, mut reads: Vec<(Index, Waiter)>) {
         let Parts { driver, apply, delivery, shared, outside, .. } = &mut self.parts;
         outside.commit(&committed);
         let here = committed.len() == 1 && driver.is_alone();
         if let Some(last) = committed.last().filter(|_| here) {
-            // Applying it may take long, and leases must not run out meanwhile.
+            // Publishes the commit first: applying may take long, and leases must not expire meanwhile.
             shared.set_committed(last.entry.index);
         }
         let committed = if here { apply.try_apply(committed).err().unwrap_or_default() } else { committed };
@@ -294,7 +294,7 @@ impl<O: Outside> Round<O> {
         }
     }
 
-    /// The newest commit index, for a last write before a clean stop. Everything given to the log has to be there before.
+    /// The newest commit index, for a last write before a clean stop. All queued appends must be written before it.
     pub fn last_append(&mut self) -> Option<Append> {
         let hard_state = self.parts.driver.unsaved_commit()?;
         Some(Append { number: 0, mark: None, entries: Vec::new(), hard_state: Some(hard_state), sync: true })

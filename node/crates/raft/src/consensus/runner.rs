@@ -1,11 +1,11 @@
-//! The raft thread and the log thread of the node.
+//! The raft thread and the WAL thread of the server.
 //!
-//! The raft thread takes everything that has arrived and runs a [`Round`] with it. The log thread writes what rounds give
-//! it. Here is what lies around a round in the node: threads, connections and the clock.
+//! The raft thread drains its inbox and runs a [`Round`]. The WAL thread writes what rounds queue for it. This module supplies a
+//! round's environment in the server: threads, connections and the clock.
 //!
-//! Among several members the raft thread never waits for a disk, nor for the log thread: a leader must be heard, and
-//! whoever waits must be told in time. What waits for the log is bounded by the driver, which takes no more. A lone member
-//! that writes itself may stand still with its disk; then the shards tell its clients (see [`super::answers`]).
+//! With several voters the raft thread never waits for a disk or for the WAL thread: a leader must send heartbeats, and waiters
+//! must get their timeouts. The driver bounds the WAL's backlog. A sole voter that writes inline may stall with its disk. The
+//! I/O workers then time out its clients (see [`super::answers`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ use crate::consensus::older::Lacked;
 use crate::consensus::round::{self, Frame, Outside, Round};
 use crate::transport::Peers;
 
-/// A heartbeat not answered for so long is taken for lost.
+/// A heartbeat without a response for this long counts as lost.
 const HEARTBEAT_LOST_AFTER: Duration = Duration::from_secs(3);
 
 /// Everything the raft thread works with.
@@ -51,9 +51,9 @@ pub struct Parts {
     pub peers: Peers,
     pub snapshots: catch_up::Sender,
     pub tick: Duration,
-    /// Told while a log write waits for room on the disk.
+    /// Gets a flag while a WAL write is blocked by a full disk.
     pub room: Room,
-    /// Told when the store should be made durable so that the log can be released: index and term.
+    /// Signalled when the store should be synced so that the Raft log can be compacted.
     pub durability: Sender<()>,
 }
 
@@ -65,7 +65,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Refuses what still waits, writes what is left to write, and ends both threads.
+    /// Refuses all waiters, finishes the queued writes, and ends both threads.
     pub fn stop(self) {
         self.stopping.store(true, Ordering::Release);
         self.inbox.push(Event::Stop);
@@ -74,9 +74,9 @@ impl Running {
     }
 }
 
-/// Starts the raft thread and the log thread.
+/// Starts the raft thread and the WAL thread.
 pub fn start(parts: Parts) -> std::io::Result<Running> {
-    // The driver bounds what waits here, in bytes. A bound of the queue's own would make the raft thread wait.
+    // The driver bounds this queue in bytes. A bounded channel would block the raft thread.
     let (jobs, for_log) = crossbeam_channel::unbounded();
     let Parts { driver, inbox, log, apply, delivery, shared, facts, peers, snapshots, tick, room, durability } = parts;
     let rereads = start_rereading(log.reader(), Arc::clone(&inbox))?;
@@ -114,9 +114,9 @@ pub fn start(parts: Parts) -> std::io::Result<Running> {
     Ok(Running { inbox, stopping, raft })
 }
 
-/// Starts the thread that reads entries which are no longer in memory. It ends when nobody can ask any more.
+/// Starts the thread that reads evicted entries from the WAL. It ends when the returned sender is dropped.
 fn start_rereading(mut log: Reader, inbox: Arc<Inbox<Event>>) -> std::io::Result<Sender<Lacked>> {
-    // Raft waits for one answer before it asks anew.
+    // At most one read is in flight.
     let (rereads, asked) = crossbeam_channel::unbounded::<Lacked>();
     std::thread::Builder::new()
         .name("reread".into())
@@ -124,9 +124,9 @@ fn start_rereading(mut log: Reader, inbox: Arc<Inbox<Event>>) -> std::io::Result
     Ok(rereads)
 }
 
-/// Ends the process: what the disk holds is not what the member believes, and only a restart finds out the truth.
+/// Ends the process. The WAL may differ from the member's state in memory, and only a restart reconciles them.
 fn stop_for(error: &LogError) -> ! {
-    fatal!("the log can't be written; the member stops so that nothing is lost", error = error.to_string())
+    fatal!("the WAL can't be written; the member stops so that nothing is lost", error = error.to_string())
 }
 
 struct LogThread {
@@ -136,7 +136,7 @@ struct LogThread {
 }
 
 impl LogThread {
-    /// Carries out jobs in their order, until nobody gives any more. Returns whether all of them are done.
+    /// Runs jobs in order until the channel closes. Returns whether all of them were done.
     fn run(&self, jobs: &Receiver<Job>) -> bool {
         let mut next = None;
         while let Some(job) = next.take().or_else(|| jobs.recv().ok()) {
@@ -154,8 +154,8 @@ impl LogThread {
         true
     }
 
-    /// Writes when there is room, however long that takes. Gives up only when the node stops: what is not written then
-    /// was acknowledged to nobody. Nothing may be written after it, since the log would have a hole.
+    /// Retries a write until the disk has space. Gives up only when the server stops, and then the append was never acknowledged.
+    /// Nothing may be written after that, because the WAL would have a gap.
     fn write(&self, append: &Append) -> bool {
         while !self.writer.write(append).unwrap_or_else(|error| stop_for(&error)) {
             if self.stopping.load(Ordering::Acquire) {
@@ -178,7 +178,7 @@ impl RaftThread {
     fn run(mut self, wal: JoinHandle<bool>) {
         let mut events = Vec::new();
         let begun = Instant::now();
-        // The campaign of a lone member produced effects before any event.
+        // A sole voter's campaign produced effects before any event.
         self.round.carry_out();
         while !self.stopping.load(Ordering::Acquire) {
             self.inbox.take(&mut events, self.round.next_tick().saturating_sub(begun.elapsed()));
@@ -188,21 +188,21 @@ impl RaftThread {
         self.finish(wal);
     }
 
-    /// A clean stop: everything given to the log is on disk, and so is the newest commit index.
+    /// Stops cleanly: all queued appends and the newest commit index are persisted.
     fn finish(mut self, wal: JoinHandle<bool>) {
         self.round.carry_out();
         let last = self.round.last_append();
         let Surroundings { writer, jobs, .. } = self.round.into_outside();
         drop(jobs);
-        let is_whole = wal.join().expect("the log thread ends the process rather than panic");
+        let is_whole = wal.join().expect("the WAL thread ends the process rather than panic");
         if let Some(append) = last.filter(|_| is_whole) {
-            // Without room a restart finds the commit index again.
+            // On a full disk this is skipped, and a restart recovers the commit index.
             writer.write(&append).unwrap_or_else(|error| stop_for(&error));
         }
     }
 }
 
-/// The world around a round in the node.
+/// The I/O of a round in the server.
 struct Surroundings {
     writer: LogWriter,
     jobs: Sender<Job>,
@@ -210,37 +210,37 @@ struct Surroundings {
     peers: Peers,
     snapshots: catch_up::Sender,
     facts: Arc<Facts>,
-    /// This member, as metrics name it.
+    /// This member's id, as a metric label.
     local: String,
-    /// When the first heartbeat left that each member has not answered yet.
+    /// When the oldest unanswered heartbeat to each member was sent.
     heartbeats: BTreeMap<u64, Instant>,
-    /// The metrics of each member that has answered a heartbeat. Looking them up takes too long to do it at each answer. Reads alone
-    /// make thousands of heartbeats a second.
+    /// The cached metrics of each peer that has answered a heartbeat. A lookup per response is too slow, because ReadIndex causes
+    /// thousands of heartbeats a second.
     counts: BTreeMap<u64, metrics::Peer>,
     pulse: Pulse,
 }
 
-/// Looks whether heartbeats leave in time. Other members take a leader for lost that is silent for too long.
+/// Detects late heartbeats. Followers campaign when a leader is silent for too long.
 struct Pulse {
     late_after: Duration,
-    /// When the last heartbeat left for each member.
+    /// When the last heartbeat was sent to each member.
     last: BTreeMap<u64, Instant>,
 }
 
 impl Pulse {
-    /// `tick`: the time between two heartbeats. One that comes after twice as much is late, as in etcd.
+    /// `tick` is the heartbeat interval. A heartbeat is late after twice that, as in etcd.
     fn new(tick: Duration) -> Pulse {
         Pulse { late_after: 2 * tick, last: BTreeMap::new() }
     }
 
-    /// Returns whether the heartbeat that leaves now is late.
+    /// Records a heartbeat that is sent now, and returns whether it is late.
     fn is_late(&mut self, to: u64, now: Instant) -> bool {
         self.last.insert(to, now).is_some_and(|before| now - before > self.late_after)
     }
 }
 
 impl Surroundings {
-    /// Takes the time from a heartbeat to its answer.
+    /// Records the round-trip time of heartbeats.
     #[expect(clippy::disallowed_methods, reason = "the clock seam of consensus: when a heartbeat was answered")]
     fn hear(&mut self, events: &[Event]) {
         for event in events {
@@ -265,7 +265,7 @@ impl Outside for Surroundings {
                 metrics::get().server.late_heartbeats.increment(1);
             }
             let sent = self.heartbeats.entry(message.to).or_insert(now);
-            // One that is lost must not make a later answer seem slow.
+            // A lost heartbeat must not make a later response look slow.
             if now - *sent > HEARTBEAT_LOST_AFTER {
                 *sent = now;
             }
@@ -282,13 +282,13 @@ impl Outside for Surroundings {
     }
 
     fn give(&mut self, job: Job) {
-        // Not `expect`: a job holds entries, and they need not be shown. The log thread goes first only on a full disk, at a
-        // stop, and what is left undone then was acknowledged to nobody.
+        // Not `expect`, which would print the job's entries. The WAL thread exits first only at a stop on a full disk, and the
+        // remaining appends were never acknowledged.
         self.jobs.send(job).ok();
     }
 
     fn reread(&mut self, lacked: Lacked) {
-        // The thread stays for as long as this sender is there.
+        // The thread lives as long as this sender.
         self.rereads.send(lacked).ok();
     }
 
@@ -301,7 +301,7 @@ impl Outside for Surroundings {
     }
 
     fn announce(&mut self, standing: Standing) {
-        // A member that leads again was silent by right.
+        // The gap between two terms as leader is not a late heartbeat.
         self.pulse.last.clear();
         self.facts.set_raft_term(standing.term);
         info!(
@@ -313,7 +313,7 @@ impl Outside for Surroundings {
     }
 
     fn end(&mut self, why: String) {
-        fatal!("this member must not go on", reason = why);
+        fatal!("this member must stop", reason = why);
     }
 }
 

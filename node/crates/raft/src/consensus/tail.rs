@@ -1,8 +1,7 @@
-//! The recent part of the Raft log in memory, as the state machine of `raft` reads it.
+//! The tail of the Raft log in memory. It implements raft-rs's `Storage`.
 //!
-//! Its size is bounded by the driver, which has the store made durable and lets entries go after so many of them or of
-//! their bytes; see [`Tail::held_bytes`]. Those that a member lacks may leave memory earlier than the disk (see
-//! [`super::older`]).
+//! The driver bounds its size: after a number of entries or bytes it has the store synced and compacts the log, see
+//! [`Tail::held_bytes`]. Entries that a member lacks may be evicted from memory and stay in the WAL (see [`super::older`]).
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -14,23 +13,23 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::consensus::older::{Lacked, Older};
 
-/// Memory for an entry beside its payload: here, on its way to the log and to apply, and for the one who waits.
+/// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
 const ENTRY_BYTES: u64 = 256;
 
 pub struct Tail {
     entries: VecDeque<Entry>,
     /// Index and term of the entry before the first one held.
     before: (Index, Term),
-    /// Entries up to there that the log on disk still has.
+    /// The evicted entries, up to `before`, that the WAL still has.
     older: Older,
     held_bytes: u64,
     /// Entries up to here are applied.
     applied: Index,
-    /// Memory for the entries after that.
+    /// The memory of the unapplied entries.
     unapplied_bytes: u64,
     hard_state: HardState,
     conf_state: ConfState,
-    /// Rows that can be sent to a member, and whether some member needs them. Raft takes and asks through `&self`.
+    /// The prepared Raft snapshot, and whether a member needs one. `Cell`s, because Raft asks through `&self`.
     prepared: Cell<Option<SnapshotMark>>,
     wanted: Cell<bool>,
 }
@@ -54,10 +53,10 @@ impl Tail {
         }
     }
 
-    /// The tail of a log as recovered, with the members that the store holds as of the entry `applied`.
+    /// The tail of a recovered WAL, with the members that the store has at the index `applied`.
     pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> Tail {
         let mut hard_state = recovered.hard_state;
-        // What is applied was committed; the log may not have heard of it when the process died.
+        // An applied entry was committed, though the process may have died before the WAL recorded that.
         hard_state.commit = hard_state.commit.max(applied);
         let before = (recovered.snapshot.index, recovered.snapshot.term);
         let SnapshotMark { voters, learners, .. } = members.mark(applied, Term::new(0));
@@ -66,7 +65,7 @@ impl Tail {
         tail
     }
 
-    /// Takes in the entries recovered from the log.
+    /// Adds the entries recovered from the WAL.
     pub fn extend(&mut self, entries: Vec<LogEntry>) {
         let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
         self.append(&entries);
@@ -90,17 +89,17 @@ impl Tail {
         Term::new(self.hard_state.term)
     }
 
-    /// Memory for all entries here.
+    /// The memory of all entries here.
     pub fn held_bytes(&self) -> u64 {
         self.held_bytes
     }
 
-    /// Memory for the entries that are not applied yet.
+    /// The memory of the unapplied entries.
     pub(crate) fn unapplied_bytes(&self) -> u64 {
         self.unapplied_bytes
     }
 
-    /// Notes how far the state machine has come.
+    /// Records the state machine's applied index.
     pub(crate) fn set_applied(&mut self, applied: Index) {
         while self.applied < applied.min(self.last()) {
             self.applied = self.applied.next();
@@ -116,7 +115,7 @@ impl Tail {
         self.conf_state = conf_state;
     }
 
-    /// Begins anew after what another member's rows hold.
+    /// Restarts the log after a Raft snapshot.
     pub fn restore(&mut self, mark: &SnapshotMark) {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
@@ -126,12 +125,12 @@ impl Tail {
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
     }
 
-    /// Rows as of this entry can be sent, once; `None` takes that back.
+    /// Offers Raft a prepared snapshot, for one use. `None` withdraws it.
     pub fn prepare(&mut self, mark: Option<SnapshotMark>) {
         self.prepared.set(mark);
     }
 
-    /// Whether a member needs rows. Says so once for each time that raft asked in vain.
+    /// Whether Raft asked for a snapshot since the last call and found none prepared.
     pub(crate) fn take_wanted(&self) -> bool {
         self.wanted.take()
     }
@@ -161,15 +160,15 @@ impl Tail {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// Forgets entries up to `through`. What is gone already stays gone.
+    /// Compacts the log up to `through`. An earlier index has no effect.
     pub fn release(&mut self, through: Index) {
         self.unload(through);
         self.older.release(through.min(self.before.0));
     }
 
-    /// Lets entries up to `through` leave memory. The log has them until they are released.
+    /// Evicts the entries up to `through` from memory. The WAL keeps them until they are compacted.
     pub(crate) fn unload(&mut self, through: Index) {
-        // What leaves memory is applied, though nobody may have said so here yet.
+        // Evicted entries are applied, though that may not have been reported here yet.
         self.set_applied(through);
         while self.first() <= through {
             let Some(entry) = self.entries.pop_front() else { return };
@@ -179,19 +178,18 @@ impl Tail {
         }
         assert!(
             self.applied >= self.before.0,
-            "entry {} is let go of, and only {} are applied",
+            "entry {} is evicted, and only {} are applied",
             self.before.0,
             self.applied
         );
     }
 
-    /// The entries that are to be read from the log for a member that lacks them.
+    /// The entries to read from the WAL for a lagging member.
     pub fn lacked(&mut self) -> Option<Lacked> {
         self.older.lacked(self.before.0)
     }
 
-    /// Takes in entries that were read from the log. There are none if it no longer has the first. Returns the question that raft
-    /// can ask again now.
+    /// Stores entries read from the WAL, none if it has lost the first. Returns the context of the fetch that Raft can retry.
     pub(crate) fn take_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
         self.older.take(entries)
     }
@@ -214,7 +212,7 @@ fn bytes_of(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_BYTES
 }
 
-/// The first of these entries that fit into a size. One is given whatever its size, or replication would stop at it.
+/// The first entries that fit into `max_size`. One is returned whatever its size, or replication would stop at it.
 fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64>) -> Vec<Entry> {
     let room = max_size.unwrap_or(u64::MAX);
     let mut size = 0;
@@ -286,7 +284,7 @@ impl From<&SnapshotMark> for ConfState {
     }
 }
 
-/// The metadata alone. Raft knows nothing of the rows.
+/// Only the metadata. raft-rs never sees a snapshot's records.
 impl From<&SnapshotMark> for Snapshot {
     fn from(mark: &SnapshotMark) -> Snapshot {
         let mut snapshot = Snapshot::default();
@@ -423,7 +421,7 @@ mod tests {
         assert!(tail.lacked().is_none(), "nobody has asked");
         assert_eq!(ask(&tail, 7), later);
         assert!(tail.lacked().is_some() && tail.lacked().is_none(), "one after the other");
-        // Asked once more, while they are read.
+        // A second fetch during the read.
         assert_eq!(ask(&tail, 7), later);
         assert!(tail.take_read(entries(7..=8, 2, 10)).is_some());
         assert!(tail.lacked().is_none() && ask(&tail, 8).is_ok_and(|found| found.len() == 1));

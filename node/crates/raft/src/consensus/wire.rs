@@ -1,19 +1,19 @@
-//! How what members say to each other is written: messages of Raft, commands for the leader, where it has placed them.
+//! The encoding of Raft messages, forwarded proposals and their placements.
 //!
-//! A format of our own. The crate `raft` could write protobuf, but through protobuf 2.x, whose reader must never see bytes
-//! from a network (RUSTSEC-2024-0437). All numbers are little-endian and of fixed width:
+//! The format is Kuorum's own. raft-rs could write protobuf, but through protobuf 2.x, whose decoder must never see bytes from a
+//! network (RUSTSEC-2024-0437). All numbers are little-endian and of fixed width:
 //!
 //! ```text
 //! message  kind u8, flags u8 (1: reject), to, from, term, log_term, index, commit, commit_term, request_snapshot,
 //!          reject_hint, priority: u64 each, context: u16 and that many bytes, entries: u32 and that many
 //! entry    kind u8, term u64, index u64, data: u32 and that many bytes
-//! forward  for each command: number u64, kind u8 (0 command, 1 change of the members), data: u32 and that many bytes
-//! placed   outcome u8 (0 placed, 1 not the leader, 2 too many requests, 3 another change of the members is under way),
-//!          index u64, term u64, numbers: u64 each
+//! forward  for each command: request id u64, kind u8 (0 normal, 1 ConfChange), data: u32 and that many bytes
+//! placed   outcome u8 (0 appended, 1 not the leader, 2 too many requests, 3 another ConfChange is pending),
+//!          index u64, term u64, request ids: u64 each
 //! ```
 //!
-//! [`decode`] takes nothing on trust: what it returns has a kind that belongs on a wire, and entries that follow each
-//! other and the message's index. What only the receiver's own log can tell is looked at by the driver.
+//! [`decode`] trusts nothing. A message that it returns is of a type that peers may send, and its entries follow each other and
+//! the message's index. The driver makes the checks that need the receiver's own log.
 
 use bytes::{Buf, BufMut, Bytes};
 use kuorum_state::cluster::Change;
@@ -22,7 +22,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::consensus::proposals::{Declined, Payload, Place, Placement};
 
-/// The place in a placement of commands that are in no log.
+/// The position that is encoded for declined proposals.
 const NOWHERE: Place = Place { index: Index::new(0), term: Term::new(0) };
 const REJECT: u8 = 1;
 /// Bytes of a message without context and entries.
@@ -30,7 +30,7 @@ const HEAD_BYTES: usize = 2 + 10 * 8;
 /// Bytes of an entry without its data.
 const ENTRY_HEAD_BYTES: usize = 1 + 2 * 8 + 4;
 
-/// The kinds that members send each other. The others are a member's own affair: raft would take them for its own.
+/// The message types that peers may send. The others are local, and raft-rs would treat them as this member's own.
 const KINDS: [(MessageType, u8); 11] = [
     (MessageType::MsgAppend, 1),
     (MessageType::MsgAppendResponse, 2),
@@ -45,7 +45,7 @@ const KINDS: [(MessageType, u8); 11] = [
     (MessageType::MsgRequestPreVoteResponse, 12),
 ];
 
-/// Whether the message may not wait behind a long append: losing a leader or a read for want of it would cost more.
+/// Whether the message overtakes long appends. Delaying it could cost an election or a read.
 pub fn is_urgent(kind: MessageType) -> bool {
     !matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse | MessageType::MsgSnapshot)
 }
@@ -59,7 +59,7 @@ pub fn encoded_len(message: &Message) -> usize {
 /// Appends the message to `out`.
 ///
 /// # Panics
-/// When the message is of a kind that stays within a member.
+/// When the message is of a local type.
 pub fn encode(message: &Message, out: &mut Vec<u8>) {
     let kind = KINDS.iter().find(|(kind, _)| *kind == message.get_msg_type());
     let (_, code) = kind.expect("raft sends only kinds that belong on a wire");
@@ -170,7 +170,7 @@ fn entry(bytes: &mut &[u8]) -> Result<Entry, &'static str> {
 /// Checks the facts that raft takes for granted in every message.
 fn check(message: &Message) -> Result<(), &'static str> {
     let kind = message.get_msg_type();
-    // Without a term raft takes a message for one of the member's own.
+    // raft-rs treats a message without a term as a local one.
     if message.term == 0 && kind != MessageType::MsgReadIndex {
         return Err("without a term");
     }
@@ -185,7 +185,7 @@ fn check(message: &Message) -> Result<(), &'static str> {
             }
             Ok(())
         }
-        // The context of a read travels as the data of an entry.
+        // A ReadIndex context travels as the data of an entry.
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp if message.entries.len() == 1 => Ok(()),
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => Err("without the context of its read"),
         _ if message.entries.is_empty() => Ok(()),
@@ -193,7 +193,7 @@ fn check(message: &Message) -> Result<(), &'static str> {
     }
 }
 
-/// Appends commands for the leader to `out`.
+/// Appends forwarded proposals to `out`.
 pub(crate) fn encode_forward(entries: &[Payload], out: &mut Vec<u8>) {
     for Payload { number, kind, data } in entries {
         out.put_u64_le(*number);
@@ -225,18 +225,18 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<Payload>, &'static 
         if bytes.remaining() < length {
             return Err("cut short");
         }
-        // An entry without data is a leader's own.
+        // Only a leader appends empty entries.
         if length == 0 {
             return Err("with an empty command");
         }
         let data = Bytes::copy_from_slice(&bytes[..length]);
         bytes.advance(length);
-        // Read whole here, since raft reads it with a decoder that must see no bytes from a network.
+        // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a network.
         let data = match kind {
             EntryKind::Normal => data,
             _ => match Change::decode(&data) {
                 Ok(change) => change.encode(number),
-                Err(_) => return Err("with a change of the members that can't be read"),
+                Err(_) => return Err("with a malformed ConfChange"),
             },
         };
         entries.push(Payload { number, kind, data });
@@ -269,7 +269,7 @@ pub(crate) fn decode_placement(mut bytes: &[u8]) -> Result<Placement, &'static s
     let outcome = bytes.get_u8();
     let place = Place { index: Index::new(bytes.get_u64_le()), term: Term::new(bytes.get_u64_le()) };
     let outcome = match outcome {
-        0 if place.index.get() > u64::MAX / 2 => return Err("with a place that no log has"),
+        0 if place.index.get() > u64::MAX / 2 => return Err("with an impossible log index"),
         0 => Ok(place),
         1 => Err(Declined::NotLeader),
         2 => Err(Declined::TooManyRequests),
@@ -383,7 +383,7 @@ mod tests {
         bytes[kind_of_change] = before;
         let last = bytes.len() - change_bytes;
         bytes[last] = 0xff;
-        assert_eq!(decode_forward(&bytes), Err("with a change of the members that can't be read"));
+        assert_eq!(decode_forward(&bytes), Err("with a malformed ConfChange"));
 
         let place = Place { index: Index::new(5), term: Term::new(2) };
         let declined = [Declined::NotLeader, Declined::TooManyRequests, Declined::ReconfigurationPending];

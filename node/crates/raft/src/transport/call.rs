@@ -1,4 +1,4 @@
-//! Calling another member: finding it, securing the connection, and greeting whoever is there.
+//! Dials a peer: resolves its URL, connects, sets up TLS, and performs the handshake.
 
 use std::fmt::{self, Display};
 use std::io::{self, Write as _};
@@ -19,23 +19,23 @@ use super::frame::{self, Kind, Reader};
 use super::hello::{self, Hello, MAGIC, Reason};
 use super::socket::Socket;
 
-/// How long connecting may take, and each answer until the greeting is over.
+/// The timeout of connecting, and of each read until the handshake is complete.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the system asks a silent connection.
+/// The TCP keepalive interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The greeting to a member, and the credentials for the connection.
+/// The handshake message for a peer, and the TLS credentials.
 #[derive(Clone)]
 pub(super) struct Call {
     pub(super) hello: Hello,
     pub(super) credentials: Credentials,
 }
 
-/// Where a URL leads.
+/// A resolved peer URL.
 #[derive(Clone)]
 pub(super) struct Place {
     address: Address,
-    /// The name that the certificate there must carry. `None` for a connection without TLS.
+    /// The name that the peer's certificate must carry. `None` for a connection without TLS.
     host: Option<ServerName<'static>>,
 }
 
@@ -46,10 +46,10 @@ enum Address {
     File(PathBuf),
 }
 
-/// Why there is no connection.
+/// Why dialling failed.
 pub(super) enum Failure {
     Io(String),
-    /// The system there says that no process listens, or whoever took the connection closed it without a word.
+    /// Nothing listens at the address, or the other side closed the connection without a response.
     Nobody(String),
     Refused(Reason, String),
 }
@@ -63,7 +63,7 @@ impl Failure {
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::UnexpectedEof
-            // The file of a unix socket goes with its process.
+            // The file of a unix socket is removed when its process exits.
             | io::ErrorKind::NotFound => Failure::Nobody(words),
             _ => Failure::Io(words),
         }
@@ -71,7 +71,7 @@ impl Failure {
 }
 
 impl Place {
-    /// All places that a URL may mean: a name may have several addresses, of which one is served.
+    /// Resolves a URL. A host name may have several addresses, of which one is served.
     fn find(url: &str, credentials: &Credentials) -> Result<Vec<Place>, String> {
         let parsed = Url::parse(url)?;
         let host = match parsed.scheme() {
@@ -87,11 +87,11 @@ impl Place {
 }
 
 impl Address {
-    /// `from`: the own address to use, if not any.
+    /// `from` is the local address to bind, if any.
     fn connect(&self, from: Option<IpAddr>) -> io::Result<TcpStream> {
         let address = match self {
             Address::Network(address) => address,
-            // Reading and writing are the same system calls on both.
+            // Reads and writes are the same system calls on TCP and unix sockets.
             Address::File(path) => return Ok(OwnedFd::from(UnixStream::connect(path)?).into()),
         };
         let socket = socket2::Socket::new(Domain::for_address(*address), Type::STREAM, None)?;
@@ -101,11 +101,11 @@ impl Address {
         socket.connect_timeout(&(*address).into(), DIAL_TIMEOUT)?;
         let connection = TcpStream::from(socket);
         connection.set_nodelay(true)?;
-        // A network that swallows everything does not fail a write: without this the connection would seem to stand for a
-        // quarter of an hour, and to be back a minute after the network is.
+        // A network that drops all packets fails no write. Without this timeout the connection would look alive for a quarter of
+        // an hour, and recover only a minute after the network.
         let dead_after_ms = u32::try_from(DEAD_AFTER.as_millis()).expect("seconds fit");
         set_tcp_user_timeout(&connection, dead_after_ms)?;
-        // Who waits for an answer writes nothing, and would never hear that the other machine has lost power.
+        // A side that waits for a response writes nothing, so only keepalives detect that the peer has lost power.
         set_socket_keepalive(&connection, true)?;
         set_tcp_keepidle(&connection, KEEPALIVE_INTERVAL)?;
         set_tcp_keepintvl(&connection, KEEPALIVE_INTERVAL)?;
@@ -123,7 +123,7 @@ impl Display for Address {
 }
 
 impl Call {
-    /// Calls whoever is at a URL, and returns where that was.
+    /// Dials a URL. Returns the connection and the address that answered.
     pub(super) fn url(&self, url: &str) -> Result<(Reader<Socket>, Place), Failure> {
         let failure = |words: String| Failure::Io(format!("{url}: {words}"));
         let places = Place::find(url, &self.credentials).map_err(failure)?;
@@ -131,7 +131,7 @@ impl Call {
         for place in places {
             match self.greet(&place, &url) {
                 Ok(connection) => return Ok((connection, place)),
-                // Somebody is there.
+                // A peer answered, so the other addresses are not tried.
                 Err(refused @ Failure::Refused(..)) => return Err(refused),
                 Err(failure) => drop(first.get_or_insert(failure)),
             }
@@ -139,12 +139,12 @@ impl Call {
         Err(first.unwrap_or_else(|| failure("the host has no address".to_owned())))
     }
 
-    /// Calls whoever is where somebody was before.
+    /// Dials an address that answered before.
     pub(super) fn place(&self, place: &Place) -> Result<Reader<Socket>, Failure> {
         self.greet(place, &place.address)
     }
 
-    /// Failures name the place as `name`.
+    /// Connects and performs the handshake. Errors call the address `name`.
     fn greet(&self, place: &Place, name: &dyn Display) -> Result<Reader<Socket>, Failure> {
         let io = |error: io::Error| Failure::new(name, &error);
         let connection = place.address.connect(self.credentials.calls_from()).map_err(io)?;

@@ -1,4 +1,4 @@
-//! A connection on which both sides speak, for one transfer.
+//! A two-way connection for one snapshot transfer.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -6,14 +6,14 @@ use std::time::Duration;
 use super::frame::{self, Kind, Reader};
 use super::socket::Socket;
 
-/// How long the other side may take to read: it writes to its disk meanwhile.
+/// How long the receiver may take to read, because it writes to its disk meanwhile.
 const WRITE_PATIENCE: Duration = Duration::from_secs(60);
 
-/// A connection that has been greeted.
+/// A connection whose handshake is complete.
 pub struct Conversation {
     connection: Reader<Socket>,
     buffer: Vec<u8>,
-    /// Whether the other side is known as a member. Strangers leave no series in the metrics.
+    /// Whether the peer is a known member. Guests create no metric series.
     pub(crate) is_with_member: bool,
 }
 
@@ -23,7 +23,7 @@ impl Conversation {
     }
 
     /// # Errors
-    /// What the connection reports; it is of no more use then.
+    /// An I/O error. The connection is then unusable.
     pub fn send(&mut self, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.buffer.clear();
         frame::write(&mut self.buffer, kind, write);
@@ -33,18 +33,18 @@ impl Conversation {
         socket.write_all(&self.buffer)
     }
 
-    /// The next frame, waiting for it.
+    /// Waits for the next frame.
     ///
     /// # Errors
-    /// What the connection reports; it is of no more use then. Or that nothing came in time.
+    /// A timeout, or an I/O error that makes the connection unusable.
     pub fn receive(&mut self, patience: Duration) -> io::Result<(Kind, &[u8])> {
         self.connection.source().set_read_patience(patience)?;
         self.connection.next()
     }
 
-    /// Ends the conversation with a sentence.
+    /// Sends a refusal and closes the connection.
     pub fn refuse(mut self, sentence: &str) {
-        // The other side may be gone; then nobody needs to know.
+        // The peer may be gone, and then the refusal is not needed.
         self.send(Kind::Refused, |out| out.extend_from_slice(sentence.as_bytes())).ok();
         self.connection.source().finish();
     }

@@ -1,11 +1,10 @@
-//! What goes over a connection between two members: frames, each with its length and a checksum.
+//! The framing of peer connections. Each frame has a length and a checksum.
 //!
 //! ```text
 //! length u32 (of kind and payload)   crc32c u32 (of kind and payload)   kind u8   payload
 //! ```
 //!
-//! Numbers are little-endian. A connection on which anything else is found is closed: where one frame is wrong the place
-//! of the next is not known.
+//! Numbers are little-endian. An invalid frame closes the connection, because the start of the next frame is then unknown.
 
 use std::io::{self, Read};
 
@@ -14,39 +13,39 @@ const HEAD_BYTES: usize = 8;
 /// Kind and payload of one frame. An append holds some mebibytes of entries, or a single larger one; a request of more than
 /// this many bytes can't be replicated.
 pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
-/// Bytes asked for in one read. Few under the fuzzer, whose short inputs then make the buffer grow and move.
+/// Bytes requested in one read. Small under the fuzzer, so that its short inputs make the buffer grow and move.
 const READ_BYTES: usize = if cfg!(fuzzing) { 32 } else { 256 << 10 };
-/// A buffer that has grown beyond this for one large frame is given back afterwards.
+/// A buffer that has grown beyond this for one large frame is freed afterwards.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 
-/// The subject of a frame.
+/// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Nothing: the sender is still there.
+    /// A keepalive without payload.
     Ping,
-    /// A message of Raft.
+    /// A Raft message.
     Message,
-    /// Commands that the sender's clients want proposed by the leader.
+    /// Proposals that a follower forwards to the leader.
     Forward,
-    /// Where the leader put forwarded commands, or why it did not.
+    /// Where the leader appended forwarded proposals, or why it declined them.
     Placed,
-    /// A question only the leader can answer.
+    /// The request of a peer RPC.
     Ask,
-    /// The answer to a question.
+    /// The response of a peer RPC.
     Answer,
-    /// Who calls whom, and what for; the first frame of a connection.
+    /// The handshake request, which is the first frame of a connection.
     Hello,
-    /// The connection is taken.
+    /// The handshake is accepted.
     Welcome,
-    /// The connection is refused, and why.
+    /// The handshake or the snapshot is refused, with the reason.
     Refused,
-    /// A description of the rows that follow.
+    /// The metadata of a Raft snapshot.
     Head,
-    /// Rows of a store.
+    /// Records of a Raft snapshot.
     Rows,
-    /// There are no more.
+    /// The end of a Raft snapshot, with its record count and checksum.
     End,
-    /// They are safe.
+    /// The receiver has made the Raft snapshot durable.
     Taken,
 }
 
@@ -98,11 +97,11 @@ pub(super) fn whole_bytes(bytes: &[u8], bytes_max: usize) -> usize {
 /// Reads frames off a connection.
 pub(super) struct Reader<R> {
     source: R,
-    /// Bytes read and not yet given out lie at `start..end`.
+    /// The bytes that were read and not yet returned are at `start..end`.
     buffer: Vec<u8>,
     start: usize,
     end: usize,
-    /// A frame that claims to be longer is taken for none.
+    /// A frame with a larger length is invalid.
     pub(super) frame_bytes_max: usize,
 }
 
@@ -111,20 +110,20 @@ impl<R: Read> Reader<R> {
         Reader { source, buffer: Vec::new(), start: 0, end: 0, frame_bytes_max: FRAME_BYTES_MAX }
     }
 
-    /// Where the frames come from, which may be written to as well.
+    /// The underlying connection, which may be written to as well.
     pub(super) fn source(&mut self) -> &mut R {
         &mut self.source
     }
 
-    /// Lets go of the connection. What was read of it and not given out is lost.
+    /// Returns the connection. Buffered bytes are lost.
     pub(super) fn into_source(self) -> R {
         self.source
     }
 
-    /// The next frame, waiting for it.
+    /// Waits for the next frame.
     ///
     /// # Errors
-    /// `InvalidData` when what came is no frame, `UnexpectedEof` at the end, and whatever the connection reports.
+    /// `InvalidData` for an invalid frame, `UnexpectedEof` at the end, or any I/O error of the connection.
     pub(super) fn next(&mut self) -> io::Result<(Kind, &[u8])> {
         let length = loop {
             match self.length()? {
@@ -137,7 +136,7 @@ impl<R: Read> Reader<R> {
         let body = &self.buffer[start + HEAD_BYTES..start + HEAD_BYTES + length];
         let sum = u32::from_le_bytes(self.buffer[start + 4..start + 8].try_into().expect("four bytes"));
         if crc32c::crc32c(body) != sum {
-            return Err(invalid("a frame whose checksum does not fit"));
+            return Err(invalid("a frame with a wrong checksum"));
         }
         let (code, payload) = body.split_first().ok_or_else(|| invalid("an empty frame"))?;
         let kind =
@@ -154,8 +153,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(length))
     }
 
-    /// Reads some more of the frame at `start`, which is `wanted` bytes long. Takes memory as bytes arrive, not as a length
-    /// claims.
+    /// Reads more of the frame at `start`, which is `wanted` bytes long. Allocates as bytes arrive, not by the claimed length.
     fn fill(&mut self, wanted: usize) -> io::Result<()> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);

@@ -1,11 +1,11 @@
-//! Fuzzes frames and greetings. The input is what a peer sends behind the magic bytes.
+//! Fuzzes frames and handshakes. The input is what a peer sends after the magic bytes.
 
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::frame::{self, Kind, Reader};
 use super::hello::{self, Hello, Reason, Stream};
 
-/// Makes a seed of each payload, and one of a greeting and its refusal.
+/// Makes a seed of each payload, and one of a handshake and its refusal.
 pub fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
     let (cluster, from, to) = (ClusterId(1), MemberId(2), MemberId(3));
     let greeting =
@@ -21,7 +21,7 @@ pub fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
 
 /// `check_payload` gets the frames whose content other modules read.
 pub fn check(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
-    // The whole input as one frame, with its length and checksum made right.
+    // Wraps the whole input in one frame with a correct length and checksum.
     if let Some(body) = input.get(8..) {
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
         check_frames(&[&length.to_le_bytes(), &crc32c::crc32c(body).to_le_bytes(), body].concat(), check_payload);

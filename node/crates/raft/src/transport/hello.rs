@@ -1,4 +1,4 @@
-//! The first words on a connection between members: who calls whom and what for, and whether that is welcome.
+//! The handshake of a peer connection. It identifies the cluster, both members and the stream.
 //!
 //! ```text
 //! magic (8 bytes), then a Hello frame: protocol u16, stream u8, cluster u64, from u64, to u64, data directory u64,
@@ -11,23 +11,23 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 
 /// Starts every connection between members; no HTTP request begins like this.
 pub const MAGIC: [u8; 8] = *b"kuorum\0\x01";
-/// The protocol that both sides must speak.
+/// The protocol version that both sides must speak.
 const PROTOCOL: u16 = 2;
-/// Bytes of a greeting without the URLs.
+/// Bytes of a handshake without the URLs.
 const HELLO_BYTES: usize = 2 + 1 + 4 * 8;
-/// Bytes of the URLs in a greeting.
+/// Bytes of the URLs in a handshake.
 const URLS_BYTES_MAX: usize = 4_096;
-/// Bytes of the frame with a greeting: its kind, and all of the above.
+/// Bytes of a handshake frame, including its kind.
 pub(super) const GREETING_BYTES_MAX: usize = 1 + HELLO_BYTES + URLS_BYTES_MAX;
 
 /// The purpose of a connection. Each pair of members has one of each, in each direction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Stream {
-    /// Messages of Raft.
+    /// Raft messages.
     Messages,
-    /// Questions of one member to another on behalf of clients, and the answers.
+    /// Forwarded proposals and peer RPCs, and their responses.
     Requests,
-    /// All rows of the caller's store; one connection for each transfer.
+    /// A Raft snapshot. Each transfer has its own connection.
     Snapshot,
 }
 
@@ -35,29 +35,29 @@ impl Stream {
     pub const ALL: [Stream; 3] = [Stream::Messages, Stream::Requests, Stream::Snapshot];
 }
 
-/// Who calls whom, and what for.
+/// The handshake request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
     pub stream: Stream,
     pub cluster: ClusterId,
     pub from: MemberId,
     pub to: MemberId,
-    /// The number of the caller's data directory; 0 when it does not know.
+    /// The id of the dialling member's data directory. 0 if it has none.
     pub data_dir: u64,
-    /// Where the caller is to be answered by a member that does not know it yet.
+    /// The URLs at which a member that does not know the sender yet can dial it back.
     pub peer_urls: Vec<String>,
 }
 
-/// Why a connection is refused, so that the caller knows whether to call again.
+/// Why a handshake is refused. The dialling member decides by it whether to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The caller belongs to another cluster, or took this member for another.
+    /// The sender belongs to another cluster, or meant another member.
     Stranger,
-    /// The caller was removed from the cluster for good.
+    /// The sender was permanently removed from the cluster.
     Removed,
-    /// The caller has another data directory than the one it joined with.
+    /// The sender has another data directory than the one it joined with.
     Wiped,
-    /// The caller speaks another protocol.
+    /// The sender speaks another protocol.
     Protocol,
 }
 
@@ -71,14 +71,14 @@ impl Hello {
             out.put_u64_le(number);
         }
         let urls = self.peer_urls.join(",");
-        // Longer ones are known from the log alone.
+        // Longer URLs are omitted. Peers learn them only from the Raft log.
         if urls.len() <= URLS_BYTES_MAX {
             out.put_slice(urls.as_bytes());
         }
     }
 
     /// # Errors
-    /// Why the caller can't be understood.
+    /// Why the handshake is malformed.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Hello, (Reason, String)> {
         let wrong = |what: String| (Reason::Protocol, what);
         if bytes.len() < 2 {

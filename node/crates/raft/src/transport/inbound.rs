@@ -1,4 +1,4 @@
-//! Connections that other members have opened to this one: greeted, checked, and read until they end.
+//! Inbound peer connections: the handshake, its checks, and the read loop.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Read as _, Write as _};
@@ -15,26 +15,26 @@ use super::hello::{self, GREETING_BYTES_MAX, Hello, MAGIC, Reason, Stream};
 use super::socket::{Closer, Socket};
 use super::{DEAD_AFTER, Inlet, Inner, Peers};
 
-/// Connections that may be waiting for their greeting, fewer than may be open on the peer URL. Whoever opens one and does not get on
-/// with it has it for [`GREETING_TIMEOUT`], or until so many others have come.
+/// Connections that may wait for their handshake: fewer than the peer URL accepts. A silent one is closed after
+/// [`GREETING_TIMEOUT`], or when this many newer ones have come.
 const GREETINGS_MAX: usize = 12;
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of a frame from a caller that is not known as a member: several appends. A larger one ends the connection, and by the
-/// time of the next a new member's log says who leads.
+/// The largest frame from a guest: several appends. A larger one ends the connection. By the next connection, a new member's log
+/// lists the leader.
 const GUEST_FRAME_BYTES_MAX: usize = 8 << 20;
 
-/// The connections that other members have opened. Each member has one of each stream: a newer one ends the older.
+/// The inbound connections. Each peer has one for each stream, and a newer one closes the older.
 pub(super) struct Inbound {
-    // A lock: connections come and go on their own threads. Held for map operations only.
+    // A lock, because connections come and go on their own threads. It is held only for map operations.
     open: Mutex<Open>,
-    /// Who knows the members, and calls them.
+    /// The transport, which knows the members and dials them.
     peers: Weak<Inner>,
     inlet: Arc<dyn Inlet>,
 }
 
 #[derive(Default)]
 struct Open {
-    /// Those that are being greeted, the oldest first.
+    /// The connections in their handshake, oldest first.
     greeting: VecDeque<(u64, Closer)>,
     serial: u64,
     streams: HashMap<(MemberId, Stream), (u64, Closer)>,
@@ -42,7 +42,7 @@ struct Open {
 }
 
 impl Open {
-    /// Takes a place for a connection that is to be greeted. Where there is none, whoever has been silent for longest goes.
+    /// Takes a handshake slot for a connection. If none is free, closes the oldest pending one.
     fn begin_greeting(&mut self, connection: &Socket) -> Option<u64> {
         if self.stopping {
             return None;
@@ -77,13 +77,13 @@ impl Inbound {
             match greeted {
                 Ok(Some((connection, hello))) => inbound.serve(connection, &hello),
                 Ok(None) => {}
-                Err(error) => warn!("a connection to the peer URL is no member's", error = error.to_string()),
+                Err(error) => warn!("a connection to the peer URL failed its handshake", error = error.to_string()),
             }
             drop(guest);
         });
         if let Err(error) = thread {
             self.open.lock().end_greeting(serial);
-            warn!("a peer's connection gets no thread", error = error.to_string());
+            warn!("can't start a thread for a peer connection", error = error.to_string());
         }
     }
 
@@ -98,7 +98,7 @@ impl Inbound {
         }
     }
 
-    /// Reads and answers the greeting. `None` when it was refused.
+    /// Reads and answers the handshake. `None` if it was refused.
     fn greet(&self, mut socket: Socket) -> io::Result<Option<(Reader<Socket>, Hello)>> {
         socket.set_hurry(Some(GREETING_TIMEOUT));
         socket.set_write_patience(GREETING_TIMEOUT)?;
@@ -149,7 +149,7 @@ impl Inbound {
             if let Some((_, older)) = open.streams.insert(name, (serial, connection.source().closer())) {
                 older.close();
             }
-            // Under the lock, since the end of an older connection may just have let go of the caller.
+            // Under the lock, because the end of an older connection may have just dropped the peer's links.
             peers.meet(hello);
             serial
         };
@@ -188,7 +188,7 @@ impl Inbound {
         if let Err(error) = reader.source().set_read_patience(DEAD_AFTER) {
             return error.to_string();
         }
-        // None for a caller that is no member, or not yet.
+        // `None` while the peer is not a known member.
         let mut received = None;
         let mut is_known = false;
         loop {

@@ -1,11 +1,11 @@
-//! The way to one member for one stream: a queue, and a thread that keeps a connection and writes the queue to it.
+//! The outbound link to one peer for one stream: a queue, and a thread that keeps a connection and writes the queue to it.
 //!
-//! Sending never waits. What can't be sent is dropped, as a network drops it: Raft asks again, and whoever forwards a
-//! request is told. Frames that may not wait go ahead of bulk.
+//! Sending never blocks. A frame that can't be sent is dropped, as on a network: Raft retries, and the sender of a request is
+//! notified. Urgent frames overtake bulk frames.
 //!
-//! A member's process that ends is noticed at once. The system closes its connections; the one from it ends, which makes
-//! the link look at its own ([`Link::look`]), and where that led to nobody answers any more. A member that is only slow
-//! or cut off still takes the connection, or nobody says anything.
+//! The exit of a peer's process is detected at once. The OS closes its connections. The end of the inbound one makes the link
+//! probe its own ([`Link::look`]), and redialling the same address finds nothing listening. A peer that is only slow still
+//! accepts the connection, and a partitioned one does not respond at all.
 
 use std::io::{self, Write as _};
 use std::sync::{Arc, OnceLock};
@@ -21,26 +21,26 @@ use super::frame::{self, Kind, Reader};
 use super::hello::Stream;
 use super::socket::{Closer, Socket};
 
-/// Bytes that may wait to be written. Beyond it frames are dropped and Raft probes until the member keeps up again.
+/// Bytes that may be queued. Beyond it frames are dropped, and Raft probes until the peer keeps up again.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Bytes kept while there is no connection: a few messages for the first moment after it is there.
+/// Bytes queued while there is no connection: a few messages to send as soon as there is one.
 const UNCONNECTED_BYTES_MAX: usize = 1 << 20;
-/// A buffer that grew beyond this is given back once written.
+/// A buffer that grew beyond this is shrunk once it is written.
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Bytes of bulk that are written at a time, or one larger frame.
 const BULK_BYTES: usize = 256 << 10;
-/// How long requests may take to be written. Whoever waits for them gives up soon after.
+/// How long requests may take to be written. Their waiters time out soon after.
 const REQUESTS_WITHIN: Duration = Duration::from_secs(5);
-/// Pause after a connection failed: short at first, since a member that restarts is soon back.
+/// The reconnect backoff. It is short at first, because a member that restarts is soon back.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// A ping is sent when nothing else was for so long, several times in [`super::DEAD_AFTER`].
+/// The idle time after which a ping is sent. It fits several times into [`super::DEAD_AFTER`].
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// Claimed places that are tried. Seven members with two URLs each may have changed places.
+/// How many claimed URLs are tried. Seven members with two URLs each may have swapped addresses.
 const CLAIMED_MAX: usize = 12;
-/// How long a connection to such a place lasts, unless the members learn that the member is there.
+/// How long a connection to a claimed URL lasts, unless the member list confirms that URL.
 const CLAIMED_FOR: Duration = Duration::from_secs(10);
-/// The first of these pauses when there is reason to look at the connection: a process that ends closes one after another.
+/// The first interval between probes of a suspect connection. An exiting process closes its connections one after another.
 const LOOK_AFTER: Duration = Duration::from_millis(1);
 
 /// A running link. Ends when told to by [`Link::stop`].
@@ -53,7 +53,7 @@ pub(super) struct Link {
 struct Shared {
     queue: Mutex<Queue>,
     changed: Condvar,
-    /// There once the other side is known to be a member: a stranger leaves no series.
+    /// Set once the peer is a known member. A guest creates no metric series.
     counts: OnceLock<metrics::Peer>,
 }
 
@@ -61,24 +61,24 @@ struct Shared {
 struct Queue {
     urgent: Vec<u8>,
     bulk: Vec<u8>,
-    /// Ends the connection when the link stops, and with it a write under way.
+    /// Closes the connection when the link stops, which aborts a running write.
     connection: Option<Closer>,
-    /// Since when there is one.
+    /// When the connection was established.
     since: Option<Instant>,
     urls: Vec<String>,
     own_urls: Vec<String>,
-    /// The URLs at which the member said that it is when it called, or may be. This member may have been away when that was agreed on.
-    /// But anybody can call and say so.
+    /// URLs that the peer claimed in its handshake, or may have moved to. This member may have missed their ConfChange. But
+    /// anyone can connect and make such a claim.
     claimed_urls: Vec<String>,
-    /// The connection is to be looked at.
+    /// The connection must be probed.
     look: bool,
-    /// The member has called since the last attempt to call it, so somebody is there.
+    /// The peer has connected to this member since the last dial, so it is up.
     has_called: bool,
     stopping: bool,
 }
 
 impl Link {
-    /// Starts a link that calls whoever is at these URLs.
+    /// Starts a link that dials these URLs.
     pub(super) fn start(call: Call, urls: Vec<String>, inlet: Arc<dyn Inlet>) -> io::Result<Link> {
         let own_urls = call.hello.peer_urls.clone();
         let queue = Mutex::new(Queue { urls, own_urls, ..Queue::default() });
@@ -97,12 +97,12 @@ impl Link {
         Ok(Link { stream, shared, thread })
     }
 
-    /// Puts a frame in the queue. Returns false when it was dropped, since too much waits already.
+    /// Queues a frame. Returns false if it was dropped because the queue is full.
     pub(super) fn send(&self, urgent: bool, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut queue = self.shared.queue.lock();
         let room = match (&queue.connection, self.stream) {
             (Some(_), _) => QUEUE_BYTES_MAX,
-            // Raft's messages may be lost; of a request somebody would wait for the answer.
+            // Raft messages may be lost, but a request has a waiter and must fail at once.
             (None, Stream::Messages) => UNCONNECTED_BYTES_MAX,
             (None, Stream::Requests | Stream::Snapshot) => return false,
         };
@@ -119,7 +119,7 @@ impl Link {
         true
     }
 
-    /// The other side is a member. What it says counts from now on, and is counted.
+    /// Marks the peer as a known member. From now on its refusals are trusted, and it has metrics.
     pub(super) fn is_to_member(&self, counts: impl FnOnce() -> metrics::Peer) {
         self.shared.counts.get_or_init(|| {
             let counts = counts();
@@ -131,47 +131,47 @@ impl Link {
         });
     }
 
-    /// There is reason to believe that the connection has ended.
+    /// Has the link probe its connection, which may have ended.
     pub(super) fn look(&self) {
         self.shared.queue.lock().look = true;
         self.shared.changed.notify_one();
     }
 
-    /// The member is connected to this one, and says where it is. If it could not be called before, it can be now.
+    /// Reports that the peer has connected and advertises these URLs. The link redials without further backoff.
     pub(super) fn call_back(&self, urls: &[String]) {
         self.may_be_at(urls);
         self.shared.queue.lock().has_called = true;
         self.shared.changed.notify_one();
     }
 
-    /// The member may be at these URLs if it is not where the members know it to be.
+    /// Sets the URLs to try if the peer is not at those in the member list.
     pub(super) fn may_be_at(&self, urls: &[String]) {
         let mut queue = self.shared.queue.lock();
-        // Whoever is known to speak TLS is never called without.
+        // A peer that is known to use TLS is never dialled without it.
         let is_plain = |url: &String| !url.starts_with("https://") && !url.starts_with("unixs://");
         let may_be_plain = queue.urls.iter().any(is_plain);
         let is_new = |url: &&String| !queue.urls.contains(url) && (may_be_plain || !is_plain(url));
         queue.claimed_urls = urls.iter().filter(is_new).take(CLAIMED_MAX).cloned().collect();
     }
 
-    /// For how long there has been a connection.
+    /// How long the link has been connected.
     pub(super) fn connected_for(&self) -> Option<Duration> {
         self.shared.queue.lock().since.map(|since| since.elapsed())
     }
 
-    /// The URLs at which the member may be. Those that the members know come first.
+    /// The URLs at which the peer may be. Those from the member list come first.
     pub(super) fn urls(&self) -> Vec<String> {
         let queue = self.shared.queue.lock();
         queue.urls.iter().chain(&queue.claimed_urls).cloned().collect()
     }
 
-    /// Where the member is from now on, and where this one is. A connection that stands stays.
+    /// Updates the peer's URLs and this member's. An established connection stays.
     pub(super) fn set_urls(&self, urls: Vec<String>, own_urls: Vec<String>) {
         let mut queue = self.shared.queue.lock();
         (queue.urls, queue.own_urls) = (urls, own_urls);
     }
 
-    /// Tells the link to end. What waits is lost.
+    /// Stops the link. Queued frames are lost.
     pub(super) fn stop(self) -> JoinHandle<()> {
         let mut queue = self.shared.queue.lock();
         queue.stopping = true;
@@ -185,8 +185,7 @@ impl Link {
 }
 
 impl Queue {
-    /// The URL to call at an attempt, and whether the member was only said to be there. Once an attempt has failed, every second one
-    /// is at such a place.
+    /// The URL for a dial attempt, and whether it is a claimed one. After a failure, every second attempt uses a claimed URL.
     fn url(&self, attempt: usize, failed: usize) -> Option<(&String, bool)> {
         let is_claimed = failed % 2 == 1 && !self.claimed_urls.is_empty();
         let urls = if is_claimed { &self.claimed_urls } else { &self.urls };
@@ -196,8 +195,8 @@ impl Queue {
 }
 
 impl Shared {
-    /// Takes what waits, urgent first, waiting up to `patience` for something. Returns whether there is reason to look at the
-    /// connection, and `None` when the link stops.
+    /// Takes the queued frames, waiting up to `patience` for some. Returns whether the connection must be probed, or `None` when
+    /// the link stops.
     fn take(&self, urgent: &mut Vec<u8>, bulk: &mut Vec<u8>, patience: Duration) -> Option<bool> {
         let mut queue = self.queue.lock();
         if queue.urgent.is_empty() && queue.bulk.is_empty() && !queue.stopping && !queue.look {
@@ -211,8 +210,8 @@ impl Shared {
         Some(std::mem::take(&mut queue.look))
     }
 
-    /// Waits between two attempts, or returns `None` at once when the link stops. A call of the member ends the wait after
-    /// [`PAUSE_MIN`], which still sets the pace where connections break off one after the other.
+    /// Backs off between two attempts. Returns `None` at once when the link stops. An inbound connection from the peer ends the
+    /// backoff after [`PAUSE_MIN`], which still limits the rate if connections keep failing.
     fn pause(&self, pause: Duration) -> Option<()> {
         let mut queue = self.queue.lock();
         self.changed.wait_while_for(&mut queue, |queue| !queue.stopping, pause.min(PAUSE_MIN));
@@ -222,7 +221,7 @@ impl Shared {
         (!queue.stopping).then_some(())
     }
 
-    /// Notes that there is no connection, and returns what waited for it.
+    /// Records that the connection is gone, and returns the queued frames.
     fn disconnect(&self) -> [Vec<u8>; 2] {
         let mut queue = self.queue.lock();
         queue.connection = None;
@@ -235,12 +234,12 @@ struct Dialer {
     shared: Arc<Shared>,
     call: Call,
     inlet: Arc<dyn Inlet>,
-    /// The last lines in the log about this link, so that each is logged once. The second is about places where the member was only
-    /// said to be, which are called in turn with the others.
+    /// The last warnings about this link, so that each is logged once. The second is for claimed URLs, which are dialled in
+    /// turn with the others.
     said: [String; 2],
-    /// Where the last connection led, if that is worth another try at once.
+    /// The address of the last connection, if it should be redialled at once.
     led_to: Option<Place>,
-    /// The URL that was called last, and whether the member was only said to be there.
+    /// The URL that was dialled last, and whether it is a claimed one.
     url: String,
     is_claimed: bool,
 }
@@ -277,7 +276,7 @@ impl Dialer {
                 }
                 Err(Failure::Refused(reason, sentence)) => {
                     self.say(&sentence);
-                    // Anyone can have this member call, and say anything.
+                    // Anyone can make this member dial them, so only a known member at its listed URL is trusted.
                     if self.shared.counts.get().is_some() && self.is_agreed() {
                         self.inlet.refused(self.call.hello.to, reason, &sentence);
                     }
@@ -288,7 +287,7 @@ impl Dialer {
             }
             match self.call.hello.stream {
                 Stream::Messages => self.inlet.lost(self.call.hello.to),
-                // What raft has sent goes over another connection.
+                // Raft messages use another connection.
                 Stream::Requests | Stream::Snapshot => self.inlet.unheard(self.call.hello.to),
             }
             attempt += 1;
@@ -300,7 +299,7 @@ impl Dialer {
         }
     }
 
-    /// A connection has ended. One that stood for a while is opened again at once, where it led to.
+    /// Handles the end of a connection. One that lasted a while is redialled at once, at the same address.
     fn ended(&mut self, led_to: Place, error: &io::Error) {
         self.say(&format!("lost the connection to the member: {error}"));
         let stood_for = self.shared.queue.lock().since.map(|since| since.elapsed());
@@ -315,7 +314,7 @@ impl Dialer {
         }
     }
 
-    /// etcd counts each message that it can't send. Alerts look whether the number grows.
+    /// etcd counts each message that it can't send. Alerts check whether the counter grows.
     fn count_failure(&self) {
         if let Some(counts) = self.shared.counts.get() {
             counts.sent_failures.increment(1);
@@ -335,12 +334,12 @@ impl Dialer {
         }
     }
 
-    /// Whether the members know that this one is at the URL that was called last.
+    /// Whether the member list has the URL that was dialled last.
     fn is_agreed(&self) -> bool {
         self.shared.queue.lock().urls.contains(&self.url)
     }
 
-    /// Connects to where the member was a moment ago, or else to one of its URLs, another at each attempt, and greets it.
+    /// Dials the peer's last address, or else its URLs in rotation, and performs the handshake.
     fn dial(&mut self, led_to: Option<&Place>, attempt: usize, failed: usize) -> Result<(Socket, Place), Failure> {
         let (connection, place) = match led_to {
             Some(place) => (self.call.place(place)?, place.clone()),
@@ -354,7 +353,7 @@ impl Dialer {
                 self.call.url(&self.url)?
             }
         };
-        // A member says nothing behind its welcome.
+        // A peer sends nothing after accepting the handshake.
         let connection = connection.into_source();
         let mut queue = self.shared.queue.lock();
         queue.connection = Some(connection.closer());
@@ -371,7 +370,7 @@ impl Dialer {
         Ok((connection, place))
     }
 
-    /// Writes what comes until the connection breaks, which is returned, or the link stops.
+    /// Writes queued frames until the connection fails or the link stops. Returns the error in the first case.
     fn write_all(&self, connection: &mut Socket) -> Option<io::Error> {
         let (mut urgent, mut bulk) = (Vec::new(), Vec::new());
         let mut patience = PING_AFTER;
@@ -380,13 +379,13 @@ impl Dialer {
             if claimed_until.is_some_and(|until| now() > until) {
                 claimed_until = None;
                 if !self.is_agreed() {
-                    return Some(io::Error::other("the members do not know that it is there"));
+                    return Some(io::Error::other("the member list does not confirm its claimed URL"));
                 }
             }
             let is_doubtful = self.shared.take(&mut urgent, &mut bulk, patience)?;
             patience = if is_doubtful { LOOK_AFTER } else { (patience * 2).min(PING_AFTER) };
             if let Err(error) = connection.is_silent() {
-                // Written now, it would be lost without a word.
+                // Frames written now would be lost silently.
                 self.give_back(&urgent);
                 self.give_back(&bulk);
                 return Some(error);
@@ -402,8 +401,8 @@ impl Dialer {
         }
     }
 
-    /// Writes both. What becomes urgent meanwhile goes between two frames of the bulk. Gives requests back that a slow connection did not
-    /// take in time: nobody may wait for them any more, and they would be carried out all the same.
+    /// Writes both buffers, and inserts newly queued urgent frames between bulk frames. Returns requests as unsent if the
+    /// connection is too slow: their waiters may have timed out, and they would still be executed.
     fn write(&self, connection: &mut Socket, urgent: &mut Vec<u8>, mut bulk: &[u8]) -> io::Result<()> {
         let begun = now();
         loop {
@@ -413,7 +412,7 @@ impl Dialer {
             let now;
             (now, bulk) = bulk.split_at(frame::whole_bytes(bulk, BULK_BYTES));
             if let Err(error) = connection.write_all(urgent).and_then(|()| connection.write_all(now)) {
-                // Nobody can know how much of that arrived. The rest was not begun.
+                // How much of that write arrived is unknown. The rest was certainly not sent.
                 self.give_back(bulk);
                 return Err(error);
             }
@@ -429,7 +428,7 @@ impl Dialer {
         }
     }
 
-    /// Tells of frames that were never written.
+    /// Reports frames that were never written.
     fn give_back(&self, frames: &[u8]) {
         let mut reader = Reader::new(frames);
         while let Ok((kind, payload)) = reader.next() {

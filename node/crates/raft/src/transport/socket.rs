@@ -1,5 +1,5 @@
-//! A connection to another member. One thread reads it and writes to it, so nothing of it is shared. Other threads can do no
-//! more than end it, by its [`Closer`].
+//! A TCP or TLS connection to a peer. One thread reads and writes it, so nothing is shared. Other threads can only close it,
+//! through its [`Closer`].
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -14,7 +14,7 @@ use rustix::net::sockopt::set_tcp_user_timeout;
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, ClientConnection, Connection, Error, ServerConnection};
 
-/// The name of the members' protocol in TLS (ALPN).
+/// The ALPN name of the peer protocol.
 pub const PROTOCOL: &[u8] = b"kuorum";
 
 /// A connection and its one owner.
@@ -22,16 +22,16 @@ pub struct Socket {
     tcp: Arc<TcpStream>,
     /// `None` without TLS.
     tls: Option<Box<Connection>>,
-    /// How long all reads together may take, and since when.
+    /// The time allowed for all reads together, and its start.
     hurry: Option<(Duration, Stopwatch)>,
 }
 
-/// Ends a connection from another thread: reads and writes under way fail.
+/// Closes a connection from another thread. Running reads and writes fail.
 pub(super) struct Closer(Arc<TcpStream>);
 
 impl Closer {
     pub(super) fn close(&self) {
-        // Ended already: that is what was wanted.
+        // An error means that it is closed already.
         self.0.shutdown(Shutdown::Both).ok();
     }
 }
@@ -47,15 +47,15 @@ impl Socket {
         Closer(Arc::clone(&self.tcp))
     }
 
-    /// A connection that another member has opened, and that has been secured.
+    /// An inbound connection whose TLS handshake is complete.
     pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> Socket {
         Socket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), hurry: None }
     }
 
-    /// Secures a connection that this member has opened.
+    /// Performs the TLS handshake on an outbound connection.
     ///
     /// # Errors
-    /// When the other side is not believed, does not believe this member, or is none.
+    /// When either side does not trust the other's certificate, or the other side is not a Kuorum member.
     pub(super) fn secured(tcp: TcpStream, credentials: &Credentials, host: ServerName<'static>) -> io::Result<Socket> {
         let mut tls = ClientConnection::new(credentials.for_called(&[PROTOCOL]), host).map_err(io::Error::other)?;
         while tls.is_handshaking() {
@@ -67,17 +67,17 @@ impl Socket {
         }
     }
 
-    /// How long a read may wait for the next bytes.
+    /// Sets the timeout of each read.
     pub(super) fn set_read_patience(&self, patience: Duration) -> io::Result<()> {
         self.tcp.set_read_timeout(Some(patience))
     }
 
-    /// How long all reads from now on may take together. `None` ends the hurry, and leaves the patience as it is.
+    /// Sets a deadline for all reads from now on. `None` clears it, and leaves the read timeout as it is.
     pub(super) fn set_hurry(&mut self, time: Option<Duration>) {
         self.hurry = time.map(|time| (time, Stopwatch::start()));
     }
 
-    /// Waits no longer for the next bytes than the hurry allows.
+    /// Sets the read timeout to the time left until the deadline.
     fn hurry_up(&self) -> io::Result<()> {
         let Some((time, since)) = self.hurry else { return Ok(()) };
         match time.checked_sub(since.elapsed()).filter(|left| !left.is_zero()) {
@@ -86,21 +86,21 @@ impl Socket {
         }
     }
 
-    /// How long a write may wait for room.
+    /// Sets the timeout of each write.
     pub(super) fn set_write_patience(&self, patience: Duration) -> io::Result<()> {
         self.tcp.set_write_timeout(Some(patience))
     }
 
-    /// How long the other side may leave unread what was written. A unix socket needs no such bound.
+    /// Sets TCP_USER_TIMEOUT: how long the peer may leave written data unread. A unix socket needs no such bound.
     pub(super) fn set_unread_patience(&self, patience: Duration) {
         let ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
         set_tcp_user_timeout(&*self.tcp, ms).ok();
     }
 
-    /// Looks at a connection on which the other side only listens, without waiting.
+    /// Probes a connection on which the peer only reads. Never blocks.
     ///
     /// # Errors
-    /// When the other side has closed it, or speaks.
+    /// When the peer has closed the connection, or has sent data.
     pub(super) fn is_silent(&mut self) -> io::Result<()> {
         loop {
             match rustix::net::recv(&*self.tcp, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
@@ -109,7 +109,7 @@ impl Socket {
                 Err(Errno::AGAIN | Errno::INTR) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
-            // TLS has words of its own.
+            // The bytes may be TLS's own messages.
             let Some(tls) = &mut self.tls else { break };
             receive(tls, &self.tcp)?;
             match tls.reader().read(&mut [0]) {
@@ -118,12 +118,12 @@ impl Socket {
                 Ok(_) => break,
             }
         }
-        Err(io::Error::new(io::ErrorKind::InvalidData, "the member talks where it should listen"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent data on a one-way connection"))
     }
 
-    /// Says that nothing more will be written.
+    /// Shuts down the writing side.
     pub(super) fn finish(&mut self) {
-        // The other side may be gone; then nobody needs to know.
+        // Errors are ignored, because the peer may be gone.
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
             send(tls, &self.tcp).ok();
@@ -132,24 +132,24 @@ impl Socket {
     }
 }
 
-/// Why a place is of no use to a member.
+/// The error for an address that does not speak the peer protocol.
 const NO_MEMBER: &str = "no member of Kuorum answers there";
 
-/// Waits for some bytes and takes them in.
+/// Waits for TLS records and processes them.
 fn receive(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
     tls.read_tls(&mut tcp)?;
     let taken = tls.process_new_packets();
-    // An answer of TLS itself, or the reason why it gives up.
+    // Sends TLS's own response, or its alert.
     let sent = send(tls, tcp);
     taken.map_err(|error| plainly(io::Error::new(io::ErrorKind::InvalidData, error)))?;
     sent
 }
 
-/// Writes what is ready to be sent.
+/// Writes the pending TLS records.
 fn send(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
     while tls.wants_write() {
         match tls.write_tls(&mut tcp) {
-            // Whoever writes would take it that nothing was taken, and send it again.
+            // Retries on EINTR. The caller would assume that nothing was written, and send the data again.
             Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
             _ => {}
         }
@@ -157,7 +157,7 @@ fn send(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Says what the other side means by its alert.
+/// Turns a TLS error or alert into a message for operators.
 fn plainly(error: io::Error) -> io::Error {
     let words = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => NO_MEMBER.to_owned(),
@@ -178,7 +178,7 @@ impl Read for Socket {
                     receive(tls, &self.tcp)?;
                     self.hurry_up()?;
                 }
-                // Closed without a word of TLS. A frame that is cut short is found out by its length.
+                // Closed without close_notify. A truncated frame is detected by its length.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
                 done => return done,
             }

@@ -1,4 +1,4 @@
-//! Members that talk over loopback, and whoever else calls the peer URL.
+//! Tests members that talk over loopback, and other clients of the peer URL.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The calls to an inlet, in words.
+/// Records the calls to the handler as text.
 struct Heard(Mutex<Vec<String>>, crossbeam_channel::Sender<String>);
 
 impl Heard {
@@ -66,7 +66,7 @@ impl Inlet for Heard {
     }
 }
 
-/// One end: its connections, what it hears, and the thread that accepts for it.
+/// One member: its transport, its handler's calls, and the thread that accepts for it.
 struct End {
     peers: Peers,
     members: Members,
@@ -95,7 +95,7 @@ impl End {
         let peers = Peers::new(identity, Own::for_tests(data_dir, vec![url.clone()]), members.clone(), inlet);
         std::thread::spawn({
             let peers = peers.clone();
-            // Ends with the process: a test has no use for the thread's end.
+            // The thread ends with the test process.
             move || listener.incoming().for_each(|connection| peers.accept(connection.unwrap().into(), ()))
         });
         End { peers, members: members.clone(), heard, all_heard, url }
@@ -106,19 +106,19 @@ impl End {
         self.peers.send(MemberId(to), Stream::Messages, false, Kind::Message, write)
     }
 
-    /// Whether this was ever heard.
+    /// Whether the handler ever got this call.
     fn has_heard(&self, words: &str) -> bool {
         self.all_heard.0.lock().unwrap().iter().any(|heard| heard == words)
     }
 
-    /// Waits until the connection to this member has stood for so long that it counts when it ends.
+    /// Waits until the connection to this member has lasted long enough to be redialled at once when it ends.
     fn is_used_to(&self, member: u64) {
         while self.peers.connected_for(MemberId(member)).is_none_or(|stood| stood < 2 * link::PAUSE_MIN) {
             std::thread::yield_now();
         }
     }
 
-    /// Waits until this is heard.
+    /// Waits until the handler gets this call.
     fn hears(&self, words: &str) {
         let mut others = Vec::new();
         while let Ok(heard) = self.heard.recv_timeout(PATIENCE) {
@@ -137,7 +137,7 @@ fn listener() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Members 1 and 2 of one cluster; 2 says that its data directory is `data_dir`, and 1 knows it by 7.
+/// Members 1 and 2 of one cluster. 2 claims the data directory id `data_dir`, and the member list has 7.
 fn pair(clusters: [u64; 2], data_dir: u64) -> [End; 2] {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
     let members = Members::new(vec![member(1, &first_url, 0), member(2, &second_url, 7)]);
@@ -170,7 +170,7 @@ fn a_member_that_comes_back_is_found_again() {
     second.peers.stop();
     first.hears("unheard 2");
     first.hears("lost 2");
-    // Another process at the same place.
+    // Another process with the same member id.
     let (other, other_url) = listener();
     let second = End::new(5, 2, 7, other, &Members::new(Vec::new()));
     first.members.change(&Change::Update { id: MemberId(2), peer_urls: vec![other_url] }).unwrap();
@@ -187,7 +187,7 @@ fn a_member_that_comes_back_is_found_again() {
 fn a_member_that_has_moved_is_answered_where_it_says_that_it_is() {
     let ((first, first_url), (second, second_url)) = (listener(), listener());
     let (_, old_url) = listener();
-    // The second was away when the first moved.
+    // The second was down when the first moved.
     let [now, before] =
         [&first_url, &old_url].map(|url| Members::new(vec![member(1, url, 0), member(2, &second_url, 7)]));
     let ends = [End::new(5, 1, 6, first, &now), End::new(5, 2, 7, second, &before)];
@@ -216,7 +216,7 @@ fn a_member_that_was_started_without_its_urls_tells_those_that_are_known() {
 fn members_whose_addresses_have_changed_hands_find_each_other() {
     let (listeners, urls): (Vec<_>, Vec<_>) = (0..7).map(|_| listener()).unzip();
     let members = Members::new((1..).zip(&urls).map(|(id, url)| member(id, url, 0)).collect());
-    // Each is where the one before it was.
+    // Each member has the address of the previous one.
     let ends: Vec<End> = (2..=7)
         .chain([1])
         .zip(listeners)
@@ -237,7 +237,7 @@ fn members_whose_addresses_have_changed_hands_find_each_other() {
 fn a_member_whose_process_ends_is_missed_at_once() {
     let [first, second] = pair([5, 5], 7);
     first.is_used_to(2);
-    // Whoever connects now is turned away without a word.
+    // New connections are closed without a response.
     second.peers.stop();
     first.hears("gone 2");
 }
@@ -258,7 +258,7 @@ fn a_member_that_is_there_is_not_missed_when_a_connection_ends() {
     assert!(!first.has_heard("gone 2") && !second.has_heard("gone 1"));
 }
 
-/// Greets a member in this name. Returns the connection and the answer.
+/// Performs a handshake as member `from`. Returns the connection and the response.
 fn greet(end: &End, from: u64, peer_url: &str) -> (TcpStream, Kind) {
     let mut connection = TcpStream::connect(end.url.strip_prefix("http://").unwrap()).unwrap();
     let (cluster, from, to) = (ClusterId(5), MemberId(from), end.peers.0.identity.member_id);
@@ -357,7 +357,7 @@ fn a_caller_that_is_not_known_yet_is_answered_where_it_says_that_it_is() {
     second.send(1, "thanks");
     first.hears("2 Message thanks");
     assert!(first.peers.connected_for(MemberId(2)).is_some());
-    // Its log tells of others, but not yet of the one that calls.
+    // Its member list has other members, but not yet the one that dials it.
     second.members.put(member(2, &second.url, 0));
     second.peers.follow_members().unwrap();
     second.send(1, "still here");
@@ -431,7 +431,7 @@ fn garbage_ends_its_own_connection_and_no_other() {
         let mut connection = TcpStream::connect(address).unwrap();
         connection.write_all(bytes).unwrap();
         let shut = connection.shutdown(std::net::Shutdown::Write);
-        // Where the other side was quicker.
+        // The other side may have closed first.
         assert!(shut.is_ok() || shut.is_err_and(|error| error.kind() == std::io::ErrorKind::NotConnected));
         // Closed by the other side, perhaps after a refusal or a welcome.
         connection.set_read_timeout(Some(PATIENCE)).unwrap();

@@ -1,13 +1,13 @@
-//! Who leads: when this member stands for election, and when and to whom it hands leadership on.
+//! When this member campaigns, and when and to whom it transfers leadership.
 //!
-//! Whoever hears nothing of a leader for an election timeout stands for election, as raft has it. When the leader's process
-//! has ended, the others need not wait: the system closes its connections, and `transport` finds nobody where it was.
-//! Then they stand one after the other, in the order of their ids, so that they do not take each other's votes.
+//! As usual in Raft, a member campaigns after an election timeout without a leader. If the leader's process has exited, the
+//! others need not wait: the OS closes its connections, and `transport` finds nothing listening there. They then campaign one
+//! after the other, in the order of their ids, to avoid a split vote.
 //!
-//! Members that have just started need not wait either. As soon as one reaches a majority, it stands when it is its turn.
+//! Members that have just started need not wait either. Each campaigns in its turn, once it is connected to a quorum.
 //!
-//! A member may be mistaken: it may be the only one that lost the leader. So it first asks whether it would be elected,
-//! whatever `--pre-vote` says, and is told so only by those who have lost the leader too.
+//! A member may be wrong: it may be the only one that lost the leader. So these early campaigns always begin with a pre-vote,
+//! whatever `--pre-vote` says. Only members that have lost the leader too grant it.
 
 use std::collections::BTreeSet;
 
@@ -22,33 +22,33 @@ use raft::eraftpb::{Message, MessageType};
 use super::Driver;
 use crate::consensus::answers::Waiter;
 
-/// How long each member leaves those before it to be elected. They need two writes and two ways each, a few milliseconds.
+/// The delay between the campaigns of successive members. An election takes two writes and two round trips: a few milliseconds.
 const TURN_TICKS: u64 = 2;
 
-/// Where the election jitter comes from, in place of raft's own random numbers.
+/// The seeded source of election jitter, which replaces raft-rs's own random numbers.
 pub(super) struct Jitter {
     state: u64,
-    /// Term, leader and role that the timeout in force was drawn for.
+    /// The term, leader and role for which the current election timeout was drawn.
     drawn_for: Option<(Term, Option<MemberId>, StateRole)>,
 }
 
-/// The facts for elections that do not wait for the election timeout.
+/// The state of early elections, which do not wait for the election timeout.
 #[derive(Default)]
 pub(super) struct Vacancy {
-    /// The last leader, after its term.
+    /// The last known leader, with its term.
     leader: Option<(Term, MemberId)>,
-    /// The voters that this member has reached while it has not heard of any leader.
+    /// The voters that this member has connected to before it knew any leader.
     reached: BTreeSet<MemberId>,
-    /// At this tick this member stands for election, if nobody leads by then.
+    /// The tick at which this member campaigns, unless there is a leader by then.
     stands_ticks: Option<u64>,
-    /// The last request for a vote that came while this member had a leader, and the tick at which it came. The asker may
-    /// have heard of the leader's end first.
+    /// The last vote request that came while this member had a leader, with its tick. The candidate may have noticed the
+    /// leader's exit first.
     asked: Option<(u64, Message)>,
 }
 
-/// How apply comes along.
+/// Detects that apply has stalled.
 pub(super) struct Applying {
-    /// The entry up to which it had come, and the tick since when it has not gone on though there was more to do.
+    /// The applied index, and the tick since which it has not advanced despite a backlog.
     index: Index,
     since_ticks: u64,
     stalls: bool,
@@ -64,23 +64,23 @@ impl Applying {
     }
 }
 
-/// Leadership on its way to another member.
+/// A pending leadership transfer.
 pub(super) struct Transfer {
     pub(super) waiter: Waiter,
     pub(super) expires_ticks: u64,
 }
 
 impl Driver {
-    /// The process of this member has ended.
+    /// Handles the exit of a peer's process.
     pub(super) fn gone(&mut self, member: MemberId) {
         let term = self.term();
         self.proposals.orphan(member, term);
-        // It may have been silent for a while before.
+        // The leader may have been silent for a while before it exited.
         let was_missed = self.leader().is_none() && self.vacancy.leader == Some((term, member));
         if !(was_missed || self.other_leader() == Some(member)) || !self.may_stand() {
             return;
         }
-        // Without a leader it grants votes.
+        // A follower without a leader grants votes.
         self.node.raft.become_follower(term.get(), 0);
         self.draw_election_timeout();
         self.take_turn(Some(member));
@@ -90,7 +90,7 @@ impl Driver {
         self.stand_if_it_is_time();
     }
 
-    /// There is a connection to this member.
+    /// Handles a new connection to a peer.
     pub(super) fn reached(&mut self, member: MemberId) {
         let knows_leader = self.leader().is_some() || self.vacancy.leader.is_some();
         let voters = self.node.store().conf_state().get_voters();
@@ -98,7 +98,7 @@ impl Driver {
             return;
         }
         self.vacancy.reached.insert(member);
-        // With this member itself.
+        // This member counts too.
         let has_majority = 2 * (self.vacancy.reached.len() + 1) > voters.len();
         if has_majority && self.node.raft.state != StateRole::Candidate {
             self.take_turn(None);
@@ -106,7 +106,7 @@ impl Driver {
         }
     }
 
-    /// Sets when this member stands for election: after the voters with lower ids, but for the one that is gone.
+    /// Schedules this member's campaign after those of the voters with lower ids, except `gone`.
     fn take_turn(&mut self, gone: Option<MemberId>) {
         let voters = self.node.store().conf_state().get_voters();
         let me = self.options.member_id;
@@ -114,14 +114,14 @@ impl Driver {
         self.vacancy.stands_ticks = voters.contains(&me.0).then_some(self.now_ticks + TURN_TICKS * before_me);
     }
 
-    /// Stands for election when the leader's process has ended and it is this member's turn, and again when the others did not
-    /// answer: they may have missed the leader a moment later.
+    /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed the
+    /// leader's exit a moment later.
     pub(super) fn stand_if_it_is_time(&mut self) {
         if let Some(leader) = self.leader() {
             self.vacancy.leader = Some((self.term(), leader));
             self.vacancy.stands_ticks = None;
         } else if self.node.raft.state == StateRole::Candidate {
-            // Votes are on their way. Standing anew would make them worthless.
+            // Votes are in flight. A new campaign would void them.
             self.vacancy.stands_ticks = None;
         } else if self.vacancy.stands_ticks.is_some_and(|ticks| ticks <= self.now_ticks) {
             self.stand_for_election();
@@ -130,27 +130,27 @@ impl Driver {
         }
     }
 
-    /// Whether raft survives an election now. An only voter wins at once, and raft then takes its whole log to be on disk.
+    /// Whether raft-rs can campaign without a panic. A sole voter wins at once, and its whole log must then be persisted.
     pub(super) fn may_stand(&self) -> bool {
         let log = &self.node.raft.raft_log;
         !self.is_installing() && (!self.is_alone() || log.persisted == log.last_index())
     }
 
-    /// Asks the others whether they would elect this member, and stands for election if so.
+    /// Campaigns, always beginning with a pre-vote.
     pub(super) fn stand_for_election(&mut self) {
         self.vacancy.stands_ticks = None;
         if !self.node.raft.promotable() || !self.may_stand() {
             return;
         }
         let pre_vote = std::mem::replace(&mut self.node.raft.pre_vote, !is_on(Sabotage::LonelyElection));
-        // Refused while a change of the members is not applied: then the election timeout decides.
+        // Refused while a ConfChange is unapplied. The election timeout then takes over.
         self.node.campaign().ok();
         self.node.raft.pre_vote = pre_vote;
         self.draw_election_timeout();
     }
 
-    /// Notes a request for a vote. Returns whether, with the leader's process gone, it comes from a member whose log is older:
-    /// that one can't be elected, and this member need not wait for its turn.
+    /// Records a vote request. Returns true if the leader has exited and the candidate's log is behind this member's. That
+    /// candidate does not get this vote, so this member need not wait for its turn.
     pub(super) fn note_vote_request(&mut self, message: &Message) -> bool {
         if !matches!(message.get_msg_type(), MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) {
             return false;
@@ -163,7 +163,7 @@ impl Driver {
             && !self.node.raft.raft_log.is_up_to_date(message.index, message.log_term)
     }
 
-    /// Replaces the timeout that raft has drawn, whenever it draws one, by one of the seed's.
+    /// Replaces each election timeout that raft-rs draws with one from the seed.
     pub(super) fn draw_election_timeout(&mut self) {
         let now = Some((self.term(), self.leader(), self.node.raft.state));
         if self.jitter.drawn_for != now {
@@ -174,7 +174,7 @@ impl Driver {
         }
     }
 
-    /// Hands leadership over when the disk stands still. Another leader needs this disk for nothing.
+    /// Transfers leadership when the WAL or apply stalls. Another leader does not depend on this disk.
     pub(super) fn hand_over_if_disk_stands_still(&mut self) {
         self.look_at_apply();
         let oldest = self.appends.outstanding.front();
@@ -187,8 +187,7 @@ impl Driver {
         }
     }
 
-    /// Apply stands still when it has come no further for as long as a request may wait. Shorter pauses may be one large
-    /// request.
+    /// Apply has stalled when it has made no progress for a request timeout. A shorter pause may be one large request.
     fn look_at_apply(&mut self) {
         let applied = self.applied();
         if applied >= self.handed_on || applied != self.applying.index {
@@ -197,7 +196,7 @@ impl Driver {
         self.applying.stalls = self.now_ticks - self.applying.since_ticks >= self.request_ticks();
     }
 
-    /// Refuses reads that would wait for apply while it stands still. They would pile up for as long as it does.
+    /// Refuses reads that would wait for a stalled apply. They would pile up for as long as it stalls.
     pub(super) fn refuse_reads_if_apply_stands_still(&mut self) {
         if self.applying.stalls {
             let applied = self.applying.index;
@@ -229,7 +228,7 @@ impl Driver {
         }
     }
 
-    /// The voter that has come furthest, one that was heard of lately before any other.
+    /// The best transferee: the voter with the highest match index, preferring recently active ones.
     fn successor(&self) -> Option<MemberId> {
         let voters = self.node.store().conf_state().get_voters();
         let others = voters.iter().filter(|id| **id != self.options.member_id.0);

@@ -1,4 +1,4 @@
-//! Changes of who votes: what an applied change means for raft, when a learner may vote, how a removed leader leaves.
+//! Membership in Raft: applying a ConfChange, when a learner may be promoted, and how a removed leader leaves.
 
 use kuorum_base::sabotage::{Sabotage, is_on};
 use kuorum_state::apply::Answer;
@@ -12,10 +12,10 @@ use super::{Driver, LEAVE_AFTER_TICKS};
 use crate::consensus::answers::Waiter;
 
 impl Driver {
-    /// Puts in force what an applied change of the members means for who votes.
+    /// Passes a ConfChange that the state machine has applied on to raft-rs.
     pub(super) fn reconfigure(&mut self, index: Index, reconfiguration: Reconfiguration) {
         let first = self.reconfigurations.pop_front();
-        assert!(first == Some(index), "change {index} of the members applied while {first:?} is the next");
+        assert!(first == Some(index), "ConfChange {index} was applied while {first:?} is the next");
         if index <= self.installed {
             return;
         }
@@ -26,8 +26,8 @@ impl Driver {
         let (kind, id) = match reconfiguration {
             Reconfiguration::Voter(id) => (ConfChangeType::AddNode, id),
             Reconfiguration::Learner(id) => (ConfChangeType::AddLearnerNode, id),
-            // raft would die of the next entry that it commits as a leader without a progress of its own. As a learner this
-            // member has no vote either, here where nobody else sees it.
+            // raft-rs panics at the next commit of a leader that has no progress entry. So a removed leader becomes a learner in
+            // its own configuration, which takes its vote away too.
             Reconfiguration::Gone(id) if self.leads() && id == self.options.member_id => {
                 (ConfChangeType::AddLearnerNode, id)
             }
@@ -44,14 +44,14 @@ impl Driver {
             }
             Err(error) => {
                 self.effects.dead = Some(format!(
-                    "raft does not take change {index} of the members ({error}): restart this member; if it happens again, \
+                    "Raft refuses the ConfChange at index {index} ({error}): restart this member; if it happens again, \
                      remove it from the cluster and add it anew"
                 ));
             }
         }
     }
 
-    /// Keeps a commit to this member that a change of the members hangs on and that its own log may not say yet.
+    /// Caps the commit index in a message below a ConfChange whose commit may not be in this member's WAL yet.
     pub(super) fn withhold_commit(&self, message: &mut Message) {
         if let Some(index) = self.withheld()
             && matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat)
@@ -60,20 +60,20 @@ impl Driver {
         }
     }
 
-    /// Whether an answer to a read tells of a commit that is withheld. It is then not sent, and the member asks again.
+    /// Whether a ReadIndex response would reveal a withheld commit. It is then dropped, and the follower retries.
     pub(super) fn withholds_read(&self, message: &Message) -> bool {
         let told = Index::new(message.index);
         message.get_msg_type() == MessageType::MsgReadIndexResp && self.withheld().is_some_and(|index| told >= index)
     }
 
-    /// The change of the members that nobody may hear to be committed.
+    /// The index of the ConfChange whose commit must not be revealed yet.
     fn withheld(&self) -> Option<Index> {
         let in_log = Index::new(self.node.raft.pending_conf_index);
         let withheld = self.withheld.as_ref().map(|withheld| withheld.index);
         withheld.or((in_log > self.handed_on).then_some(in_log))
     }
 
-    /// Whether a learner holds so much of the log that it would not hold up the others once it votes.
+    /// Checks that a learner has enough of the log not to hold up the quorum once it votes.
     pub(super) fn check_caught_up(&self, learner: MemberId) -> Answer {
         let raft = &self.node.raft;
         if !self.leads() {
@@ -81,13 +81,13 @@ impl Driver {
         }
         let matched = raft.prs().get(learner.0).map(|progress| progress.matched).ok_or(Refusal::MemberNotFound)?;
         let own = raft.raft_log.persisted;
-        // At least nine tenths, reckoned without loss.
+        // At least 90%, in exact integer arithmetic.
         let ready = u128::from(matched) * 10 >= u128::from(own) * 9;
         if ready { Ok(Reply::Empty) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// A leader that was removed goes on leading, without a vote of its own, until another takes over. The others are given
-    /// a moment first: who has not applied the removal yet does not stand for election.
+    /// A removed leader keeps leading, without a vote of its own, until it has transferred leadership. It waits a moment first,
+    /// because a member that has not applied the removal does not campaign.
     pub(super) fn leave_if_removed(&mut self) {
         let id = self.options.member_id.0;
         if !self.leads() || self.node.store().conf_state().get_voters().contains(&id) {

@@ -1,7 +1,7 @@
-//! Messages of other members, looked at before raft gets them: it would die of some.
+//! Validates peer messages before raft-rs gets them, because some would make it panic.
 //!
-//! Whoever reaches the peer port without TLS can say what it likes in any member's name. So a message that does not fit is
-//! dropped, and this member goes on. Only a leader that keeps contradicting the log here shows that the log is wrong.
+//! Without TLS, anyone who reaches the peer port can send any message in any member's name. So an invalid message is dropped, and
+//! this member continues. Only a leader that keeps contradicting the local log proves that this log is wrong.
 
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::Term;
@@ -9,25 +9,25 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::{Driver, UNAPPLIED_BYTES_MAX};
 
-/// How long a leader has to contradict the log before the log is taken to be wrong, in election timeouts. Somebody else who
-/// speaks in the leader's name loses the connection as soon as the leader sends its next heartbeat.
+/// Election timeouts for which a leader must contradict the log before the log counts as wrong. An impostor loses its connection
+/// as soon as the real leader sends its next heartbeat.
 const CONTRADICTED_TIMEOUTS: u64 = 5;
-/// Terms up to here are taken whatever the time of day: an election each second leads there in 136 years.
+/// Terms up to this are accepted whatever the wall clock says. One election a second reaches it in 136 years.
 const TERMS_UNQUESTIONED: u64 = 1 << 32;
-/// Election timeouts between two lines in the log about messages that are dropped. Thousands may come in a second.
+/// Election timeouts between two log lines about dropped messages. Thousands may come in a second.
 const REMARK_TIMEOUTS: u64 = 10;
 
 /// Claims of other members that contradict this member's log.
 #[derive(Default)]
 pub(super) struct Doubts {
-    /// Heartbeats that tell of a commit beyond the log's end.
+    /// Heartbeats whose commit index is beyond the end of the log.
     commit: Option<Contradiction>,
     /// Appends that differ from the committed entries here.
     entries: Option<Contradiction>,
     remarked_ticks: Option<u64>,
 }
 
-/// A leader that contradicts the log in every such message since then.
+/// A leader whose every such message has contradicted the log since `since_ticks`.
 struct Contradiction {
     leader: MemberId,
     term: Term,
@@ -35,7 +35,7 @@ struct Contradiction {
 }
 
 impl Driver {
-    /// Gives raft a message, unless raft would die of it.
+    /// Steps raft-rs with a message, unless the message would make it panic.
     pub(super) fn step(&mut self, message: Message) {
         if message.to != self.options.member_id.0
             || !self.is_plausible(MemberId(message.from), Term::new(message.term))
@@ -44,7 +44,7 @@ impl Driver {
             return;
         }
         let asks_too_early = self.note_vote_request(&message);
-        // What raft refuses (a stranger's answer, say) is meant to be dropped.
+        // Messages that raft-rs refuses, such as a response from an unknown member, are meant to be dropped.
         self.node.step(message).ok();
         self.draw_election_timeout();
         if asks_too_early {
@@ -52,15 +52,15 @@ impl Driver {
         }
     }
 
-    /// Whether members can have come to this term. They come to a new one by an election, which takes them more than a
-    /// millisecond. So no honest term is larger than the time of day in milliseconds since 1970, and since that bound moves
-    /// on faster than elections do, no false term below it can use up those that are left.
+    /// Whether a cluster can have reached this term. Each term needs an election, which takes more than a millisecond. So no
+    /// honest term exceeds the Unix time in milliseconds. That bound grows faster than terms do, so a forged term below it can't
+    /// exhaust the remaining terms.
     pub(super) fn is_plausible(&mut self, from: MemberId, term: Term) -> bool {
         let unix_ms = self.options.started_unix_ms + self.now_ticks * self.options.tick_ms;
         if term.get() <= unix_ms.max(TERMS_UNQUESTIONED) {
             return true;
         }
-        self.remark(|| format!("member {from} speaks of term {term}, which no member can have come to by now"));
+        self.remark(|| format!("member {from} claims term {term}, which no member can have reached yet"));
         false
     }
 
@@ -68,25 +68,25 @@ impl Driver {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         match message.get_msg_type() {
-            // What is in no member's name raft takes for its own.
+            // raft-rs treats a message without a sender as a local one.
             _ if message.from == 0 || message.from == self.options.member_id.0 => false,
             MessageType::MsgHeartbeat if message.term >= raft.term => self.fits_commit(message),
-            // An entry that raft does not have has no term for it, and would fit the end of any log.
+            // raft-rs reports term 0 for an entry that it lacks, so this append would match past the end of any log.
             MessageType::MsgAppend if message.index > 0 && message.log_term == 0 => false,
             MessageType::MsgAppend if message.term >= raft.term => self.fits_entries(message) && self.has_room(message),
             MessageType::MsgAppendResponse => {
                 message.index <= last && message.reject_hint <= last && message.request_snapshot == 0
             }
-            // This member has asked for no vote yet: it does so once its log is written.
+            // This member has not requested votes yet. It does so once its log is persisted.
             MessageType::MsgRequestVoteResponse => raft.raft_log.persisted == last,
             MessageType::MsgTimeoutNow => self.may_stand(),
-            // Raft would pass it on in the asker's name, which is refused. The asker asks the next leader by itself.
+            // raft-rs would forward it in the sender's name, which peers refuse. The sender retries with the next leader itself.
             MessageType::MsgReadIndex => self.leads() && self.may_confirm_reads(),
             _ => true,
         }
     }
 
-    /// Whether the log holds all that a heartbeat says this member has acknowledged.
+    /// Whether the log reaches a heartbeat's commit index, which covers only entries that this member has acknowledged.
     fn fits_commit(&mut self, message: &Message) -> bool {
         let last = self.node.raft.raft_log.last_index();
         if message.commit <= last {
@@ -102,7 +102,7 @@ impl Driver {
         false
     }
 
-    /// Whether the entries of an append are those that are committed here, as far as they are.
+    /// Whether an append agrees with the entries that are committed here.
     fn fits_entries(&mut self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         let held = message.entries.iter().take_while(|entry| entry.index <= log.committed);
@@ -123,16 +123,15 @@ impl Driver {
         false
     }
 
-    /// Whether this member can take more entries. What is dropped here is as good as lost on the way: the leader finds out
-    /// from the next append that is taken. A member that has nothing left to do takes them all the same: only with further
-    /// entries can it be told what is committed.
+    /// Whether this member can accept more entries. A dropped append looks like a lost one, which the leader detects at the next
+    /// append. An idle member always accepts entries, because only further entries can advance its commit index.
     fn has_room(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_idle = log.persisted == log.last_index() && log.applied == log.committed;
         message.entries.is_empty() || is_idle || self.node.store().unapplied_bytes() <= UNAPPLIED_BYTES_MAX
     }
 
-    /// Notes that a leader contradicts the log here. After a while this member ends.
+    /// Records that a leader contradicts the local log. If that persists, this member exits.
     fn contradicted(
         &mut self,
         message: &Message,
@@ -146,19 +145,19 @@ impl Driver {
         if self.node.raft.prs().get(leader.0).is_none() {
             return self.remark(what);
         }
-        // It leads all the same: a log that is wrong is no reason to look for another.
+        // The leader is alive. A wrong local log is no reason to campaign.
         self.node.raft.election_elapsed = 0;
         if self.now_ticks - since_ticks < CONTRADICTED_TIMEOUTS * self.options.election_ticks {
             return self.remark(what);
         }
         self.effects.dead = Some(format!(
-            "{}. The data directory was lost or put back from a copy. If a restart does not mend it, remove this member from \
+            "{}. The data directory was lost or restored from a copy. If a restart does not fix it, remove this member from \
              the cluster and add it anew",
             what()
         ));
     }
 
-    /// Says in the log why a message is dropped, once in a while.
+    /// Logs why a message is dropped, at a limited rate.
     fn remark(&mut self, what: impl FnOnce() -> String) {
         let pause_ticks = REMARK_TIMEOUTS * self.options.election_ticks;
         if self.doubts.remarked_ticks.is_none_or(|last| self.now_ticks - last >= pause_ticks) {

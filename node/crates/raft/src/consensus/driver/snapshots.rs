@@ -1,5 +1,5 @@
-//! The store's rows on their way between members: sent to one that lacks more than the log holds, and put in the place of
-//! all that this one has. Raft deals in their index and members alone.
+//! Raft snapshots and log compaction in the driver. A member that needs compacted entries gets the leader's whole store, which
+//! replaces its own. raft-rs sees only the snapshot's index, term and configuration.
 
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
@@ -9,26 +9,26 @@ use raft::{Progress, ProgressState, SnapshotStatus};
 use super::{Driver, TAIL_BYTES_MAX};
 use crate::consensus::effects::{Append, Committed, Release, SendSnapshot};
 
-/// Payload of one append message. Raft joins those for one member without a bound.
+/// Payload of one append message. raft-rs batches appends to one member without a bound.
 const APPEND_BYTES_MAX: usize = 4 << 20;
 
-/// Rows on their way to a member, or there already while it lacks entries that came after them.
+/// A Raft snapshot that is in flight, or whose receiver still lacks the entries after it.
 pub(super) struct Sending {
-    /// The entry as of which they are.
+    /// The index of the snapshot.
     mark: Index,
     has_arrived: bool,
 }
 
-/// The work that waits until rows have taken the place of the store.
+/// The work that waits until a Raft snapshot is installed.
 pub(super) struct Installing {
     mark: Append,
-    /// The appends that come after it.
+    /// The WAL appends that follow the snapshot.
     pub(super) appends: Vec<Append>,
     pub(super) committed: Vec<Committed>,
 }
 
 impl Driver {
-    /// Rows are safe at another member, or will never be. `None`: no member wanted them.
+    /// Reports whether a snapshot is durable at its receiver. `to` is `None` if no member needed it.
     pub(super) fn snapshot_sent(&mut self, to: Option<MemberId>, arrived: bool) {
         self.node.mut_store().prepare(None);
         if let Some(to) = to {
@@ -41,11 +41,11 @@ impl Driver {
         }
     }
 
-    /// Lets raft decide whether another member's rows are to take the place of this one's.
+    /// Lets Raft decide whether to install a received snapshot.
     pub(super) fn snapshot_arrived(&mut self, from: MemberId, term: Term, mark: &SnapshotMark) {
         let own = self.options.member_id.0;
         let is_member = mark.voters.contains(&own) || mark.learners.contains(&own);
-        // An older leader's are dropped by raft. From a term that is not known here yet they are as good as any message.
+        // Raft drops a snapshot from an older term. One from a later term is treated like any other message.
         if self.installing.is_some() || !is_member || mark.voters.is_empty() || term < mark.term {
             return;
         }
@@ -60,7 +60,7 @@ impl Driver {
         self.draw_election_timeout();
     }
 
-    /// Raft took another member's rows in place of all that this one has.
+    /// Begins to install a snapshot that Raft has accepted.
     pub(super) fn install(
         &mut self,
         number: u64,
@@ -69,7 +69,7 @@ impl Driver {
         hard_state: Option<HardState>,
     ) {
         let index = mark.index;
-        // The rows go further, and what takes them in writes down that they are committed.
+        // The snapshot covers the withheld entries, and installing it persists their commit.
         let passed = self.withheld.take_if(|withheld| withheld.index <= index);
         self.effects.committed.extend(passed.into_iter().flat_map(|withheld| withheld.committed));
         self.proposals.pass_over(index, &mut self.effects);
@@ -82,13 +82,13 @@ impl Driver {
         self.effects.install = Some(index);
     }
 
-    /// Whether raft has been given rows that are not in place yet. It must not stand for election then: it would look for
-    /// what is not applied in a log that begins behind it, and die.
+    /// Whether Raft has accepted a snapshot that is not installed yet. It must not campaign then: it would look for unapplied
+    /// entries before the start of its log, and panic.
     pub(super) fn is_installing(&self) -> bool {
         self.installed > self.applied()
     }
 
-    /// The rows are in place: the log may say so, and what came after them follows.
+    /// The snapshot is installed. Records it in the WAL, and releases the work that waited for it.
     pub(super) fn installed(&mut self, index: Index) {
         let Some(done) =
             self.installing.take_if(|installing| installing.mark.mark.as_ref().is_some_and(|mark| mark.index == index))
@@ -100,8 +100,8 @@ impl Driver {
         done.committed.into_iter().for_each(|committed| self.hand_on(committed));
     }
 
-    /// Whether a message repeats what a member was probed with in this tick. Raft does so at each answer to a heartbeat, and reads bring
-    /// thousands of them a second.
+    /// Whether a message repeats a probe of this tick. raft-rs probes at each heartbeat response, and ReadIndex causes thousands
+    /// of those a second.
     fn repeats_probe(&mut self, message: &Message) -> bool {
         if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {
             return false;
@@ -136,27 +136,27 @@ impl Driver {
         }
     }
 
-    /// Entries that a member lacks were read from the log. Raft asks for them again.
+    /// Takes entries that were read from the WAL for a lagging member, and has Raft fetch them again.
     pub(super) fn take_read(&mut self, entries: Vec<LogEntry>) {
         if let Some(question) = self.node.mut_store().take_read(entries) {
             self.node.on_entries_fetched(question);
         }
     }
 
-    /// Sets how much memory entries take before they are read from the disk for members that lack them.
+    /// Sets how much memory entries may take before lagging members are served from the WAL.
     #[cfg(any(test, feature = "testing"))]
     pub fn set_lacked_bytes_max(&mut self, bytes: u64) {
         self.lacked_bytes_max = bytes;
     }
 
-    /// Lets go of what the store holds durably up to `index`.
+    /// Compacts the Raft log, given a store that is durable up to `index`.
     pub(super) fn release(&mut self, index: Index) {
-        // The log has to hear of rows that take the place of the store before it can let go of what they hold.
+        // The WAL must record a snapshot before it can drop the entries that the snapshot covers.
         if self.installing.is_some() {
             return;
         }
         let tail = self.node.store();
-        // Asked for again after a later release: there is nothing left to let go of.
+        // A later compaction has passed this index already.
         let Some(term) = tail.term_of(index).filter(|_| index.next() >= tail.first()) else { return };
         let conf_state = tail.conf_state();
         let mark = SnapshotMark {
@@ -166,19 +166,19 @@ impl Driver {
             learners: conf_state.get_learners().to_vec(),
         };
         let held_bytes = tail.held_bytes();
-        // Raft may hear only later in this round that all is applied, and stand for election before: it then looks for changes of
-        // the members behind what it knows.
+        // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges after
+        // the applied index that it knows, so those entries must stay.
         let (unloaded, through) = self.releasable(index.min(self.applied()), held_bytes);
         self.node.mut_store().unload(unloaded);
         self.node.mut_store().release(through);
-        // More may have left memory at an earlier release.
+        // An earlier compaction may have evicted more.
         let unloaded = self.node.store().first() - 1;
         self.effects.release = Some(Release { mark, through, unloaded });
     }
 
-    /// Up to where entries can leave memory, and up to where the log can let go of them, with a store durable up to `index`. The
-    /// log keeps what members that are there lack, and what follows rows on their way. So does memory, unless that is too much.
-    /// A member whose next entry is gone needs rows first. The entries after that one are of no use to it, and go.
+    /// Returns up to where entries can leave memory, and up to where they can leave the WAL, with a store durable up to `index`.
+    /// The WAL retains what active members lack, and what follows a snapshot in flight. So does memory, within its bound.
+    /// A member whose next entry is compacted needs a snapshot anyway, so nothing is retained for it.
     fn releasable(&mut self, index: Index, held_bytes: u64) -> (Index, Index) {
         let (leads, now_ticks, raft) = (self.leads(), self.now_ticks, &self.node.raft);
         let (catch_up_entries, patience_ticks) = (self.options.catch_up_entries, self.request_ticks());
@@ -187,7 +187,7 @@ impl Driver {
         let heard = &self.heard;
         let is_there = |id: u64| heard.get(&id).is_some_and(|heard| now_ticks - heard < patience_ticks);
         self.sending.retain(|to, sending| {
-            // Few entries may be much.
+            // A few entries may be large.
             let is_large = held_bytes > TAIL_BYTES_MAX;
             let lags = || progress(to).is_some_and(|to| is_large || to.matched + catch_up_entries < last);
             !sending.has_arrived || (leads && is_there(to.0) && lags())
@@ -205,7 +205,7 @@ impl Driver {
     }
 }
 
-/// The same message, in several if it is long. Each may be lost by itself, as on a network.
+/// Splits a large append into several. Each may be lost by itself, as on a network.
 fn in_parts(mut message: Message) -> Vec<Message> {
     let bytes = |entries: &[Entry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     if message.get_msg_type() != MessageType::MsgAppend || bytes(&message.entries) <= APPEND_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Behaviour of the driver as its runner sees it. Other members are messages made by hand: none of them runs.
+//! Tests the driver as its runner sees it. No other member runs: the tests make their messages.
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded};
@@ -57,7 +57,7 @@ fn tail(before: u64, count: u64, commit: u64, voters: &[u64]) -> Tail {
     tail
 }
 
-/// A driver with a log that writes and an apply thread that applies when told to.
+/// A driver with a fake WAL and a fake apply thread, which the test steps.
 struct Bench {
     driver: Driver,
     unwritten: VecDeque<u64>,
@@ -77,11 +77,11 @@ struct Bench {
     dead: Option<String>,
     remarks: Vec<String>,
     applied: Index,
-    /// The number of the last proposal.
+    /// The request id of the last proposal.
     number: u64,
 }
 
-/// A command under this number.
+/// A command with this request id.
 fn put(number: u64) -> Bytes {
     let request = PutRequest { key: "k".into(), ..PutRequest::default() };
     Command::Put(request).encode(number, kuorum_state::command::Judgement::default())
@@ -119,7 +119,7 @@ impl Bench {
         bench
     }
 
-    /// Alone, leading, with the empty entry of its term applied.
+    /// A sole voter that leads and has applied the empty entry of its term.
     fn leading() -> Bench {
         let mut bench = Bench::new(tail(0, 0, 0, &[ME]), 0);
         bench.write();
@@ -162,14 +162,14 @@ impl Bench {
         self.placements.extend(effects.placements);
     }
 
-    /// The log writes all that it was given, and what comes of it.
+    /// Persists all outstanding appends, and those that result.
     fn write(&mut self) {
         while let Some(number) = self.unwritten.pop_front() {
             self.handle(Event::Persisted { number });
         }
     }
 
-    /// Applies what is committed, answers, and returns the indexes.
+    /// Applies the committed entries, responds, and returns their indexes.
     fn apply(&mut self) -> Vec<u64> {
         let committed = std::mem::take(&mut self.committed);
         for Committed { entry, waiter } in &committed {
@@ -198,7 +198,7 @@ impl Bench {
         receiver
     }
 
-    /// Writes that a change is committed, and applies all that is, of which it is the last and means this.
+    /// Persists the commit of a ConfChange, and applies all committed entries. The last is the ConfChange, with this effect.
     fn apply_change(&mut self, reconfiguration: Reconfiguration) {
         self.write();
         let Committed { entry, waiter } = self.committed.pop().unwrap();
@@ -233,7 +233,7 @@ impl Bench {
         self.handle(Event::Message(Box::new(message)));
     }
 
-    /// Elected by member 2 of three, with its own log written.
+    /// Wins an election with the vote of member 2, and persists its log.
     fn elect(&mut self) {
         while self.driver.node.raft.state != StateRole::Candidate {
             self.tick(1);
@@ -244,7 +244,7 @@ impl Bench {
         self.write();
     }
 
-    /// Member 2 has everything up to `index`.
+    /// Member 2 acknowledges everything up to `index`.
     fn acknowledge(&mut self, index: u64) {
         self.step(MessageType::MsgAppendResponse, 2, |message| message.index = index);
     }
@@ -263,10 +263,10 @@ impl Bench {
 
 fn answer_to(waiter: &Waiter, answer: Answer) {
     match waiter {
-        // A test that does not look at the answer has dropped the other end.
+        // A test that ignores the result has dropped the receiver.
         Waiter::Thread(sender) => drop(sender.try_send(answer)),
         Waiter::None => {}
-        Waiter::Shard(_) => unreachable!("no shard asks here"),
+        Waiter::Shard(_) => unreachable!("no I/O worker waits here"),
     }
 }
 
@@ -404,12 +404,12 @@ fn a_placement_that_comes_after_the_entry_changes_nothing() {
     bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place(2, 7)) }));
     bench.apply();
     assert!(answer.recv().unwrap().is_ok());
-    // The leader put the other one where another leader's entry stands by now.
+    // The leader appended the other proposal at an index that another leader has overwritten.
     bench.handle(Event::Placed(Placement { numbers: vec![2], outcome: Ok(place(1, 6)) }));
     assert_eq!(refusal(&lost), Some(Refusal::LeaderChanged));
 }
 
-/// A placement in the same round as the append that commits the entry, before the disk has it.
+/// The placement arrives in the same round as the append that commits the entry, before the WAL has it.
 #[test]
 fn a_placement_between_commit_and_disk_changes_nothing() {
     let mut bench = following();
@@ -431,7 +431,7 @@ fn a_forwarded_proposal_whose_place_was_taken_is_told() {
     let mut bench = following();
     let (lost, kept) = (bench.propose(), bench.propose());
     bench.handle(Event::Placed(Placement { numbers: vec![1, 2], outcome: Ok(place(2, 7)) }));
-    // Another leader has the second of them, and something else in the first one's place.
+    // Another leader has the second proposal, and has overwritten the first.
     let theirs = |index, data| entry(index, 8, data);
     bench.follow(8, (1, 7), vec![theirs(2, Bytes::new()), theirs(3, put(2))], 3);
     assert_eq!(refusal(&lost), Some(Refusal::LeaderChanged));
@@ -546,7 +546,7 @@ fn a_leader_whose_store_stands_still_hands_over() {
     bench.acknowledge(2);
     assert!(!hands_over(&mut bench, REQUEST_TICKS - 1), "a large request may take a while");
     assert!(hands_over(&mut bench, 2));
-    // It follows, and does not let reads pile up that wait for apply.
+    // As a follower it refuses reads that would pile up behind apply.
     let term = bench.term() + 1;
     bench.follow(term, (2, term - 1), vec![entry(3, term, "")], 3);
     let read = bench.read();
@@ -614,7 +614,7 @@ fn members_elect_another_leader_at_once_when_the_leaders_process_has_ended() {
 fn a_member_that_alone_takes_the_leader_to_be_gone_changes_nothing() {
     let mut bench = following();
     bench.handle(Event::Gone { member: MemberId(2) });
-    // The others do not answer: they hear the leader. So does this member, soon.
+    // The others hear the leader and ignore the pre-vote. Soon this member hears it too.
     bench.step(MessageType::MsgHeartbeat, 2, |message| message.commit = 1);
     let standing = bench.driver.standing();
     assert_eq!((standing.leader, standing.term.get()), (Some(MemberId(2)), 7));
@@ -715,7 +715,7 @@ fn whoever_lacks_entries_is_not_waited_for() {
         Index::new(1),
     );
     assert_eq!(kinds(&driver.effects().messages), [(MessageType::MsgHeartbeatResponse, 2)]);
-    // Its log is empty, and it would have been the first.
+    // Member 1 campaigns first, but its log is empty.
     driver.handle(&mut vec![message(MessageType::MsgRequestPreVote, 1, 2)], Index::new(1));
     let asks = (MessageType::MsgRequestPreVote, 1);
     assert!(kinds(&driver.effects().messages).contains(&asks));
@@ -727,7 +727,7 @@ fn whoever_waits_for_a_leader_whose_process_has_ended_is_told_soon() {
     let (lost, kept) = (bench.propose(), bench.propose());
     bench.handle(Event::Gone { member: MemberId(2) });
     let held = bench.propose();
-    // Member 3 has the second of them, and leads.
+    // Member 3 has the second proposal, and leads.
     let entries = [entry(2, 7, put(2)), entry(3, 8, "")];
     bench.step(MessageType::MsgAppend, 3, |message| {
         (message.term, message.index, message.log_term, message.commit) = (8, 1, 7, 2);
@@ -749,7 +749,7 @@ fn leadership_is_handed_over_when_asked() {
     bench.acknowledge(1);
     let (sender, answer) = bounded(1);
     bench.handle(Event::Transfer { to: None, waiter: Waiter::Thread(sender) });
-    // Held meanwhile, and sent to the new leader.
+    // A proposal is held during the transfer, and forwarded to the new leader.
     bench.propose();
     assert!(bench.forwards.is_empty() && answer.is_empty());
     let term = bench.term() + 1;
@@ -768,7 +768,7 @@ fn leadership_is_handed_over_when_asked() {
     }
 }
 
-/// Gives the driver a message and returns what it says of it: why it ends, and what it remarks.
+/// Gives the driver an event. Returns its fatal error and its warnings.
 fn said_of(bench: &mut Bench, event: Event) -> (Option<String>, Vec<String>) {
     bench.handle(event);
     (bench.dead.take(), std::mem::take(&mut bench.remarks))
@@ -787,7 +787,7 @@ fn a_member_that_lost_its_log_ends_once_the_leader_insists() {
     }
     let (dead, _) = said_of(&mut bench, heartbeat(7, 2));
     let why = dead.unwrap();
-    assert!(why.contains(what) && why.contains("If a restart does not mend it, remove this member"), "{why}");
+    assert!(why.contains(what) && why.contains("If a restart does not fix it, remove this member"), "{why}");
     let of_the_past = said_of(&mut bench, heartbeat(6, 2));
     assert_eq!(of_the_past, (None, Vec::new()));
 }
@@ -804,7 +804,7 @@ fn false_words_in_a_leaders_name_end_no_member_while_the_leader_is_heard() {
         bench.step(MessageType::MsgHeartbeat, 2, |message| message.commit = 1);
         bench.tick(1);
     }
-    // Nobody knows member 9.
+    // Member 9 is unknown.
     for _ in 0..100 {
         let Event::Message(mut message) = heartbeat(8, 99) else { unreachable!("made as a message") };
         message.from = 9;
@@ -813,7 +813,7 @@ fn false_words_in_a_leaders_name_end_no_member_while_the_leader_is_heard() {
     }
 }
 
-/// Another entry in the place of the first, which is committed.
+/// An append that conflicts with the committed first entry.
 fn other_entry() -> Event {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgAppend);
@@ -830,7 +830,7 @@ fn a_term_that_nobody_can_have_come_to_is_not_believed() {
     assert_eq!(said_of(&mut bench, heartbeat(u64::MAX - 1, 0)), (None, Vec::new()), "said once in a while");
     bench.handle(Event::SnapshotArrived { from: MemberId(2), term: Term::new(u64::MAX), mark: mark(50, 7) });
     assert_eq!((bench.install, bench.term()), (None, 7));
-    // A member that was away for as long as one can be finds the others in a late term.
+    // After the longest possible absence, a member finds the others in a high term.
     bench.handle(heartbeat(1 << 32, 0));
     assert_eq!(bench.term(), 1 << 32);
     let (now_ms, applied) = (1_800_000_000_000, Index::new(0));
@@ -840,13 +840,13 @@ fn a_term_that_nobody_can_have_come_to_is_not_believed() {
     assert_eq!(driver.standing().term, Term::new(1));
     driver.handle(&mut vec![heartbeat(now_ms, 0)], applied);
     assert_eq!(driver.standing().term, Term::new(now_ms));
-    // And the next election is not in a term of the future.
+    // The bound grows with time, so the next election is accepted.
     driver.tick();
     driver.handle(&mut vec![heartbeat(now_ms + 1, 0)], applied);
     assert_eq!(driver.standing().term, Term::new(now_ms + 1));
 }
 
-/// Whatever a message says that the wire lets through, no member dies of it.
+/// No message that the decoder accepts can crash a member.
 #[test]
 fn no_message_ends_a_member() {
     let kinds = [
@@ -927,7 +927,7 @@ fn reads_that_come_during_a_round_share_the_next() {
     };
     answer(&mut bench, 1);
     assert_eq!((bench.reads.len(), asked(&mut bench), bench.driver.reads.asked()), (1, 1, vec![2]));
-    // Another leader: the round of the old one is over.
+    // A new leader voids the ReadIndex round of the old one.
     bench.follow(8, (1, 7), vec![entry(2, 8, "")], 1);
     assert_eq!(bench.driver.reads.asked(), [3]);
     answer(&mut bench, 2);
@@ -974,7 +974,7 @@ fn a_release_keeps_entries_for_members_that_lag() {
     let Release { mark, through, .. } = bench.released.take().unwrap();
     assert_eq!((mark.index.get(), mark.term.get(), &mark.voters[..], through.get()), (121, 2, &[ME][..], 111));
     assert_eq!(bench.driver.node.store().first(), Index::new(112));
-    // An answer that comes late lets go of nothing more, and the log goes on.
+    // A late notification compacts nothing more, and the log continues.
     bench.handle(Event::StoreDurable { index: Index::new(50) });
     assert!(bench.released.is_none());
     bench.propose();
@@ -990,7 +990,7 @@ fn a_release_keeps_what_raft_does_not_know_to_be_applied() {
     bench.follow(2, (0, 0), vec![change, entry(2, 2, put(2))], 2);
     let Committed { entry, waiter } = bench.committed.remove(0);
     bench.applied = Index::new(2);
-    // All in one round: the change is in force, the store is durable, and the leader hands over to this member.
+    // In one round: the ConfChange is applied, the store is durable, and the leader transfers leadership to this member.
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgTimeoutNow);
     (message.from, message.to, message.term) = (2, ME, 2);
@@ -1039,7 +1039,7 @@ fn a_leader_far_from_the_others_takes_the_first_answer_to_a_read() {
         bench.step(MessageType::MsgHeartbeatResponse, 2, |message| message.context = context(counter));
     };
     let answer = bench.read();
-    // Half a second without an answer: asked once more, under another context.
+    // After half a second without a response, ReadIndex is retried with another context.
     bench.tick(READ_RETRY_MS / TICK_MS);
     assert_eq!(bench.driver.reads.asked(), [1, 2]);
     confirm(&mut bench, 1);
@@ -1072,7 +1072,7 @@ fn a_follower_far_away_takes_the_first_answer_to_a_read() {
     assert_eq!((refusal(&answer), refusal(&later)), (None, None));
 }
 
-/// A leader drops such questions until it has committed in its term.
+/// A leader drops ReadIndex requests until it has committed an entry of its term.
 #[test]
 fn reads_are_asked_for_again_once_a_new_leader_has_begun() {
     let mut bench = following();
@@ -1109,7 +1109,7 @@ fn a_proposal_of_a_new_term_is_not_mistaken_for_one_that_was_cut_off() {
     bench.acknowledge(1);
     let old: Vec<_> = (0..6).map(|_| bench.propose()).collect();
     bench.write();
-    // Another leader cuts them off, and this member leads again over a shorter log: entries 2 and, its own, 3.
+    // Another leader truncates them. This member then leads again over a shorter log: entry 2, and its own entry 3.
     let term = bench.term() + 1;
     bench.follow(term, (1, term - 1), vec![entry(2, term, "")], 1);
     bench.elect();
@@ -1126,7 +1126,7 @@ fn add(id: u64) -> Change {
     Change::Add { id: MemberId(id), peer_urls: vec![format!("http://m{id}:1")], is_learner: false, learners_max: 1 }
 }
 
-/// Alone and leading, with members 2 and 3 then added, and all that follows committed by member 2.
+/// A leader that began as the sole voter and then added members 2 and 3. Member 2 acknowledges everything.
 fn grown() -> Bench {
     let mut bench = Bench::leading();
     for id in [2, 3] {
@@ -1147,7 +1147,7 @@ fn one_change_of_the_members_at_a_time() {
     let second = bench.propose_change(&add(3));
     assert_eq!(refusal(&second), Some(Refusal::ReconfigurationPending));
     bench.write();
-    // Committed, and in the store: still not known to raft.
+    // The ConfChange is committed and in the store, but Raft has not applied it.
     let Committed { entry, waiter } = bench.committed.pop().unwrap();
     bench.applied = entry.index;
     bench.tick(1);
@@ -1246,7 +1246,7 @@ fn an_only_voter_stands_for_election_once_its_log_is_written() {
     let change = LogEntry { kind: EntryKind::ConfChange, ..entry(1, 2, Change::Remove(MemberId(2)).encode(1)) };
     bench.follow(2, (0, 0), vec![change], 1);
     bench.apply_change(Reconfiguration::Gone(MemberId(2)));
-    // The leader writes on until it hands over, and this member's disk takes its time.
+    // The leader appends until it transfers leadership, and this member's disk is slow.
     bench.step(MessageType::MsgAppend, 2, |message| {
         (message.index, message.log_term, message.commit) = (1, 2, 1);
         message.entries = vec![Entry::from(entry(2, 2, put(2)))].into();
@@ -1306,7 +1306,7 @@ fn mark(index: u64, term: u64) -> SnapshotMark {
     SnapshotMark { index: Index::new(index), term: Term::new(term), voters: vec![1, 2, 3], learners: Vec::new() }
 }
 
-/// Member 2 has nothing of a log whose head is gone.
+/// A leader with a compacted log, of which member 2 has nothing.
 fn lagging() -> Bench {
     let mut bench = Bench::new(tail(0, 200, 200, &[1, 2, 3]), 200);
     bench.handle(Event::StoreDurable { index: Index::new(200) });
@@ -1330,7 +1330,7 @@ fn a_member_that_lacks_what_the_log_let_go_of_is_sent_rows() {
     assert_eq!(bench.snapshot, Some(SendSnapshot { to: MemberId(2), term: Term::new(term), mark: mark(200, 1) }));
     assert!(bench.messages.iter().all(|message| message.get_msg_type() != MessageType::MsgSnapshot));
 
-    // The log is kept from there on while they are on their way.
+    // The log is retained from the snapshot's index while the snapshot is in flight.
     bench.step(MessageType::MsgAppendResponse, 3, |message| message.index = 201);
     bench.apply();
     let propose = |bench: &mut Bench, count: u64| {
@@ -1351,7 +1351,7 @@ fn a_member_that_lacks_what_the_log_let_go_of_is_sent_rows() {
     bench.step(MessageType::MsgAppendResponse, 2, |message| message.index = 200);
     let next = bench.messages.iter().find(|message| message.to == 2 && !message.entries.is_empty()).unwrap();
     assert_eq!(next.entries[0].index, 201);
-    // And what a member that is there lacks is kept as well.
+    // The entries that an active member lacks are retained too.
     let last = propose(&mut bench, 100);
     bench.handle(Event::StoreDurable { index: Index::new(last) });
     assert_eq!(bench.released.take().unwrap().through, Index::new(200));
@@ -1386,7 +1386,7 @@ fn entries_that_follow_the_rows_come_from_the_log_when_memory_has_let_go_of_them
     bench.handle(Event::Reread(vec![entry(201, term, ""), entry(202, term, "")]));
     let next = bench.messages.iter().find(|message| message.to == 2 && !message.entries.is_empty()).unwrap();
     assert_eq!((next.index, next.log_term, next.entries[0].index, next.entries.len()), (200, 1, 201, 2));
-    // The rest is no longer in the log: rows are needed again.
+    // The rest is no longer in the WAL, so another snapshot is needed.
     assert!(bench.lacked.take().is_some());
     bench.snapshot_wanted = false;
     bench.handle(Event::Reread(Vec::new()));
@@ -1433,7 +1433,7 @@ fn a_member_that_needs_rows_keeps_nothing_in_the_log_before_they_are_sent() {
         bench.released.take().unwrap().through.get()
     };
     assert_eq!(release(&mut bench), 200);
-    // The log became too long, and let go of all.
+    // The WAL grew too long and dropped all retained entries.
     bench.step(MessageType::MsgAppendResponse, 2, |message| {
         (message.index, message.reject, message.reject_hint) = (300, true, 200);
     });
@@ -1443,7 +1443,7 @@ fn a_member_that_needs_rows_keeps_nothing_in_the_log_before_they_are_sent() {
     assert_eq!(release(&mut bench), 391);
     let term = bench.term();
     bench.handle(Event::SnapshotReady(mark(401, term)));
-    assert_eq!(release(&mut bench), 401, "what follows the rows");
+    assert_eq!(release(&mut bench), 401, "the entries after the snapshot");
 }
 
 #[test]
@@ -1457,7 +1457,7 @@ fn rows_that_did_not_arrive_are_made_ready_again() {
     bench.tick(1);
     bench.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
     assert!(bench.snapshot_wanted && bench.snapshot.is_none());
-    // Nobody took those that were ready: they are not there any more.
+    // Raft did not use the prepared snapshot, so it is discarded.
     bench.handle(Event::SnapshotReady(mark(200, 1)));
     bench.handle(Event::SnapshotSent { to: None, arrived: false });
     bench.step(MessageType::MsgHeartbeatResponse, 2, |_| {});
@@ -1495,7 +1495,7 @@ fn rows_take_the_place_of_log_and_store_before_anything_vouches_for_them() {
     bench.handle(Event::SnapshotArrived { from: MemberId(2), term: Term::new(7), mark: mark(50, 7) });
     assert_eq!(bench.install, Some(Index::new(50)));
     assert_eq!(refusal(&lost), Some(Refusal::Timeout), "what became of it is not known");
-    // What follows waits for the rows.
+    // Later entries wait for the snapshot.
     bench.follow(7, (50, 7), vec![entry(51, 7, "")], 51);
     assert!(bench.marks.is_empty() && bench.committed.is_empty());
     let acknowledged = |bench: &Bench| {
@@ -1503,7 +1503,7 @@ fn rows_take_the_place_of_log_and_store_before_anything_vouches_for_them() {
         bench.messages.iter().filter(is_answer).map(|message| message.index).max()
     };
     assert_eq!(acknowledged(&bench), None);
-    // Nobody stands for election without knowing what it has.
+    // No campaign while the snapshot is being installed.
     bench.tick(100);
     bench.step(MessageType::MsgTimeoutNow, 2, |_| {});
     assert_eq!(bench.driver.node.raft.state, StateRole::Follower);
@@ -1559,7 +1559,7 @@ fn a_change_of_the_members_that_rows_hold_already_is_not_made_twice() {
         term: Term::new(7),
         mark: SnapshotMark { voters, ..mark(50, 7) },
     });
-    // The store tells of it before it is replaced; by the rows that member has gone again.
+    // The old store applies the ConfChange before it is replaced. In the snapshot that member is already removed.
     let Committed { entry, waiter } = bench.committed.pop().unwrap();
     let reconfiguration = Reconfiguration::Voter(MemberId(4));
     bench.handle(Event::Reconfigured { index: entry.index, reconfiguration, waiter, answer: Ok(Reply::Empty) });
@@ -1570,7 +1570,7 @@ fn a_change_of_the_members_that_rows_hold_already_is_not_made_twice() {
     assert_eq!(bench.voters(), [1, 2, 3]);
 }
 
-/// Raft glues entries to an append that waits to be sent, whatever its place, if it is empty.
+/// raft-rs batches entries into a queued empty append, whatever its index.
 #[test]
 fn an_append_has_the_place_of_its_entries() {
     let mut bench = Bench::new(tail(0, 3, 3, &[ME, 2, 3]), 3);
@@ -1587,7 +1587,7 @@ fn an_append_has_the_place_of_its_entries() {
         change(&mut message);
         Event::Message(Box::new(message))
     };
-    // Member 3 has all: member 2 is to be told that it is committed. Then member 2 says that it lacks what it was sent.
+    // Member 3 has everything, so an empty append to member 2 announces the commit. Then member 2 rejects an append.
     let lacks = answer(2, &|message| (message.reject, message.reject_hint, message.log_term) = (true, 4, 2));
     bench.driver.handle(&mut vec![answer(3, &|_| {}), lacks], bench.applied);
     bench.carry_out();

@@ -1,4 +1,4 @@
-//! The raft thread and the log thread beside a disk that hangs. Other members are messages made by hand.
+//! Tests the raft and WAL threads on a disk that hangs or is full. No other member runs: the tests make their messages.
 
 use std::path::PathBuf;
 
@@ -36,7 +36,7 @@ use crate::transport::Kind;
 const TICK_MS: u64 = 1_000;
 const ELECTION_TICKS: u64 = 10;
 const LOG: LogOptions = LogOptions { segment_bytes: 1 << 20, unsafe_no_fsync: false };
-/// Until a test is taken to hang itself.
+/// The time after which a test counts as hung.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Nobody;
@@ -49,13 +49,13 @@ impl Questions for Nobody {
     fn lost(&self, _: MemberId) {}
 }
 
-/// Member 1 of three, over a log on this disk.
+/// Member 1 of three, with its WAL on this disk.
 struct Node {
     inbox: Arc<Inbox<Event>>,
     handle: Handle,
     running: Running,
     room: Room,
-    /// Nobody watches, but the apply thread tells of changes.
+    /// There are no watchers, but the apply thread publishes changes.
     _watch: (watch::Hub, watch::Turns),
 }
 
@@ -199,10 +199,10 @@ fn a_stop_on_a_full_disk_leaves_no_hole_in_the_log() {
     let node = Node::start(&disk);
     node.elect();
     disk.set_capacity(Some(disk.used_bytes()));
-    // More than a segment has reserved. What comes after it would fit.
+    // This is more than a segment has preallocated. The next proposal would fit.
     let mut large = node.propose_value(1, 2 << 20);
     while !node.room.log_waits() {
-        // It leads for some milliseconds only, since nobody answers. On a busy machine that may end before the proposal comes.
+        // Without responses it leads for only some milliseconds. On a busy machine that may end before the proposal arrives.
         node.vote();
         if !large.is_empty() {
             large = node.propose_value(1, 2 << 20);

@@ -14,7 +14,6 @@ mod audit;
 mod chains;
 mod directed;
 mod doctored;
-mod documents;
 mod downgrade;
 mod edges;
 mod encodings;
@@ -23,7 +22,6 @@ mod origins;
 mod pages;
 mod random;
 mod secured;
-mod tidy;
 mod users;
 mod waiters;
 

@@ -62,6 +62,7 @@ setup:
 
 lint:
 	$(CARGO) fmt --all --check
+	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
 
 # The rules for Prometheus. `make setup` unpacks promtool if the system has none.

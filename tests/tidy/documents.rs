@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kuorum_tests::subject::workspace;
+use super::workspace;
 
 /// The most words on the front page, so that a stranger reads it to the end.
 const FRONT_PAGE_WORDS_MAX: usize = 700;

@@ -4,118 +4,105 @@
 //! The rules look at code only, so comments are cut. The unit tests at the end of a file are left out where they do
 //! not matter.
 
-mod floors;
+#![cfg(test)]
+
+mod documents;
+mod layers;
 mod speech;
 
 use std::path::{Path, PathBuf};
 
-use kuorum_tests::subject::workspace;
-
-/// The most lines of a file without its tests (style, habit 5).
+/// The most lines of a file without its tests.
 const LINES_MAX: usize = 800;
 
-/// A name that only some modules of `node/src` may use.
+/// A name that only some modules of the node may use.
 struct Edge {
     name: &'static str,
-    /// The modules that may use it, as path prefixes below `node/src`.
+    /// The modules that may use it, as prefixes of [`Source::module`].
     allowed: &'static [&'static str],
 }
 
-const EDGES: [Edge; 14] = [
-    // Only one module knows the engine, so it can be replaced.
-    Edge { name: "fjall", allowed: &["storage"] },
-    // Only one module drives the consensus crate.
-    Edge { name: "raft", allowed: &["consensus"] },
-    // The wire ends at the front door.
-    Edge { name: "tonic", allowed: &["channel", "cli", "rpc", "service/status"] },
-    Edge { name: "axum", allowed: &["rpc", "http", "server"] },
-    Edge { name: "hyper", allowed: &["rpc", "http", "server", "cli/plugin/registry"] },
-    Edge { name: "wasmtime", allowed: &["plugin"] },
-    Edge { name: "wasmparser", allowed: &["plugin"] },
-    Edge { name: "wit_component", allowed: &["plugin"] },
-    // Files: the store, the log, what is read at start, a store that another member sends, snapshots and backups. `cli` reads what
-    // it is told to load, `trace` writes the log outputs, `metrics/process` reads /proc, `mvcc/startup` reads and writes the
-    // dump of the key index, `audit` writes its log, `plugin/cache` keeps compiled code, `plugin/outside` reads credentials and
-    // keeps files of plugins, `files` reads what flags name and removes large files, `age` reads files that are encrypted, `tls`
-    // writes its own certificates.
+const EDGES: [Edge; 8] = [
+    // Wire protocols end at the API layer.
+    Edge { name: "tonic", allowed: &["net/channel", "node/cli", "api/rpc", "api/service/status"] },
+    Edge { name: "axum", allowed: &["api/rpc", "api/http", "node/server"] },
+    Edge { name: "hyper", allowed: &["api/rpc", "api/http", "node/server", "node/cli/plugin/registry"] },
+    // The state machine, the Raft driver and the services reach the disk only through the store and the WAL.
     Edge {
         name: "std::fs",
         allowed: &[
-            "storage",
-            "sorted",
-            "log",
-            "cli",
-            "server",
-            "catch_up",
-            "snapshot",
-            "backup",
-            "maintenance",
-            "trace",
-            "metrics/process",
-            "mvcc/startup",
-            "audit/writer",
-            "plugin/cache",
-            "plugin/outside",
-            "files",
-            "age",
-            "tls/self_signed",
+            "base/files",
+            "base/trace",
+            "base/metrics/process",
+            "config/age",
+            "net/tls/self_signed",
+            "wal",
+            "store/storage",
+            "store/sorted",
+            "store/mvcc/startup",
+            "raft/catch_up",
+            "plugin-host/cache",
+            "plugin-host/outside",
+            "maintenance/snapshot",
+            "maintenance/backup",
+            "maintenance/maintenance",
+            "api/audit/writer",
+            "node/cli",
+            "node/server",
         ],
     },
-    // The runtime belongs to the edges. `consensus/answers` wakes the shard that waits for an answer, `roster/tail` and
-    // `roster/recorder` send what plugins say and are asked to listeners, and `budget` tells the edges about room.
+    // The core is synchronous. Its few exceptions wake a task that waits for them.
     Edge {
         name: "tokio",
         allowed: &[
-            "channel",
-            "cli",
-            "rpc",
-            "service",
-            "http",
-            "server",
-            "watch/stream",
-            "maintenance",
-            "consensus/answers",
-            "roster/tail",
-            "roster/recorder",
-            "budget",
+            "base/budget",
+            "net/channel",
+            "raft/consensus/answers",
+            "maintenance/maintenance",
+            "maintenance/roster/tail",
+            "maintenance/roster/recorder",
+            "api/rpc",
+            "api/service",
+            "api/http",
+            "node/cli",
+            "node/server",
         ],
     },
-    // Each clock is a seam, and its call has a reason.
+    // All other code gets the time as an argument, so that the simulation controls it.
     Edge {
         name: "Instant::now",
         allowed: &[
-            "clock",
-            "server",
-            "rpc",
-            "service",
-            "maintenance",
-            "consensus/runner",
-            "apply/thread",
-            "log/disk",
-            "transport/link",
-            "catch_up",
-            "plugin/engine",
+            "base/clock",
+            "wal/disk",
+            "raft/consensus/runner",
+            "raft/apply_thread",
+            "raft/transport/link",
+            "raft/catch_up",
+            "plugin-host/engine",
+            "maintenance/maintenance",
+            "api/rpc",
+            "api/service",
+            "node/server",
         ],
     },
-    Edge { name: "SystemTime::now", allowed: &["clock", "trace", "maintenance/disk"] },
+    Edge { name: "SystemTime::now", allowed: &["base/clock", "base/trace", "maintenance/maintenance/disk"] },
     Edge {
         name: "rand",
         allowed: &[
-            "age",
-            "server",
-            "consensus",
-            "service",
-            "maintenance/asking",
-            "backup/planning",
-            "backup/host/lineage",
-            "cli/plugin",
+            "config/age",
+            "raft/consensus",
+            "maintenance/maintenance/asking",
+            "maintenance/backup/planning",
+            "maintenance/backup/host/lineage",
+            "api/service",
+            "node/server",
+            "node/cli/plugin",
         ],
     },
-    Edge { name: "protobuf", allowed: &["consensus"] },
 ];
 
 /// Modules whose result depends on their input alone.
-const PURE: [&str; 5] = ["apply", "mvcc", "lease", "auth", "alarm"];
+const PURE: [&str; 5] = ["store/mvcc", "state/apply", "state/lease", "state/auth", "state/alarm"];
 /// Names that would make the result depend on something else.
 const IMPURE: [&str; 6] = ["tokio", "async", ".await", "rand", "SystemTime", "Instant"];
 
@@ -148,9 +135,10 @@ impl Source {
         Source { path: path.to_owned(), code: code.to_vec(), tests: tests.to_vec() }
     }
 
-    /// The path below `node/src`, for files of the node.
-    fn module(&self) -> Option<&str> {
-        self.path.strip_prefix("node/src/")
+    /// The crate's folder and the path below its `src`, as in `store/mvcc/hash.rs`. `None` outside of the node.
+    fn module(&self) -> Option<String> {
+        let (package, below) = self.path.strip_prefix("node/")?.split_once("src/")?;
+        Some(format!("{}{below}", package.strip_prefix("crates/").unwrap_or("node/")))
     }
 
     /// Lines of code without comments, numbered from 1.
@@ -167,8 +155,8 @@ fn is_under(module: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| module.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/') || rest == ".rs"))
 }
 
-/// Returns true when `code` uses `name` as a path of its own, as in `fjall::Keyspace` or `use fjall;`. `super::fjall`
-/// and `my_fjall` do not count.
+/// Returns true when `code` uses `name` as a path of its own, as in `tonic::Status` or `use tonic;`. `super::tonic`
+/// and `my_tonic` do not count.
 fn names(code: &str, name: &str) -> bool {
     code.match_indices(name).any(|(start, _)| {
         let before = code[..start].chars().next_back();
@@ -201,7 +189,7 @@ fn edges_of(source: &Source) -> Vec<String> {
     let mut problems = Vec::new();
     for (number, code) in source.statements() {
         for edge in &EDGES {
-            if names(code, edge.name) && !is_under(module, edge.allowed) && !is_own(edge.name) {
+            if names(code, edge.name) && !is_under(&module, edge.allowed) && !is_own(edge.name) {
                 problems.push(format!("{}:{number}: only {:?} may name {}", source.path, edge.allowed, edge.name));
             }
         }
@@ -210,10 +198,7 @@ fn edges_of(source: &Source) -> Vec<String> {
 }
 
 fn impurities_of(source: &Source) -> Vec<String> {
-    let is_pure = source.module().is_some_and(|module| {
-        // The thread around apply measures how long a batch took. The batch itself is handled in other files.
-        is_under(module, &PURE) && !is_under(module, &["apply/thread"])
-    });
+    let is_pure = source.module().is_some_and(|module| is_under(&module, &PURE));
     if !is_pure {
         return Vec::new();
     }
@@ -263,6 +248,10 @@ fn problems_of(source: &Source) -> Vec<String> {
     [edges_of, impurities_of, length_of, leftovers_of].iter().flat_map(|rule| rule(source)).collect()
 }
 
+fn workspace() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+}
+
 /// Every Rust file of the workspace except this one, which quotes the forbidden words.
 fn sources() -> Vec<Source> {
     let root = workspace();
@@ -271,7 +260,7 @@ fn sources() -> Vec<Source> {
         walk(&root.join(package), &mut |path| {
             let below = path.strip_prefix(&root).expect("a walk stays below its root");
             let below = below.to_string_lossy().into_owned();
-            if below.ends_with(".rs") && below != "tests/wire/tidy.rs" {
+            if below.ends_with(".rs") && below != "tests/tidy/main.rs" {
                 let text = std::fs::read_to_string(path).expect("a source file is text");
                 sources.push(Source::of_text(&below, &text));
             }
@@ -304,11 +293,8 @@ fn the_source_keeps_its_rules() {
 
 #[test]
 fn every_directory_of_scripts_has_scripts() {
-    for directory in ["node/testscripts", "tests/wire/edges"] {
-        let Ok(entries) = std::fs::read_dir(workspace().join(directory)) else {
-            continue;
-        };
-        for entry in entries {
+    for directory in ["node/crates/state/testscripts", "tests/wire/edges"] {
+        for entry in std::fs::read_dir(workspace().join(directory)).unwrap() {
             let path = entry.expect("a directory can be listed").path();
             let mut files = 0;
             walk(&path, &mut |_| files += 1);
@@ -320,15 +306,14 @@ fn every_directory_of_scripts_has_scripts() {
 #[test]
 fn bad_text_is_seen_by_the_rules() {
     let bad = [
-        ("node/src/mvcc/store.rs", "use fjall::Keyspace;"),
-        ("node/src/apply.rs", "    let now = std::time::Instant::now();"),
-        ("node/src/lease.rs", "pub(crate) async fn grant() {}"),
-        ("node/src/alarm.rs", "    answer.await"),
-        ("node/src/storage.rs", "use raft::RawNode;"),
-        ("node/src/watch.rs", "use tonic::Status;"),
-        ("node/src/mvcc.rs", "use tokio;"),
-        ("node/src/command.rs", "    std::fs::read(path)?;"),
-        ("node/src/storage_other.rs", "use fjall::Batch;"),
+        ("node/crates/store/src/mvcc/store.rs", "use tonic::Status;"),
+        ("node/crates/state/src/apply.rs", "    let now = std::time::Instant::now();"),
+        ("node/crates/state/src/lease.rs", "pub(crate) async fn grant() {}"),
+        ("node/crates/state/src/alarm.rs", "    answer.await"),
+        ("node/crates/state/src/watch.rs", "use tonic::Status;"),
+        ("node/crates/store/src/mvcc.rs", "use tokio;"),
+        ("node/crates/state/src/command.rs", "    std::fs::read(path)?;"),
+        ("node/crates/store/src/storage_other.rs", "use std::fs;"),
         ("node/src/main.rs", "    todo!()"),
         ("node/src/main.rs", "    let x = unimplemented!();"),
         ("node/src/main.rs", "    dbg!(x);"),
@@ -339,8 +324,8 @@ fn bad_text_is_seen_by_the_rules() {
         let problems = problems_of(&Source::of_text(path, text));
         assert!(!problems.is_empty(), "{path}: {text}: no rule minds");
     }
-    let below_a_declaration = "#[cfg(test)]\nmod tests;\n\nuse fjall::Keyspace;\n";
-    assert_eq!(problems_of(&Source::of_text("node/src/log.rs", below_a_declaration)).len(), 1);
+    let below_a_declaration = "#[cfg(test)]\nmod tests;\n\nuse tonic::Status;\n";
+    assert_eq!(problems_of(&Source::of_text("node/crates/wal/src/lib.rs", below_a_declaration)).len(), 1);
     let long = "let a = 1;\n".repeat(LINES_MAX + 1);
     assert_eq!(problems_of(&Source::of_text("node/src/main.rs", &long)).len(), 1);
     let ignored_test = "fn f() {}\n#[cfg(test)]\nmod tests {\n    #[ignore]\n}\n";
@@ -350,13 +335,12 @@ fn bad_text_is_seen_by_the_rules() {
 #[test]
 fn good_text_is_left_alone() {
     let good = [
-        ("node/src/storage.rs", "use fjall::Keyspace;"),
-        ("node/src/storage/batch.rs", "use fjall::Batch;"),
-        ("node/src/mvcc.rs", "// fjall::Keyspace would be named in storage"),
-        ("node/src/consensus/driver.rs", "use raft::RawNode;"),
-        ("node/src/server.rs", "mod raft;\nlet threads = raft::start();"),
-        ("node/src/mvcc.rs", "use crate::raft::nothing; let my_tokio = 1;"),
-        ("node/src/apply.rs", "let operand = random_access(asynchronous);"),
+        ("node/crates/store/src/storage.rs", "use std::fs;"),
+        ("node/crates/store/src/storage/batch.rs", "use std::fs::File;"),
+        ("node/src/cli.rs", "mod rand;\nlet seed = rand::seed();"),
+        ("node/crates/store/src/mvcc.rs", "// std::fs would be named in storage"),
+        ("node/crates/store/src/mvcc.rs", "use crate::tonic::nothing; let my_tokio = 1;"),
+        ("node/crates/state/src/apply.rs", "let operand = random_access(asynchronous);"),
         ("tests/src/lib.rs", "// TODO(#12): later"),
     ];
     for (path, text) in good {

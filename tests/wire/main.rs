@@ -3,8 +3,7 @@
 //! `edges` runs hand-picked scripts, and `random` generated ones. `encodings` sends bytes that no client library
 //! writes. `directed` has tests that a script cannot express, and `pages` compares the HTTP pages. `secured` asks whose
 //! certificates are accepted, and `users` makes every call for every kind of user. `doctored` proves
-//! that a wrong answer is noticed. `tidy` has the rules about the source, and `documents` those about the
-//! documentation. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
+//! that a wrong answer is noticed. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
 //! `chains` compares the verdicts on generated certificate chains.
 //! `origins` sends what web pages send, and `waiters` looks at the queues of locks and elections.
 

@@ -21,7 +21,6 @@ use kuorum_raft::consensus::handle::Shared;
 use kuorum_raft::consensus::inlet::Inlet;
 use kuorum_raft::consensus::{Handle, runner};
 use kuorum_raft::transport::{Own, Peers};
-use kuorum_state::apply;
 use kuorum_store::mvcc::AppliedMark;
 use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;

@@ -12,7 +12,7 @@ use kuorum_maintenance::maintenance::{Upkeep, disk};
 use kuorum_raft::apply_thread;
 use kuorum_raft::catch_up;
 use kuorum_raft::consensus::answers::Delivery;
-use kuorum_state::apply::{self, Applier, Compactions};
+use kuorum_state::apply::{Applier, Compactions};
 use kuorum_state::watch::{self, Hub};
 use kuorum_store::mvcc::{AppliedMark, CurrentStore, Store, Writer};
 use kuorum_store::storage::StorageError;

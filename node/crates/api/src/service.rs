@@ -65,14 +65,15 @@ use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::Hub;
 use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, Sizes};
 
-pub use self::cluster::{ChangeRules, Unreplaced, others_are_quorum, replace_member};
+pub use self::cluster::{ChangeRules, others_are_quorum};
+pub(crate) use self::cluster::{Unreplaced, replace_member};
 use self::judged::SlowLane;
 pub use self::lanes::Lanes;
 pub use self::large_writes::LargeWrites;
 pub use self::long_answer::Measures;
 use self::places::Places;
 pub use self::snapshot::Snapshots;
-pub use self::turns::all_have_left;
+pub(crate) use self::turns::all_have_left;
 
 /// The state that handlers share. There is one per process.
 pub struct Node {

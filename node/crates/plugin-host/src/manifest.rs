@@ -7,7 +7,7 @@ use std::fmt;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
-pub use self::outside::{DirectoryAsked, ServerAsked};
+pub(crate) use self::outside::{DirectoryAsked, ServerAsked};
 
 use super::compile::one_line;
 use super::limits::{AskedLimits, Limits};

@@ -248,7 +248,7 @@ impl Applying {
             self.parts.raft.push(event);
         }
         self.parts.shared.set_applied(self.parts.applied.index);
-        for revision in self.parts.applier.compacted.drain(..) {
+        for revision in self.parts.applier.take_compactions() {
             self.parts.compactions.push(revision);
         }
         for (waiter, answer) in answers {

@@ -8,6 +8,7 @@
 //! Only the modules below name the crate `raft`.
 
 pub mod answers;
+mod convert;
 pub mod driver;
 pub mod effects;
 pub mod event;

@@ -5,7 +5,7 @@
 //! handshake that identifies both sides. This module does not interpret frames: it passes them to an [`Inlet`].
 //!
 //! - [`call`]: dialling a peer
-//! - [`frame`]: framing
+//! - [`frame`]: the framing of messages
 //! - [`hello`]: the handshake, and the reasons to refuse it
 //! - [`link`]: the outbound connection to one peer; [`inbound`]: the inbound ones
 //! - [`conversation`]: a two-way connection for one snapshot transfer
@@ -93,11 +93,11 @@ pub struct Own {
     pub credentials: Credentials,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Own {
     /// Makes the settings of a member without certificates.
     pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Own {
-        let credentials = Credentials::load(&kuorum_config::SecurityConfig::default()).unwrap();
+        let credentials = Credentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
         Own { data_dir, urls, credentials }
     }
 }

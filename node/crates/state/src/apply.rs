@@ -207,6 +207,11 @@ impl Applier {
         self.writer.revision()
     }
 
+    /// Takes the revisions that were compacted since the last call.
+    pub fn take_compactions(&mut self) -> Vec<Revision> {
+        std::mem::take(&mut self.compacted)
+    }
+
     /// The compacted revision, including the open batch. -1 before the first compaction.
     pub fn compacted(&self) -> Revision {
         self.writer.compacted()

@@ -15,7 +15,7 @@ use crate::http::ForeignOrigin;
 use crate::service::status;
 
 #[derive(Debug)]
-pub enum Fault {
+pub(crate) enum Fault {
     ForeignOrigin(ForeignOrigin),
     NoMethod(NoMethod),
     NotGrpc {
@@ -63,7 +63,7 @@ impl fmt::Display for Fault {
 }
 
 impl Fault {
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         let (code, text) = self.describe();
         Status::new(code, text)
     }

@@ -29,7 +29,7 @@ const HEADER_BYTES: usize = 5;
 const INFLATED_HERE_MAX: usize = 32 << 10;
 
 /// The framed messages that a client sends in one call.
-pub enum Asked {
+pub(crate) enum Asked {
     Grpc(inflow::Body),
     /// From the JSON gateway, which frames them.
     Json(BoxStream<'static, Bytes>),
@@ -54,13 +54,13 @@ impl Body for Asked {
 
 /// How the client compresses the messages that it flags as compressed.
 #[derive(Clone)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     Identity,
     Gzip(Inflater),
 }
 
 /// The messages of one request body, in order.
-pub struct Messages<B> {
+pub(crate) struct Messages<B> {
     body: B,
     encoding: Encoding,
     message_bytes_max: usize,
@@ -76,13 +76,13 @@ impl<B> Messages<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    pub fn new(body: B, encoding: Encoding, message_bytes_max: usize, unfinished: Unfinished) -> Messages<B> {
+    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, unfinished: Unfinished) -> Messages<B> {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
         Messages { body, encoding, message_bytes_max, slice, joined, unfinished, part: None }
     }
 
     /// The next message, or `None` at the end of the body. Cancellation safe.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
         if self.held().is_empty() && !self.receive().await? {
             return Ok(None);
         }
@@ -154,7 +154,7 @@ where
     }
 
     /// The next message, if it is already buffered in full and is not compressed.
-    pub fn received(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub(crate) fn received(&mut self) -> Result<Option<Bytes>, Fault> {
         let is_here = self.length()?.is_some_and(|length| self.held().len() >= HEADER_BYTES + length);
         if !is_here || self.held()[0] != 0 {
             return Ok(None);
@@ -199,7 +199,7 @@ where
 
 /// Inflates the messages of one client.
 #[derive(Clone)]
-pub struct Inflater {
+pub(crate) struct Inflater {
     pub(super) client: SocketAddr,
     pub(super) lane: Lane,
 }

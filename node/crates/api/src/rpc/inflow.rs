@@ -59,7 +59,7 @@ impl Turns {
 }
 
 /// A request body that reports consumed bytes to its [`Client`].
-pub struct Body {
+pub(crate) struct Body {
     /// `None` after the end of the body.
     body: Option<Incoming>,
     client: Arc<Client>,

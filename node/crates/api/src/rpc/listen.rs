@@ -23,7 +23,7 @@ const BIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
+pub(crate) enum Role {
     /// gRPC and HTTP endpoints on one port, told apart by the protocol.
     Client,
     /// Only gRPC, when the HTTP endpoints have their own port.

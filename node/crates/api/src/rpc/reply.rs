@@ -35,7 +35,7 @@ const ENCODED_HERE_MAX: usize = 128 << 10;
 const JOINED_BYTES_MAX: usize = 1 << 10;
 
 /// The response body of one request, for gRPC or HTTP.
-pub enum Reply {
+pub(crate) enum Reply {
     /// The one message of a unary call, perhaps in several pieces, then the trailers of success.
     Unary { first: Option<Chunk>, rest: std::vec::IntoIter<Bytes> },
     /// Messages or parts of them as they come; the first error, or the end, becomes the trailers.
@@ -47,7 +47,7 @@ pub enum Reply {
 }
 
 /// The response to a unary call.
-pub trait UnaryAnswer {
+pub(crate) trait UnaryAnswer {
     /// Whether the handler has already waited for capacity in the budget.
     const HAS_ROOM: bool;
 
@@ -157,12 +157,12 @@ pub(super) fn unary(answer: Encoded, client: &Arc<Client>) -> (Response<Reply>, 
 }
 
 /// Responds with a stream of messages, or of parts of one.
-pub fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
+pub(crate) fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
     with_headers(Reply::Stream(chunks))
 }
 
 /// A trailers-only response: the status is in the headers, and there is no body.
-pub fn refused(status: &Status) -> Response<Reply> {
+pub(crate) fn refused(status: &Status) -> Response<Reply> {
     let mut response = with_headers(Reply::Done);
     put_status(status, response.headers_mut());
     response
@@ -279,7 +279,7 @@ impl Body for Open {
 
 /// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share parts with
 /// other streams.
-pub enum Chunk {
+pub(crate) enum Chunk {
     Whole(Bytes),
     Framed {
         header: [u8; HEADER_BYTES],
@@ -356,7 +356,7 @@ impl Account {
 
 /// Batches messages into one chunk. Small parts are copied into one piece, and large ones are referenced.
 #[derive(Default)]
-pub struct Messages {
+pub(crate) struct Messages {
     pieces: VecDeque<Bytes>,
     /// The bytes that follow the pieces.
     last: Vec<u8>,
@@ -366,7 +366,7 @@ pub struct Messages {
 
 impl Messages {
     /// Adds a message of two parts, of which others may share the second.
-    pub fn add(&mut self, first: &[u8], second: &Bytes) {
+    pub(crate) fn add(&mut self, first: &[u8], second: &Bytes) {
         let bytes = first.len() + second.len();
         let joined: &[u8] = if second.len() <= JOINED_BYTES_MAX { second } else { &[] };
         self.last.reserve(HEADER_BYTES + first.len() + joined.len());
@@ -380,11 +380,11 @@ impl Messages {
         self.bytes += bytes;
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.count
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 

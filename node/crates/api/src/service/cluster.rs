@@ -24,7 +24,7 @@ use super::caller::Caller;
 use super::leader::{self, What};
 use super::{Node, status, unexpected};
 
-pub use self::replacement::{Unreplaced, replace_member};
+pub(crate) use self::replacement::{Unreplaced, replace_member};
 
 /// How long a member must have been connected to count as healthy (etcd: HealthInterval).
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);

@@ -16,7 +16,7 @@ pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 /// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and pieces
 /// show how far the client has read.
-pub const PIECE_BYTES: usize = 64 << 10;
+pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// An encoded message.
 pub struct Encoded {
@@ -75,7 +75,7 @@ impl Encoded {
 }
 
 /// Splits bytes into slices of [`PIECE_BYTES`].
-pub fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+pub(crate) fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     let next = move || bytes.split_to(bytes.len().min(PIECE_BYTES));
     std::iter::repeat_with(next).take_while(|piece| !piece.is_empty())
 }

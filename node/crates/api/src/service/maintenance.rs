@@ -19,7 +19,7 @@ use kuorum_state::refusal::Refusal;
 use super::caller::Caller;
 use super::{Node, refusal_of, status, unexpected, users};
 
-pub use self::downgrade::downgrade;
+pub(crate) use self::downgrade::downgrade;
 
 /// This member's status. Not linearizable, since it has to work without a quorum.
 pub async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {

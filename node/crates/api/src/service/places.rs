@@ -39,7 +39,7 @@ struct Stream {
 }
 
 /// One slot, released on drop.
-pub struct Place {
+pub(crate) struct Place {
     places: Places,
     /// Set once the client controls the speed.
     stream: Option<Arc<Stream>>,
@@ -113,7 +113,7 @@ impl Place {
     }
 
     /// Resolves when the stream is evicted.
-    pub async fn lost(&self) -> Refusal {
+    pub(crate) async fn lost(&self) -> Refusal {
         match &self.stream {
             // The stream owns the sender, so the channel cannot close.
             Some(stream) => drop(stream.has_to_end.subscribe().wait_for(|ends| *ends).await),

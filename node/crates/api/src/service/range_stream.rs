@@ -34,7 +34,7 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 const CHUNK_SIZES_MAX: usize = 2;
 
 /// An open RangeStream.
-pub struct RangeStream {
+pub(crate) struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
     permit: Permit,
@@ -54,7 +54,11 @@ pub struct RangeStream {
 
 impl RangeStream {
     /// Checks the request and, unless it is serializable, waits until this member is up to date.
-    pub async fn open(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<RangeStream, Refusal> {
+    pub(crate) async fn open(
+        node: Arc<Node>,
+        caller: Arc<Caller>,
+        request: RangeRequest,
+    ) -> Result<RangeStream, Refusal> {
         let serializable = request.serializable;
         let mut query = node.gate.range(request)?;
         check(&query)?;
@@ -76,7 +80,7 @@ impl RangeStream {
     }
 
     /// The next chunk, encoded; `None` after the last.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         let Some((chunk, room)) = self.next_chunk().await? else { return Ok(None) };
         let encoded = counted(chunk.encode_to_vec().into(), &self.node.budget);
         drop((chunk, room));

@@ -17,7 +17,7 @@ use super::{Node, users};
 /// How often an idle stream is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-pub struct StreamRights {
+pub(crate) struct StreamRights {
     node: Arc<Node>,
     caller: Arc<Caller>,
     /// The user's password hash at the first check of a token. A JWT stays valid when the password changes.
@@ -26,14 +26,14 @@ pub struct StreamRights {
 
 impl StreamRights {
     /// Starts checking a caller who has just passed [`users::guard`].
-    pub fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<StreamRights, Refusal> {
+    pub(crate) fn begin(node: Arc<Node>, caller: Arc<Caller>) -> Result<StreamRights, Refusal> {
         let mut rights = StreamRights { node, caller, password: None };
         rights.check()?;
         Ok(rights)
     }
 
     /// Refuses a caller who is no longer logged in, or no longer root. It does not keep a simple token alive.
-    pub fn check(&mut self) -> Result<(), Refusal> {
+    pub(crate) fn check(&mut self) -> Result<(), Refusal> {
         let auth = &self.node.users.auth;
         if !auth.is_enabled() {
             return Ok(());
@@ -51,7 +51,7 @@ impl StreamRights {
     }
 
     /// Resolves when the rights have ended.
-    pub async fn lost(&mut self) -> Refusal {
+    pub(crate) async fn lost(&mut self) -> Refusal {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             if let Err(refusal) = self.check() {

@@ -18,7 +18,7 @@ use kuorum_proto::mvccpb::{KeyValue, event};
 use prost::Message;
 
 use self::place::Place;
-pub use self::place::all_have_left;
+pub(crate) use self::place::all_have_left;
 use kuorum_state::refusal::{NoTurn, Refusal};
 use kuorum_state::watch::{WatchRequests, WatchResponses};
 

@@ -28,7 +28,7 @@ const PART: &str = ".part";
 /// The largest `meta.json` that is read. A normal one has a few hundred bytes.
 const META_BYTES_MAX: u64 = 16 << 10;
 
-pub struct Directory {
+pub(crate) struct Directory {
     path: PathBuf,
 }
 
@@ -61,7 +61,7 @@ impl Facts {
 
 impl Directory {
     /// The directory need not exist until it is used.
-    pub fn new(path: &Path) -> Directory {
+    pub(crate) fn new(path: &Path) -> Directory {
         Directory { path: path.to_owned() }
     }
 
@@ -71,7 +71,7 @@ impl Directory {
     }
 
     /// The data file of a complete backup.
-    pub fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
+    pub(crate) fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
         Ok(self.place(id)?.join(DATA))
     }
 

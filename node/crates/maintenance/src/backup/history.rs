@@ -53,7 +53,7 @@ impl From<RestoreMoment> for Moment {
 }
 
 /// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one history.
-pub fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
+pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
     let proven: BTreeSet<&str> = proofs(objects).map(|(_, base)| base).collect();
     let backup = |object: &Object| {
         let meta = &object.meta;

@@ -20,7 +20,7 @@ const STEP_MS_MAX: u64 = 7_200_000;
 const BUSY_MS: u64 = 1_000;
 
 /// Called once the listing is refreshed.
-pub type Listed = Box<dyn FnOnce() + Send>;
+pub(crate) type Listed = Box<dyn FnOnce() + Send>;
 
 /// An operator's request for a backup.
 pub struct Request {

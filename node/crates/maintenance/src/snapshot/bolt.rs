@@ -42,9 +42,9 @@ mod rows;
 mod tests;
 mod writer;
 
-pub use error::{ReadError, WriteError};
+pub(crate) use error::{ReadError, WriteError};
 pub use hash::Hashed;
-pub use plan::{Plan, Room};
-pub use reader::{Bucket, Reader};
-pub use rows::Row;
-pub use writer::Writer;
+pub(crate) use plan::{Plan, Room};
+pub(crate) use reader::{Bucket, Reader};
+pub(crate) use rows::Row;
+pub(crate) use writer::Writer;

@@ -50,7 +50,7 @@ pub struct Incoming {
 }
 
 /// Replays the Raft entries that follow a snapshot.
-pub type Later = Box<dyn FnOnce(&mut Replay) -> Result<(), Unfit>>;
+pub(crate) type Later = Box<dyn FnOnce(&mut Replay) -> Result<(), Unfit>>;
 
 /// The member that the store is restored for.
 pub struct Owner<'a> {

@@ -25,7 +25,7 @@ pub trait LineListener: Send + Sync {
 /// Rate-limits a plugin's log lines per second.
 // A lock, since several threads call the same plugin. It is held for one comparison.
 #[derive(Default)]
-pub struct LogBudget(Mutex<Option<Second>>);
+pub(crate) struct LogBudget(Mutex<Option<Second>>);
 
 struct Second {
     began: Instant,
@@ -51,7 +51,7 @@ impl LogBudget {
 
 impl Plugin {
     /// Takes a line from the plugin's rate limit. Returns false, and counts a dropped line, if none is left.
-    pub fn may_log(&self) -> bool {
+    pub(crate) fn may_log(&self) -> bool {
         let may = self.lines.take(engine::now());
         if !may {
             self.counts.lines_dropped.increment(1);

@@ -20,7 +20,7 @@ type Labels = Vec<(String, String)>;
 /// The series of one plugin.
 // A lock, since several threads call the same plugin. It is held for one lookup among at most 64 series.
 #[derive(Default)]
-pub struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
+pub(crate) struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
 
 impl UserMetrics {
     /// Updates a series, creating it if the limit allows. Returns false if the series is refused.

@@ -21,7 +21,7 @@ type Outcome = Result<Response, Trouble>;
 
 /// An instance's current download, if any.
 #[derive(Default)]
-pub struct ReadAhead(Option<Download>);
+pub(crate) struct ReadAhead(Option<Download>);
 
 struct Download {
     /// The last request, without its `Range` header.
@@ -42,7 +42,7 @@ struct Range {
 
 impl ReadAhead {
     /// Sends a request, or returns its prefetched response.
-    pub fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
+    pub(crate) fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
         let before = self.0.take();
         let Some((bare, range)) = split(request) else { return server.send(request) };
         let is_same_object = |download: &Download| {

@@ -20,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(4);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Backoff {
+pub(crate) struct Backoff {
     /// The hash of the last request.
     last: Option<u64>,
     /// The minimum pause that the last response calls for, if the server was busy.
@@ -33,7 +33,7 @@ pub struct Backoff {
 
 impl Backoff {
     /// Records a request, and returns how long to wait before sending it.
-    pub fn before(&mut self, request: &Request) -> Duration {
+    pub(crate) fn before(&mut self, request: &Request) -> Duration {
         let Request { grant, method, path, headers, body } = request;
         let mut hasher = Xxh3::new();
         (grant, method, path, headers, body).hash(&mut hasher);
@@ -55,7 +55,7 @@ impl Backoff {
         (pause + jitter).max(least)
     }
 
-    pub fn after(&mut self, response: &Response) {
+    pub(crate) fn after(&mut self, response: &Response) {
         let seconds = header(&response.headers, "retry-after").and_then(|seconds| seconds.parse().ok());
         let least = Duration::from_secs(seconds.unwrap_or(0)).min(RETRY_AFTER_MAX);
         self.busy = matches!(response.status, 429 | 500 | 502..=599).then_some(least);

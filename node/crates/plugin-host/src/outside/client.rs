@@ -47,7 +47,7 @@ pub(super) struct Route<'a> {
 
 /// Why a request got no response.
 #[derive(Debug)]
-pub struct Trouble {
+pub(crate) struct Trouble {
     /// The error kind, which is all that the plugin learns.
     pub error: HttpError,
     /// A sentence for the operator.
@@ -57,7 +57,7 @@ pub struct Trouble {
 }
 
 impl Trouble {
-    pub fn denied(text: impl Into<String>) -> Trouble {
+    pub(crate) fn denied(text: impl Into<String>) -> Trouble {
         Trouble { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
     }
 }

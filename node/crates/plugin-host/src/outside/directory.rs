@@ -45,10 +45,10 @@ type FsResult<T> = Result<T, FsError>;
 
 /// A directory that a plugin was granted. Cheap to clone.
 #[derive(Clone)]
-pub struct Directory(Arc<Path>);
+pub(crate) struct Directory(Arc<Path>);
 
 /// A file that is being written. Dropping it uncommitted removes it.
-pub struct Writer {
+pub(crate) struct Writer {
     directory: OwnedFd,
     file: File,
     unsynced: Unsynced,
@@ -66,7 +66,7 @@ impl Directory {
     }
 
     /// Creates a file and its parent directories.
-    pub fn create(&self, path: &str) -> FsResult<Writer> {
+    pub(crate) fn create(&self, path: &str) -> FsResult<Writer> {
         let (parents, name) = parse(path)?;
         let mut directory = self.top()?;
         for parent in parents {
@@ -88,7 +88,7 @@ impl Directory {
     }
 
     /// Reads a piece of a file. It is empty past the end.
-    pub fn read(&self, path: &str, offset: u64, max: u32) -> FsResult<Vec<u8>> {
+    pub(crate) fn read(&self, path: &str, offset: u64, max: u32) -> FsResult<Vec<u8>> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
         let mut file = open_file(directory.as_fd(), name)?;
@@ -98,7 +98,7 @@ impl Directory {
         read.map(|_| bytes).map_err(|error| of_io(&error))
     }
 
-    pub fn remove(&self, path: &str) -> FsResult<()> {
+    pub(crate) fn remove(&self, path: &str) -> FsResult<()> {
         let (parents, name) = parse(path)?;
         let directory = self.parent(&parents)?;
         // Checks that it is a regular file, not a symlink.
@@ -107,7 +107,7 @@ impl Directory {
     }
 
     /// Lists the files whose path begins with `under`, in order.
-    pub fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
+    pub(crate) fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
         let mut last = Last::new(ENTRIES_MAX);
         list_below(&self.top()?, "", under, DEPTH_MAX, &mut last)?;
         Ok(last.into_entries())
@@ -124,7 +124,7 @@ impl Directory {
 }
 
 impl Writer {
-    pub fn append(&mut self, chunk: &[u8]) -> FsResult<()> {
+    pub(crate) fn append(&mut self, chunk: &[u8]) -> FsResult<()> {
         if room::left_beside(&self.file, FREE_BYTES_MIN) < chunk.len() as u64 {
             return Err(FsError::NoSpace);
         }
@@ -132,7 +132,7 @@ impl Writer {
     }
 
     /// Syncs the file and renames it to its final name.
-    pub fn commit(mut self) -> FsResult<()> {
+    pub(crate) fn commit(mut self) -> FsResult<()> {
         self.file.sync_all().map_err(|error| of_io(&error))?;
         renameat(&self.directory, &self.part, &self.directory, &self.name).map_err(of_errno)?;
         self.part.clear();

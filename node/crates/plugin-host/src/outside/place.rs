@@ -9,7 +9,7 @@ const HOST_BYTES_MAX: usize = 253;
 
 /// A server and a path prefix on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub(crate) struct Place {
     is_https: bool,
     /// In lower case, without a trailing dot, and without the brackets of an IPv6 address.
     host: String,
@@ -28,7 +28,7 @@ pub(super) struct Target {
 
 impl Place {
     /// Parses a base URL. The error is a sentence.
-    pub fn parse(url: &str) -> Result<Place, String> {
+    pub(crate) fn parse(url: &str) -> Result<Place, String> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (None, Some(rest)) => (false, rest),
@@ -57,15 +57,15 @@ impl Place {
         Ok((place, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
     }
 
-    pub fn scheme(&self) -> &'static str {
+    pub(crate) fn scheme(&self) -> &'static str {
         if self.is_https { "https" } else { "http" }
     }
 
-    pub fn host(&self) -> &str {
+    pub(crate) fn host(&self) -> &str {
         &self.host
     }
 
-    pub fn port(&self) -> u16 {
+    pub(crate) fn port(&self) -> u16 {
         self.port
     }
 

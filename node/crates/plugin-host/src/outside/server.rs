@@ -27,7 +27,7 @@ const HEADERS_MAX: usize = 32;
 const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-amz-security-token"];
 
 /// A server that a plugin may send requests to.
-pub struct Server {
+pub(crate) struct Server {
     place: Place,
     methods: Vec<String>,
     /// The credentials file, and the name of this server's entry in it.
@@ -63,12 +63,12 @@ impl Server {
     }
 
     /// Host and port.
-    pub fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         self.place.authority()
     }
 
     /// Sends a request and waits for the response.
-    pub fn send(&self, request: &Request) -> Result<Response, Trouble> {
+    pub(crate) fn send(&self, request: &Request) -> Result<Response, Trouble> {
         let target = self.check(request)?;
         let session = self.session().map_err(|text| Trouble { lacks_credentials: true, ..Trouble::denied(text) })?;
         let Request { method, headers, body, .. } = request;

@@ -5,7 +5,7 @@ pub(crate) use crate::testing::embed;
 
 /// A builder for a plugin's core module and manifest.
 #[derive(Clone)]
-pub struct Guest {
+pub(crate) struct Guest {
     name: &'static str,
     world: &'static str,
     /// Body of the policy function. Its result lies in memory from byte 64 on. Zeros there mean
@@ -24,18 +24,18 @@ pub struct Guest {
 
 impl Guest {
     /// A plugin that matches puts below "/a/", and allows them.
-    pub fn new(name: &'static str) -> Guest {
+    pub(crate) fn new(name: &'static str) -> Guest {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
         Guest { manifest: vec![("admission", format!("{{{admission}}}"))], ..Guest::of("admission-check", name) }
     }
 
     /// A plugin that plans nothing.
-    pub fn compaction(name: &'static str) -> Guest {
+    pub(crate) fn compaction(name: &'static str) -> Guest {
         Guest::of("compaction-policy", name)
     }
 
     /// A plugin that decides that there is space, and sets no limits.
-    pub fn quota(name: &'static str) -> Guest {
+    pub(crate) fn quota(name: &'static str) -> Guest {
         Guest::of("quota-policy", name)
     }
 
@@ -53,40 +53,40 @@ impl Guest {
         }
     }
 
-    pub fn check(mut self, body: &str) -> Guest {
+    pub(crate) fn check(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.answer);
         self
     }
 
-    pub fn validate(mut self, body: &str) -> Guest {
+    pub(crate) fn validate(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.validate);
         self
     }
 
-    pub fn configure(mut self, body: &str) -> Guest {
+    pub(crate) fn configure(mut self, body: &str) -> Guest {
         body.clone_into(&mut self.configure);
         self
     }
 
-    pub fn items(mut self, items: &str) -> Guest {
+    pub(crate) fn items(mut self, items: &str) -> Guest {
         items.clone_into(&mut self.items);
         self
     }
 
     /// Sets how much of a value the plugin asks for.
-    pub fn value(mut self, json: &str) -> Guest {
+    pub(crate) fn value(mut self, json: &str) -> Guest {
         let admission = format!(r#"{{"match":[{{"ops":["put"],"prefix":"/a/"}}],"value":{json}}}"#);
         self.manifest = vec![("admission", admission)];
         self
     }
 
-    pub fn kv_read(mut self, prefixes: &[&'static str]) -> Guest {
+    pub(crate) fn kv_read(mut self, prefixes: &[&'static str]) -> Guest {
         self.manifest.push(("kv_read", format!("{prefixes:?}")));
         self.grants = prefixes.to_vec();
         self
     }
 
-    pub fn revision(&self) -> PluginSource {
+    pub(crate) fn revision(&self) -> PluginSource {
         PluginSource {
             name: self.name.to_owned(),
             number: 1,
@@ -100,7 +100,7 @@ impl Guest {
     }
 
     /// The core module, with the interface and the manifest embedded.
-    pub fn file(&self) -> Vec<u8> {
+    pub(crate) fn file(&self) -> Vec<u8> {
         embed(&self.text(), self.world)
     }
 
@@ -150,7 +150,7 @@ impl Guest {
 }
 
 /// A body that denies with `failed-precondition`.
-pub fn deny(message: &str) -> String {
+pub(crate) fn deny(message: &str) -> String {
     let stores: String = message
         .bytes()
         .enumerate()
@@ -187,7 +187,7 @@ pub(crate) fn deny_with_read(op: u32, offset: u32, max: u32) -> String {
 }
 
 /// A body that reads a key.
-pub fn get(key: &str) -> String {
+pub(crate) fn get(key: &str) -> String {
     let stores: String = key
         .bytes()
         .enumerate()

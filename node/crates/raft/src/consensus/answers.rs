@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::{Answer, Reply};
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -26,7 +26,7 @@ use kuorum_base::sabotage::{Sabotage, is_on};
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
-use kuorum_wal::{EntryKind, HardState, Index, LogEntry, SnapshotMark, Term};
+use kuorum_wal::{EntryKind, HardState, Index, LogEntry, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, Ready, StateRole};
 use slog::{Discard, Logger, o};
@@ -34,6 +34,7 @@ use slog::{Discard, Logger, o};
 use self::elections::{Applying, Jitter, Transfer, Vacancy};
 use self::messages::Doubts;
 use self::snapshots::{Installing, Sending};
+use super::convert;
 use crate::consensus::effects::{Append, Committed, Effects};
 use crate::consensus::event::Event;
 use crate::consensus::proposals::{Declined, Payload, Place, Proposal, Proposals};
@@ -184,7 +185,7 @@ impl Offer {
             Offer::Here(Proposal { payload, .. }, _) | Offer::There { payload, .. } => (payload.kind, &payload.data),
             Offer::Nobody(data) => (EntryKind::Normal, data),
         };
-        LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() }.into()
+        convert::to_entry(LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() })
     }
 
     fn bytes(&self) -> usize {
@@ -629,13 +630,13 @@ impl Driver {
     fn take_ready(&mut self, mut ready: Ready) {
         // Read states are handled after this Ready's commits: entry i must reach apply before a read at index i.
         let read_states = ready.take_read_states();
-        let mark = (!ready.snapshot().is_empty()).then(|| SnapshotMark::from(ready.snapshot()));
+        let mark = (!ready.snapshot().is_empty()).then(|| convert::from_snapshot(ready.snapshot()));
         if let Some(mark) = &mark {
             self.node.mut_store().restore(mark);
         }
         let entries = ready.take_entries();
         self.node.mut_store().append(&entries);
-        let hard_state = ready.hs().map(HardState::from);
+        let hard_state = ready.hs().map(convert::from_hard_state);
         if let Some(state) = ready.hs() {
             if self.leads() && Term::new(state.term) > self.node.store().saved_term() {
                 self.appends.own_term = Some(ready.number());
@@ -710,7 +711,7 @@ impl Driver {
         self.appends.outstanding.push_back((number, self.now_ticks));
         let hard_state = hard_state.or(self.appends.commit_unsaved.take());
         self.appends.commit_unsaved = None;
-        let entries = entries.iter().map(LogEntry::from).collect();
+        let entries = entries.iter().map(convert::from_entry).collect();
         let append = Append { number, mark: None, entries, hard_state, sync: true };
         match &mut self.installing {
             Some(installing) => installing.appends.push(append),
@@ -748,7 +749,7 @@ impl Driver {
             );
         }
         for entry in entries {
-            let entry = LogEntry::from(&entry);
+            let entry = convert::from_entry(&entry);
             self.handed_on = entry.index;
             if entry.term == self.term() {
                 self.reads.leader_has_begun(entry.term);

@@ -8,6 +8,8 @@ use std::cell::Cell;
 use kuorum_base::warn;
 use kuorum_wal::{EntryKind, Index, LogEntry, Reader, Term};
 use raft::eraftpb::{Entry, EntryType};
+
+use super::convert::to_entry;
 use raft::{GetEntriesContext, StorageError};
 
 pub(super) struct Older {
@@ -115,7 +117,7 @@ impl Older {
         if entries.is_empty() {
             self.release(first);
         }
-        self.chunk = entries.into_iter().map(Entry::from).collect();
+        self.chunk = entries.into_iter().map(to_entry).collect();
         Some(question)
     }
 }
@@ -161,7 +163,7 @@ mod tests {
     fn older() -> Older {
         let mut older = Older::new((Index::new(0), Term::new(0)));
         for index in 1..=9 {
-            older.push(&entry(index).into());
+            older.push(&to_entry(entry(index)));
         }
         older
     }
@@ -220,7 +222,7 @@ mod tests {
         assert!(ask(&older, 2).is_err());
         assert_eq!(lacked(&mut older), Some(2));
         older.restart((Index::new(20), Term::new(1)));
-        older.push(&entry(21).into());
+        older.push(&to_entry(entry(21)));
         assert!(ask(&older, 21).is_err());
         assert_eq!(lacked(&mut older), None, "one after the other");
         assert!(older.take(vec![entry(2)]).is_some());
@@ -241,7 +243,7 @@ mod tests {
         log.append(&entries[1..], None, true).unwrap();
         let mut older = Older::new((Index::new(0), Term::new(0)));
         for held in entries.clone() {
-            older.push(&held.into());
+            older.push(&to_entry(held));
         }
         assert!(ask(&older, 1).is_err());
         let lacked = older.lacked(Index::new(3)).unwrap();

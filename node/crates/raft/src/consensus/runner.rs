@@ -18,7 +18,6 @@ use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
 use kuorum_base::{fatal, info};
 use kuorum_state::admission::space::Room;
-use kuorum_state::apply;
 use kuorum_state::cluster::{Facts, MemberId};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_wal::{Log, LogError, Reader};

@@ -7,10 +7,11 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use kuorum_state::cluster::Members;
-use kuorum_wal::{self as wal, EntryKind, Index, LogEntry, Recovered, SnapshotMark, Term};
-use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
+use kuorum_wal::{self as wal, Index, LogEntry, Recovered, SnapshotMark, Term};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
+use super::convert;
 use crate::consensus::older::{Lacked, Older};
 
 /// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
@@ -38,7 +39,7 @@ impl Tail {
     /// A tail that starts after the entry `before` (index, term).
     pub fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Tail {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
-        let conf_state = (&SnapshotMark { voters, learners, ..SnapshotMark::default() }).into();
+        let conf_state = convert::to_conf_state(&SnapshotMark { voters, learners, ..SnapshotMark::default() });
         Tail {
             entries: VecDeque::new(),
             before,
@@ -46,7 +47,7 @@ impl Tail {
             held_bytes: 0,
             applied: before.0,
             unapplied_bytes: 0,
-            hard_state: hard_state.into(),
+            hard_state: convert::to_hard_state(hard_state),
             conf_state,
             prepared: Cell::default(),
             wanted: Cell::default(),
@@ -67,7 +68,7 @@ impl Tail {
 
     /// Adds the entries recovered from the WAL.
     pub fn extend(&mut self, entries: Vec<LogEntry>) {
-        let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
+        let entries: Vec<Entry> = entries.into_iter().map(convert::to_entry).collect();
         self.append(&entries);
     }
 
@@ -121,7 +122,7 @@ impl Tail {
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
         (self.before, self.applied) = ((mark.index, mark.term), mark.index);
         self.older.restart(self.before);
-        self.conf_state = mark.into();
+        self.conf_state = convert::to_conf_state(mark);
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
     }
 
@@ -266,90 +267,11 @@ impl Storage for Tail {
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
         let least = self.older.before().max(Index::new(request_index));
         match self.prepared.take().filter(|mark| mark.index >= least) {
-            Some(mark) => Ok((&mark).into()),
+            Some(mark) => Ok(convert::to_snapshot(&mark)),
             None => {
                 self.wanted.set(true);
                 Err(StorageError::SnapshotTemporarilyUnavailable.into())
             }
-        }
-    }
-}
-
-impl From<&SnapshotMark> for ConfState {
-    fn from(mark: &SnapshotMark) -> ConfState {
-        let mut conf_state = ConfState::default();
-        conf_state.set_voters(mark.voters.clone());
-        conf_state.set_learners(mark.learners.clone());
-        conf_state
-    }
-}
-
-/// Only the metadata. raft-rs never sees a snapshot's records.
-impl From<&SnapshotMark> for Snapshot {
-    fn from(mark: &SnapshotMark) -> Snapshot {
-        let mut snapshot = Snapshot::default();
-        let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (mark.index.get(), mark.term.get());
-        metadata.set_conf_state(mark.into());
-        snapshot
-    }
-}
-
-impl From<&Snapshot> for SnapshotMark {
-    fn from(snapshot: &Snapshot) -> SnapshotMark {
-        let metadata = snapshot.get_metadata();
-        let conf_state = metadata.get_conf_state();
-        SnapshotMark {
-            index: Index::new(metadata.index),
-            term: Term::new(metadata.term),
-            voters: conf_state.get_voters().to_vec(),
-            learners: conf_state.get_learners().to_vec(),
-        }
-    }
-}
-
-impl From<&wal::HardState> for HardState {
-    fn from(state: &wal::HardState) -> HardState {
-        let mut raft_state = HardState::default();
-        raft_state.set_term(state.term.get());
-        raft_state.set_vote(state.vote);
-        raft_state.set_commit(state.commit.get());
-        raft_state
-    }
-}
-
-impl From<&HardState> for wal::HardState {
-    fn from(state: &HardState) -> wal::HardState {
-        wal::HardState { term: Term::new(state.term), vote: state.vote, commit: Index::new(state.commit) }
-    }
-}
-
-impl From<LogEntry> for Entry {
-    fn from(entry: LogEntry) -> Entry {
-        let mut raft_entry = Entry::default();
-        raft_entry.set_term(entry.term.get());
-        raft_entry.set_index(entry.index.get());
-        raft_entry.set_data(entry.data);
-        raft_entry.set_entry_type(match entry.kind {
-            EntryKind::Normal => EntryType::EntryNormal,
-            EntryKind::ConfChange => EntryType::EntryConfChange,
-            EntryKind::ConfChangeV2 => EntryType::EntryConfChangeV2,
-        });
-        raft_entry
-    }
-}
-
-impl From<&Entry> for LogEntry {
-    fn from(entry: &Entry) -> LogEntry {
-        LogEntry {
-            term: Term::new(entry.term),
-            index: Index::new(entry.index),
-            kind: match entry.get_entry_type() {
-                EntryType::EntryNormal => EntryKind::Normal,
-                EntryType::EntryConfChange => EntryKind::ConfChange,
-                EntryType::EntryConfChangeV2 => EntryKind::ConfChangeV2,
-            },
-            data: entry.data.clone(),
         }
     }
 }
@@ -364,7 +286,7 @@ mod tests {
             .map(|index| LogEntry {
                 term: Term::new(term),
                 index: Index::new(index),
-                kind: EntryKind::Normal,
+                kind: wal::EntryKind::Normal,
                 data: data(),
             })
             .collect()

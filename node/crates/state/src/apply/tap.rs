@@ -64,7 +64,7 @@ struct Waiting {
 }
 
 /// The batch that is being applied.
-pub(super) struct Batch {
+pub struct Batch {
     /// `None` while the tap is closed.
     applied: Option<Applied>,
     /// The entry that is being applied.
@@ -113,12 +113,12 @@ impl Tap {
     }
 
     /// Records that the store was replaced by one that is applied up to `at`.
-    pub(super) fn begin_anew(&self, at: Index, revision: Revision) {
+    pub fn begin_anew(&self, at: Index, revision: Revision) {
         self.add(self.begin(at), at, revision);
     }
 
     /// Begins a batch that follows the entry `after`.
-    pub(super) fn begin(&self, after: Index) -> Batch {
+    pub fn begin(&self, after: Index) -> Batch {
         Batch {
             applied: self.is_open().then(|| Applied { after, ..Applied::default() }),
             entry: None,
@@ -127,7 +127,7 @@ impl Tap {
     }
 
     /// Adds a committed batch.
-    pub(super) fn add(&self, batch: Batch, through: Index, revision: Revision) {
+    pub fn add(&self, batch: Batch, through: Index, revision: Revision) {
         let Some(mut applied) = batch.applied else { return };
         (applied.through, applied.revision, applied.at_ms) = (through, revision, unix_ms());
         let mut waiting = self.0.waiting.lock();
@@ -137,7 +137,7 @@ impl Tap {
     }
 
     /// Buffers the batch's current entry if it took effect, or else records its refusal.
-    pub(super) fn keep(&self, batch: &mut Batch, answer: &Answer) {
+    pub fn keep(&self, batch: &mut Batch, answer: &Answer) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
         if answer.is_ok() {
             applied.entries.push((index, data));
@@ -148,7 +148,7 @@ impl Tap {
     }
 
     /// Makes the refusals of a batch durable. Call it before the store commits the batch.
-    pub(super) fn sync(&self, batch: &Batch) {
+    pub fn sync(&self, batch: &Batch) {
         if batch.has_refusals {
             self.0.refused.sync();
         }
@@ -181,7 +181,7 @@ impl Waiting {
 
 impl Batch {
     /// Remembers an entry before it is applied.
-    pub(super) fn see(&mut self, entry: &LogEntry) {
+    pub fn see(&mut self, entry: &LogEntry) {
         let is_kept = self.applied.is_some() && is_command(entry);
         self.entry = is_kept.then(|| (entry.index, entry.data.clone()));
     }

@@ -91,7 +91,7 @@ pub(super) fn would_delete(txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> 
 ///
 /// # Errors
 /// `Large` or `TooLarge` when its reads exceed the meter.
-pub(crate) fn read_only(store: &Store, request: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, ReadError> {
+pub fn read_only(store: &Store, request: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, ReadError> {
     let mut refused = None;
     for _ in 0..READ_ATTEMPTS_MAX {
         let at = store.revision();

@@ -10,7 +10,7 @@ use super::Refused;
 use super::permission::RoleKeys;
 
 #[derive(Clone, Debug)]
-pub struct Role {
+pub(crate) struct Role {
     kept: authpb::Role,
     /// The merged ranges, built at the first check after a change. So a series of grants merges them once.
     keys: OnceLock<Arc<RoleKeys>>,
@@ -33,7 +33,7 @@ impl Role {
     }
 
     /// The permissions, sorted by key.
-    pub fn permissions(&self) -> &[Permission] {
+    pub(crate) fn permissions(&self) -> &[Permission] {
         &self.kept.key_permission
     }
 

@@ -8,7 +8,7 @@ use super::permission::Permissions;
 use super::{ROOT, Refused};
 
 #[derive(Clone, Debug)]
-pub struct User {
+pub(crate) struct User {
     kept: authpb::User,
     /// The union of the roles' permissions.
     permissions: Permissions,
@@ -33,7 +33,7 @@ impl User {
     }
 
     /// The role names, sorted.
-    pub fn roles(&self) -> &[String] {
+    pub(crate) fn roles(&self) -> &[String] {
         &self.kept.roles
     }
 

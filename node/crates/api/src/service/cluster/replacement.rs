@@ -11,7 +11,7 @@ use super::{carry_out, check_add, checked_urls, connected, quorum};
 use crate::service::Node;
 
 /// Why a member was not replaced.
-pub enum Unreplaced {
+pub(crate) enum Unreplaced {
     /// Nothing has changed.
     Untouched(Refusal),
     /// The member may be removed already.

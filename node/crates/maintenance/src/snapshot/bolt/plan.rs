@@ -14,14 +14,14 @@ const CHILDREN_MIN: usize = 3;
 
 /// The bytes reserved for a record. The real key and value may be shorter, never longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Room {
+pub(crate) struct Room {
     pub key: usize,
     pub value: usize,
 }
 
 impl Room {
     /// The exact size of a record.
-    pub fn of(key: &[u8], value: &[u8]) -> Room {
+    pub(crate) fn of(key: &[u8], value: &[u8]) -> Room {
         Room { key: key.len(), value: value.len() }
     }
 
@@ -32,7 +32,7 @@ impl Room {
 
 /// The sizes of all records, in the order in which they will be written.
 #[derive(Default)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub(super) buckets: Vec<PlannedBucket>,
 }
 
@@ -64,7 +64,7 @@ impl Plan {
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub fn row(&mut self, room: Room) {
+    pub(crate) fn row(&mut self, room: Room) {
         let bucket = self.buckets.last_mut().expect("a record belongs to a bucket");
         bucket.key_bytes_max = bucket.key_bytes_max.max(room.key);
         if let Some(full) = bucket.leaf.take_in(room) {
@@ -74,7 +74,7 @@ impl Plan {
     }
 
     /// The size of the file, without the trailing hash.
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.pages() * PAGE_BYTES as u64
     }
 

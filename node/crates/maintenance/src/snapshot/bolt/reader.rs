@@ -28,7 +28,7 @@ const BRANCH_BYTES_MAX: u64 = 256 << 10;
 const HASH_CHUNK_BYTES: usize = 256 << 10;
 
 /// An open file. Reads single pages on demand, so its memory does not grow with the file.
-pub struct Reader {
+pub(crate) struct Reader {
     content: Content,
     file_bytes: u64,
     header: Header,
@@ -40,7 +40,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `InUse` if etcd runs on the file. Returns `File` if the file is no database, or only a part of one.
-    pub fn open(file: File) -> Result<Reader, ReadError> {
+    pub(crate) fn open(file: File) -> Result<Reader, ReadError> {
         match file.try_lock_shared() {
             Err(TryLockError::WouldBlock) => return Err(ReadError::InUse),
             // Some file systems have no locks. Then the operator must know whether etcd runs.
@@ -53,7 +53,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
-    pub fn of(content: Content) -> Result<Reader, ReadError> {
+    pub(crate) fn of(content: Content) -> Result<Reader, ReadError> {
         let file_bytes = content.bytes().map_err(|source| ReadError::Io { offset: 0, source })?;
         let header = newest_header(&content)?;
         let needed = header.pages.saturating_mul(u64::from(header.page_bytes));
@@ -77,7 +77,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `File` if the hash does not match.
-    pub fn check_hash(&self) -> Result<bool, ReadError> {
+    pub(crate) fn check_hash(&self) -> Result<bool, ReadError> {
         if self.file_bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Ok(false);
         }
@@ -99,7 +99,7 @@ impl Reader {
     }
 
     /// The bucket that holds all others.
-    pub fn root(&self) -> Result<Bucket<'_>, ReadError> {
+    pub(crate) fn root(&self) -> Result<Bucket<'_>, ReadError> {
         Ok(Bucket { reader: self, root: self.page(self.header.root, 0)?, nesting: 0 })
     }
 
@@ -134,7 +134,7 @@ impl Reader {
 }
 
 /// A bucket of an open file.
-pub struct Bucket<'a> {
+pub(crate) struct Bucket<'a> {
     pub(super) reader: &'a Reader,
     pub(super) root: Page,
     nesting: usize,
@@ -142,7 +142,7 @@ pub struct Bucket<'a> {
 
 impl<'a> Bucket<'a> {
     /// The records in key order, without nested buckets. Each record keeps its page in memory.
-    pub fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
         Entries::of(self).filter_map(|entry| entry.map(|(row, is_bucket)| (!is_bucket).then_some(row)).transpose())
     }
 
@@ -152,13 +152,13 @@ impl<'a> Bucket<'a> {
     }
 
     /// The value of a key.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         let found = self.find(key)?.filter(|(leaf, index)| !leaf.is_bucket(*index));
         Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.row(index).1)))
     }
 
     /// The record with the greatest key. `None` for an empty bucket.
-    pub fn last(&self) -> Result<Option<Row>, ReadError> {
+    pub(crate) fn last(&self) -> Result<Option<Row>, ReadError> {
         let mut page = self.root.clone();
         for _ in 0..LEVELS_MAX {
             let Some(index) = page.count().checked_sub(1) else { return Ok(None) };

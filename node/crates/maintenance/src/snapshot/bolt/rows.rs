@@ -9,7 +9,7 @@ use super::reader::{Bucket, LEVELS_MAX, Reader, too_deep};
 
 /// A key and its value in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Row {
+pub(crate) struct Row {
     pub key: Bytes,
     pub value: Bytes,
 }

@@ -16,7 +16,7 @@ const KEY_BYTES_SHOWN: usize = 100;
 
 /// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level of the
 /// tree. That takes some 100 KiB and twice the largest record.
-pub struct Writer<W> {
+pub(crate) struct Writer<W> {
     plan: Plan,
     /// The root pages of the complete buckets.
     roots: Vec<u64>,
@@ -27,7 +27,7 @@ pub struct Writer<W> {
 
 impl<W: Write> Writer<W> {
     /// Makes a writer and writes the headers.
-    pub fn new(plan: Plan, out: W) -> Result<Writer<W>, WriteError> {
+    pub(crate) fn new(plan: Plan, out: W) -> Result<Writer<W>, WriteError> {
         let mut pages = Pages { out, next: 0, buffer: Vec::new() };
         let page_bytes = u32::try_from(PAGE_BYTES).expect("4096");
         for id in 0..HEADER_PAGES {
@@ -57,7 +57,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub fn row(&mut self, room: Room, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
+    pub(crate) fn row(&mut self, room: Room, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
         self.skip(room)?;
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if let Some(wrong) = tree.objection(room, key, value) {
@@ -75,7 +75,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub fn skip(&mut self, room: Room) -> Result<(), WriteError> {
+    pub(crate) fn skip(&mut self, room: Room) -> Result<(), WriteError> {
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if tree.room.take_in(room).is_some() {
             tree.write_leaf(&mut self.pages)?;
@@ -84,7 +84,7 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes the rest of the file, with the list of buckets last. Returns the inner writer.
-    pub fn finish(mut self) -> Result<W, WriteError> {
+    pub(crate) fn finish(mut self) -> Result<W, WriteError> {
         self.close_bucket()?;
         let (written, planned) = (self.roots.len(), self.plan.buckets.len());
         let list_page = self.plan.list_page();

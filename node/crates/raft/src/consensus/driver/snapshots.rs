@@ -7,6 +7,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
 use super::{Driver, TAIL_BYTES_MAX};
+use crate::consensus::convert;
 use crate::consensus::effects::{Append, Committed, Release, SendSnapshot};
 
 /// Payload of one append message. raft-rs batches appends to one member without a bound.
@@ -55,7 +56,7 @@ impl Driver {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
         (message.from, message.to, message.term) = (from.0, own, term.get());
-        message.set_snapshot(mark.into());
+        message.set_snapshot(convert::to_snapshot(mark));
         self.node.step(message).ok();
         self.draw_election_timeout();
     }
@@ -76,7 +77,7 @@ impl Driver {
         (self.handed_on, self.installed, self.release_asked) = (index, index, index);
         self.appends.outstanding.push_back((number, self.now_ticks));
         let hard_state = hard_state.or(self.appends.commit_unsaved.take());
-        let entries = entries.iter().map(LogEntry::from).collect();
+        let entries = entries.iter().map(convert::from_entry).collect();
         let mark = Append { number, mark: Some(mark), entries, hard_state, sync: true };
         self.installing = Some(Installing { mark, appends: Vec::new(), committed: Vec::new() });
         self.effects.install = Some(index);
@@ -129,7 +130,7 @@ impl Driver {
                 }
                 continue;
             }
-            let mark = SnapshotMark::from(message.get_snapshot());
+            let mark = convert::from_snapshot(message.get_snapshot());
             let to = MemberId(message.to);
             self.sending.insert(to, Sending { mark: mark.index, has_arrived: false });
             self.effects.snapshot = Some(SendSnapshot { to, term: Term::new(message.term), mark });

@@ -6,6 +6,7 @@ use kuorum_state::apply::Answer;
 use kuorum_state::cluster::{Change, MemberId, Reconfiguration};
 use kuorum_state::command::Command;
 use kuorum_wal::EntryKind;
+use kuorum_wal::SnapshotMark;
 
 use super::*;
 use kuorum_proto::etcdserverpb::PutRequest;
@@ -254,7 +255,7 @@ impl Bench {
         self.step(MessageType::MsgAppend, 2, |message| {
             message.term = term;
             (message.index, message.log_term) = before;
-            message.entries = entries.into_iter().map(Entry::from).collect::<Vec<_>>().into();
+            message.entries = entries.into_iter().map(convert::to_entry).collect::<Vec<_>>().into();
             message.commit = commit;
         });
         self.write();
@@ -417,7 +418,7 @@ fn a_placement_between_commit_and_disk_changes_nothing() {
     bench.step(MessageType::MsgAppend, 2, |message| {
         (message.index, message.log_term, message.commit) = (1, 7, 2);
         let replicated = entry(2, 7, put(1));
-        message.entries = vec![Entry::from(replicated)].into();
+        message.entries = vec![convert::to_entry(replicated)].into();
     });
     bench.handle(Event::Placed(Placement { numbers: vec![1], outcome: Ok(place(2, 7)) }));
     assert_eq!(refusal(&answer), None);
@@ -478,7 +479,7 @@ fn what_vouches_for_the_log_waits_for_the_disk_and_heartbeats_do_not() {
     kinds(&mut bench);
     bench.step(MessageType::MsgAppend, 2, |message| {
         (message.index, message.log_term) = (1, 7);
-        message.entries = vec![Entry::from(entry(2, 7, "new"))].into();
+        message.entries = vec![convert::to_entry(entry(2, 7, "new"))].into();
     });
     assert_eq!(kinds(&mut bench), [], "acknowledged before it is written");
     bench.step(MessageType::MsgHeartbeat, 2, |_| {});
@@ -565,7 +566,7 @@ fn a_member_whose_disk_stands_still_takes_so_much_and_answers_on() {
         bench.step(MessageType::MsgAppend, 2, |message| {
             (message.index, message.log_term) = (index - 1, 7);
             let large = entry(index, 7, data.clone());
-            message.entries = vec![Entry::from(large)].into();
+            message.entries = vec![convert::to_entry(large)].into();
         });
     };
     for index in 2..1_000 {
@@ -731,7 +732,7 @@ fn whoever_waits_for_a_leader_whose_process_has_ended_is_told_soon() {
     let entries = [entry(2, 7, put(2)), entry(3, 8, "")];
     bench.step(MessageType::MsgAppend, 3, |message| {
         (message.term, message.index, message.log_term, message.commit) = (8, 1, 7, 2);
-        message.entries = entries.map(Entry::from).to_vec().into();
+        message.entries = entries.map(convert::to_entry).to_vec().into();
     });
     bench.write();
     assert_eq!((refusal(&lost), refusal(&kept)), (None, None), "it may still be in the log");
@@ -818,7 +819,7 @@ fn other_entry() -> Event {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgAppend);
     (message.from, message.to, message.term) = (2, ME, 7);
-    message.entries = vec![Entry::from(entry(1, 6, "other"))].into();
+    message.entries = vec![convert::to_entry(entry(1, 6, "other"))].into();
     Event::Message(Box::new(message))
 }
 
@@ -884,7 +885,7 @@ fn no_message_ends_a_member() {
             let (entries, is_read) = (number() % 4, message.get_msg_type() == MessageType::MsgReadIndexResp);
             for after in 1..=if is_read { 1 } else { entries } {
                 let entry = entry(message.index.wrapping_add(after), message.log_term.max(1), "false");
-                message.entries.push(entry.into());
+                message.entries.push(convert::to_entry(entry));
             }
             let mut bytes = Vec::new();
             crate::consensus::wire::encode(&message, &mut bytes);
@@ -1249,7 +1250,7 @@ fn an_only_voter_stands_for_election_once_its_log_is_written() {
     // The leader appends until it transfers leadership, and this member's disk is slow.
     bench.step(MessageType::MsgAppend, 2, |message| {
         (message.index, message.log_term, message.commit) = (1, 2, 1);
-        message.entries = vec![Entry::from(entry(2, 2, put(2)))].into();
+        message.entries = vec![convert::to_entry(entry(2, 2, put(2)))].into();
     });
     bench.step(MessageType::MsgTimeoutNow, 2, |_| {});
     bench.tick(100);

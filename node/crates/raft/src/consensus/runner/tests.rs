@@ -83,7 +83,7 @@ impl Node {
             delivery: Delivery::new(PostOffice::new(0)),
             shared: Arc::clone(&shared),
             feed,
-            tap: apply::tap::Tap::default(),
+            tap: kuorum_state::apply::tap::Tap::default(),
             compactions,
             applied,
             raft: Arc::clone(&inbox),

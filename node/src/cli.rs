@@ -1,29 +1,176 @@
-//! Commands beside the server. Those for authors of plugins run on this machine alone. The others speak to a running
-//! cluster, over the same port and protocol as any client.
+//! The subcommands of `kuorum`, as one clap tree. The server's Go-style flags are parsed by `kuorum_config` instead.
 //!
-//! Each command writes its result to standard output, as a table for people or as JSON for programs. Progress and
-//! errors go to standard error. The exit code is 0 if the command did what it was asked to, 1 if it did not, and 2 if
-//! its words were not understood.
+//! A command writes its result to standard output, as a table or as JSON. Progress and errors go to standard error. The exit
+//! code is 0 on success, 1 on failure, and 2 after a usage error.
+//!
+//! The doc comments of types that derive clap's traits are the help texts. `docs/reference/cli.md` is generated from them.
 
 mod access;
 pub mod backup;
 mod login;
+mod manual;
 pub mod member;
 pub mod plugin;
 pub mod snapshot;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod usage;
 
+use std::ffi::OsString;
 use std::io::{self, Write as _};
+use std::iter;
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::Context as _;
+use clap::{FromArgMatches as _, Parser};
 use tokio::runtime::Builder;
 
-/// Writes a line to standard error, with control characters escaped. A reader that has gone away ends no command.
+use self::plugin::output;
+use self::usage::UsageError;
+pub use self::usage::server_flag_hint;
+
+/// A replicated key-value store that speaks the etcd v3.7 API.
+///
+/// Without a command, kuorum starts a server. `kuorum --help` lists the server's flags, and `kuorum help COMMAND` explains
+/// a command.
+#[derive(Parser, Debug)]
+#[command(name = "kuorum", bin_name = "kuorum", no_binary_name = true, disable_help_subcommand = true)]
+enum Cli {
+    /// Write, test and operate plugins.
+    ///
+    /// The commands from new to replay run locally and need no cluster.
+    Plugin(Box<plugin::arguments::PluginArgs>),
+    /// Show and set the storage quota of a running cluster.
+    Quota(Box<plugin::quota::QuotaArgs>),
+    /// Save, inspect, verify and restore snapshots in etcd's format.
+    #[command(subcommand)]
+    Snapshot(Box<snapshot::SnapshotCommand>),
+    /// Take, list, verify and restore backups.
+    #[command(subcommand)]
+    Backup(Box<backup::BackupCommand>),
+    /// Repair a member that is stopped.
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    /// Print the version.
+    Version,
+    /// Print a completion script for a shell.
+    ///
+    /// For bash, add this line to ~/.bashrc: `source <(kuorum completions bash)`
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write a man page for each command. kuorum.1 also has the server's flags.
+    Man {
+        /// The directory for the pages, such as /usr/local/share/man/man1. It is created if it is missing.
+        dir: PathBuf,
+    },
+    /// List the commands, or explain one.
+    Help {
+        /// The command, such as `snapshot restore`.
+        command: Vec<OsString>,
+    },
+}
+
+/// Runs the command that the first argument names or resembles. Returns `None` if the arguments are for the server.
+pub fn run(arguments: &[OsString], environment: impl Iterator<Item = (String, String)>) -> Option<ExitCode> {
+    let (first, rest) = arguments.split_first()?;
+    let name = first.to_str().filter(|name| !name.starts_with('-') && usage::resembles_command(name))?;
+    Some(run_command(name, rest.iter().cloned(), environment))
+}
+
+fn run_command(
+    name: &str,
+    arguments: impl Iterator<Item = OsString>,
+    environment: impl Iterator<Item = (String, String)>,
+) -> ExitCode {
+    let (path, parsed) = parse(name, arguments.collect());
+    let outcome = parsed.and_then(|cli| execute(cli, environment));
+    let error = match outcome.and_then(|is_ok| output::check_written().context(UNWRITABLE).map(|()| is_ok)) {
+        Ok(true) => return ExitCode::SUCCESS,
+        Ok(false) => return ExitCode::FAILURE,
+        Err(error) => error,
+    };
+    if let Some(help) = error.downcast_ref::<clap::Error>() {
+        print(&help.to_string()).ok();
+        return ExitCode::SUCCESS;
+    }
+    if error.is::<UsageError>() {
+        output::say(&format!("kuorum{path}: {error}; see kuorum help{}", path.trim_start_matches(" help")));
+        return ExitCode::from(2);
+    }
+    match (name, path.as_str()) {
+        ("quota", _) => output::say(&format!("kuorum quota: {error:#}")),
+        (_, " backup restore") => say(&format!("kuorum snapshot restore: {error:#}")),
+        ("snapshot" | "member", _) => say(&format!("kuorum{path}: {error:#}")),
+        _ => output::say(&format!("kuorum{path}: {error:#}")),
+    }
+    // For `replay`, 1 means that verdicts differ.
+    ExitCode::from(if path == " plugin replay" { 2 } else { 1 })
+}
+
+/// Parses a command line. Also returns the names of the commands that it recognized, each with a leading space.
+/// The error is a [`UsageError`], or a `clap::Error` that holds the help text that was requested.
+fn parse(name: &str, arguments: Vec<OsString>) -> (String, anyhow::Result<Cli>) {
+    let mut tree = syntax::tree();
+    tree.build();
+    let arguments = match syntax::normalize(&tree, name, arguments) {
+        Ok(arguments) => arguments,
+        Err(error) => return (format!(" {name}"), Err(error.into())),
+    };
+    let (mut command, mut path) = (&tree, String::new());
+    for argument in &arguments {
+        let Some(subcommand) = command.find_subcommand(argument) else { break };
+        command = subcommand;
+        path = format!("{path} {}", command.get_name());
+    }
+    let parsed = tree.try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
+    (path, parsed.map_err(|error| if error.use_stderr() { UsageError::from(error).into() } else { error.into() }))
+}
+
+/// Returns false if the command has failed and has already printed why.
+fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<bool> {
+    match cli {
+        Cli::Plugin(arguments) => return plugin::execute(*arguments),
+        Cli::Quota(arguments) => plugin::quota::execute(*arguments)?,
+        Cli::Snapshot(command) => snapshot::execute(*command)?,
+        Cli::Backup(command) => backup::execute(*command)?,
+        Cli::Member(command) => member::execute(command, environment)?,
+        Cli::Version => print(&kuorum_config::version_text())?,
+        Cli::Completions { shell } => print(&manual::completions(shell))?,
+        Cli::Man { dir } => manual::write_pages(&dir)?,
+        Cli::Help { command } => print_help(command)?,
+    }
+    Ok(true)
+}
+
+fn print_help(command: impl IntoIterator<Item = OsString>) -> anyhow::Result<()> {
+    match syntax::tree().try_get_matches_from(command.into_iter().chain(iter::once("--help".into()))) {
+        Err(error) if error.use_stderr() => Err(UsageError::from(error).into()),
+        Err(help) => print(&help.to_string()),
+        Ok(_) => Err(UsageError("too many arguments".to_owned()).into()),
+    }
+}
+
+const UNWRITABLE: &str = "standard output can't be written";
+
+/// Writes to standard output, with control characters escaped. A closed pipe is not an error.
+fn print(text: &str) -> anyhow::Result<()> {
+    match io::stdout().write_all(kuorum_base::trace::escaped_lines(text).as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Writes a line to standard error, with control characters escaped. Ignores write errors.
 pub fn say(line: &str) {
     writeln!(io::stderr(), "{}", kuorum_base::trace::escaped_lines(line)).ok();
 }
 
-/// Does the work of a command that speaks to others.
+/// Runs a command's network I/O on a runtime of its own.
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let runtime = Builder::new_current_thread().enable_all().build().context("the system gives no runtime")?;
+    let runtime = Builder::new_current_thread().enable_all().build().context("the async runtime can't be started")?;
     runtime.block_on(work)
 }

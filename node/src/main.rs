@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use kuorum::cli::say;
+use kuorum::cli::{self, say};
 use kuorum::config::{self, Command, Config, ConfigError, Warning};
 use kuorum::{plugin, trace};
 
@@ -20,16 +20,14 @@ fn main() -> ExitCode {
 }
 
 fn run() -> ExitCode {
-    match std::env::args_os().nth(1).as_deref().and_then(|word| word.to_str()) {
-        Some("plugin") => return kuorum::cli::plugin::run(std::env::args_os().skip(2)),
-        Some("quota") => return kuorum::cli::plugin::quota::run(std::env::args_os().skip(2)),
-        Some("member") => return kuorum::cli::member::run(std::env::args_os().skip(2), environment()),
-        Some("snapshot") => return kuorum::cli::snapshot::run(std::env::args_os().skip(2)),
-        Some("backup") => return kuorum::cli::backup::run(std::env::args_os().skip(2)),
-        Some(plugin::COMPILE_ARGUMENT) => return plugin::compile_child(std::env::args_os().skip(2)),
-        _ => {}
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    if arguments.first().is_some_and(|first| first == plugin::COMPILE_ARGUMENT) {
+        return plugin::compile_child(arguments.into_iter().skip(1));
     }
-    match config::parse(std::env::args_os().skip(1), environment()) {
+    if let Some(code) = cli::run(&arguments, environment()) {
+        return code;
+    }
+    match config::parse(arguments.into_iter(), environment()) {
         Ok(Command::PrintVersion) => print(&config::version_text()),
         Ok(Command::PrintHelp(text)) => print(&text),
         Ok(Command::Serve(config, warnings)) => match serve(*config, &warnings) {
@@ -59,7 +57,7 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn refuse(error: &ConfigError) -> ExitCode {
-    for line in error.lines() {
+    for line in error.lines().into_iter().chain(cli::server_flag_hint(error)) {
         say(&line);
     }
     ExitCode::from(error.exit_code())

@@ -1,67 +1,96 @@
-//! How commands reach a member. The flags for TLS are those of etcdctl, and mean the same.
+//! The flags that say how a command reaches a member. The TLS flags are those of etcdctl, and mean the same.
 
+use std::path::PathBuf;
+
+use clap::Args;
 use kuorum_config::{CertificateFiles, SecurityConfig};
 use kuorum_net::channel::{self, Channel, Endpoint};
 
-/// The flags with a value, and those without one.
-pub(super) const FLAGS: [&str; 3] = ["cacert", "cert", "key"];
-pub(super) const SWITCHES: [&str; 2] = ["insecure-skip-tls-verify", "insecure-transport"];
+use super::UsageError;
 
-/// Lines for the usage texts.
-pub(super) const USAGE: &str =
-    "      --cacert FILE        Speak TLS, and believe members whose certificates these authorities have signed
-                           (default the variable KUORUM_CACERT, or the authorities of the system).
-      --cert FILE  --key FILE
-                           The certificate to show, and its key (default KUORUM_CERT and KUORUM_KEY).
-      --insecure-skip-tls-verify
-                           Speak TLS, and believe anybody.
-      --insecure-transport=false
-                           Speak TLS though none of these is given. An endpoint that begins with https:// does so too.
-";
+#[derive(Args, Debug)]
+pub(super) struct TlsFlags {
+    /// Use TLS, and trust these CAs (default: KUORUM_CACERT, or the system's CAs).
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Use TLS with this client certificate (default: KUORUM_CERT).
+    #[arg(long, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// The key of the client certificate (default: KUORUM_KEY).
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// Use TLS, and do not verify the member's certificate.
+    #[arg(long)]
+    insecure_skip_tls_verify: bool,
+    /// With =false, use TLS even without another TLS flag. An https:// endpoint does the same.
+    #[arg(long, default_value = "true")]
+    insecure_transport: bool,
+}
 
-/// The certificates of a command, and whether it speaks TLS.
-#[derive(Default, PartialEq, Eq, Debug)]
+impl TlsFlags {
+    /// Completes the flags from the environment.
+    pub(super) fn resolve(&self) -> Result<Access, UsageError> {
+        let file = |flag: &Option<PathBuf>, variable: &str| {
+            let path = flag.clone().or_else(|| std::env::var(variable).ok().map(PathBuf::from));
+            path.filter(|path| !path.as_os_str().is_empty())
+        };
+        let when_calling = match (file(&self.cert, "KUORUM_CERT"), file(&self.key, "KUORUM_KEY")) {
+            (None, None) => None,
+            (Some(certificate), Some(key)) => Some(CertificateFiles { certificate, key }),
+            _ => return Err(UsageError("--cert and --key go together".to_owned())),
+        };
+        let (authorities, believes_anyone) = (file(&self.cacert, "KUORUM_CACERT"), self.insecure_skip_tls_verify);
+        let uses_tls = !self.insecure_transport || believes_anyone || authorities.is_some() || when_calling.is_some();
+        let tls = SecurityConfig { when_calling, authorities, believes_anyone, ..SecurityConfig::default() };
+        Ok(Access { tls, uses_tls })
+    }
+}
+
+/// The flags of commands that call exactly one member.
+#[derive(Args, Debug)]
+#[command(next_help_heading = CONNECTION_HEADING)]
+pub(super) struct MemberFlags {
+    /// The member, as host:port (default: KUORUM_ENDPOINTS, or 127.0.0.1:2379).
+    #[arg(long, value_name = "ADDRESS")]
+    endpoints: Option<String>,
+    #[command(flatten)]
+    tls: TlsFlags,
+}
+
+pub(super) const CONNECTION_HEADING: &str = "Connection (with authentication on, set KUORUM_USER to NAME:PASSWORD)";
+
+pub(super) struct MemberEndpoint {
+    pub(super) url: String,
+    pub(super) access: Access,
+}
+
+impl MemberFlags {
+    pub(super) fn resolve(&self) -> Result<MemberEndpoint, UsageError> {
+        let (endpoint, access) = (endpoints(self.endpoints.as_deref()), self.tls.resolve()?);
+        if endpoint.is_empty() || endpoint.contains(',') {
+            return Err(UsageError("name one endpoint with --endpoints: each member has its own state".to_owned()));
+        }
+        Ok(MemberEndpoint { url: access.url(&endpoint), access })
+    }
+}
+
+/// The value of `--endpoints`, or its default.
+pub(super) fn endpoints(flag: Option<&str>) -> String {
+    let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
+    named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
+}
+
+/// A command's TLS settings.
 pub(super) struct Access {
-    rules: Box<SecurityConfig>,
-    /// With endpoints that do not say so themselves.
-    speaks_tls: bool,
+    tls: SecurityConfig,
+    /// Whether endpoints without a scheme use TLS.
+    uses_tls: bool,
 }
 
 impl Access {
-    /// `flag` gives the value of a flag; a switch that stands alone is `true`.
-    ///
-    /// # Errors
-    /// When a flag stands without another that it needs, or has another value than those it may have.
-    pub(super) fn new(mut flag: impl FnMut(&str) -> Result<Option<String>, String>) -> Result<Access, String> {
-        let mut value = |name: &str| {
-            let given = flag(name)?.or_else(|| std::env::var(format!("KUORUM_{}", name.to_uppercase())).ok());
-            Ok::<_, String>(given.filter(|text| !text.is_empty()))
-        };
-        let [authorities, certificate, key] = [value("cacert")?, value("cert")?, value("key")?];
-        let when_calling = match (certificate, key) {
-            (None, None) => None,
-            (Some(certificate), Some(key)) => {
-                Some(CertificateFiles { certificate: certificate.into(), key: key.into() })
-            }
-            _ => return Err("--cert and --key go together".to_owned()),
-        };
-        let mut switch = |name: &str, default: bool| match flag(name)?.as_deref() {
-            None => Ok(default),
-            Some("true") => Ok(true),
-            Some("false") => Ok(false),
-            Some(other) => Err(format!("--{name} is true or false, not {other:?}")),
-        };
-        let believes_anyone = switch("insecure-skip-tls-verify", false)?;
-        let is_plain = switch("insecure-transport", true)?;
-        let speaks_tls = !is_plain || believes_anyone || authorities.is_some() || when_calling.is_some();
-        let authorities = authorities.map(Into::into);
-        let rules = SecurityConfig { when_calling, authorities, believes_anyone, ..SecurityConfig::default() };
-        Ok(Access { rules: Box::new(rules), speaks_tls })
-    }
-
-    /// The URL of an endpoint that may be no more than host and port.
+    /// The URL of an endpoint. Adds the scheme if it is missing.
     pub(super) fn url(&self, endpoint: &str) -> String {
-        match (endpoint.contains("://"), self.speaks_tls) {
+        match (endpoint.contains("://"), self.uses_tls) {
             (true, _) => endpoint.to_owned(),
             (false, true) => format!("https://{endpoint}"),
             (false, false) => format!("http://{endpoint}"),
@@ -71,43 +100,16 @@ impl Access {
     /// Connects to the member at a URL.
     ///
     /// # Errors
-    /// When there is no connection, or a certificate can't be used.
+    /// When the connection fails, or a certificate can't be used.
     pub(super) async fn connect(&self, url: &str, settings: impl Fn(Endpoint) -> Endpoint) -> anyhow::Result<Channel> {
-        channel::connect(url, &self.rules, settings).await
+        channel::connect(url, &self.tls, settings).await
     }
 }
 
-/// The end of a message about a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
+/// A hint for the error of a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
 pub(super) fn certificate_hint(url: &str) -> &'static str {
     match url.starts_with("https://") {
         true => ". Or the member has refused the client certificate (--cert, --key): its log says why",
         false => "",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn access(flags: &[(&str, &str)]) -> Result<Access, String> {
-        Access::new(|name| Ok(flags.iter().find(|(flag, _)| *flag == name).map(|(_, value)| (*value).to_owned())))
-    }
-
-    #[test]
-    fn tls_is_spoken_where_a_flag_or_the_endpoint_asks_for_it() {
-        let url = |flags, endpoint| access(flags).unwrap().url(endpoint);
-        assert_eq!(url(&[], "a:1"), "http://a:1");
-        assert_eq!(url(&[("insecure-transport", "true")], "https://a:1"), "https://a:1");
-        assert_eq!(url(&[("cacert", "ca.pem")], "http://a:1"), "http://a:1");
-        for flags in [
-            &[("cacert", "ca.pem")][..],
-            &[("cert", "c.pem"), ("key", "c.key")],
-            &[("insecure-skip-tls-verify", "true")],
-            &[("insecure-transport", "false")],
-        ] {
-            assert_eq!(url(flags, "a:1"), "https://a:1");
-        }
-        assert_eq!(access(&[("cert", "c.pem")]), Err("--cert and --key go together".to_owned()));
-        assert!(access(&[("insecure-transport", "x")]).unwrap_err().contains("is true or false"));
     }
 }

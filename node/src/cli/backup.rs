@@ -1,114 +1,157 @@
-//! `kuorum backup`: backups that a member takes, and those in a directory.
+//! `kuorum backup`: takes, lists, verifies and restores backups.
 
-mod arguments;
 mod member;
 mod show;
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, bail};
+use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::age::Keys;
-use kuorum_maintenance::backup::{self, Moment, Wanted};
+use kuorum_maintenance::backup::{self, CHILD_FLAG, Moment, Wanted};
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
-use self::arguments::{Action, Mistake, Output, Request};
+use super::UsageError;
+use super::access::MemberFlags;
+use super::plugin::arguments::PluginSetup;
 use super::plugin::keeper::{self, Keeper};
 use super::plugin::output;
 use super::plugin::trial::Scratch;
-use super::{access, snapshot};
+use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
 use crate::server::Source;
 
-/// How many faults of backups are named.
+/// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;
 
-/// Carries out `kuorum backup` with these arguments.
-pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let Request { word, action, output: format } = match arguments::parse(arguments) {
-        Ok(request) => request,
-        Err(Mistake::Help) => {
-            let usage = [arguments::USAGE, access::USAGE, arguments::USAGE_OF_FILES, keeper::USAGE].concat();
-            // A reader that has closed the pipe has seen enough.
-            io::stdout().write_all(usage.as_bytes()).ok();
-            return ExitCode::SUCCESS;
-        }
-        Err(Mistake::Said(mistake)) => {
-            output::say(&format!("kuorum backup: {mistake}; see kuorum backup --help"));
-            return ExitCode::from(2);
-        }
-    };
-    let action = match action {
-        Action::Restore(arguments) => return snapshot::run(arguments.into_iter()),
-        action => action,
-    };
-    match carry_out(action, format).and_then(|()| output::check_written().context("standard output can't be written")) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::say(&format!("kuorum backup {word}: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+#[derive(Subcommand, Debug)]
+pub(super) enum BackupCommand {
+    /// Have a member take a backup. With authentication on, this needs root.
+    Now {
+        /// Take a full backup, even if an incremental one would do.
+        #[arg(long)]
+        full: bool,
+        /// Have the member stop reporting that its target has lost backups.
+        #[arg(long)]
+        accept_loss: bool,
+        #[command(flatten)]
+        output: OutputFlag,
+        #[command(flatten)]
+        member: MemberFlags,
+    },
+    /// List backups, oldest first.
+    ///
+    /// Without DIR, lists the backups that a member knows of, and the problems that any member reports.
+    List {
+        /// A directory of backups, or a backup-target plugin such as backup-s3.wasm. Needs no member.
+        #[arg(conflicts_with_all = ["endpoints", "TlsFlags"])]
+        dir: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputFlag,
+        #[command(flatten)]
+        member: MemberFlags,
+        #[command(flatten, next_help_heading = keeper::HEADING)]
+        plugin: PluginSetup,
+    },
+    /// Check all backups in a directory.
+    ///
+    /// Also restores the newest one into a temporary directory, and compares it with the hashes that members recorded in the
+    /// backups.
+    Verify {
+        /// A directory of backups, or a backup-target plugin such as backup-s3.wasm.
+        dir: PathBuf,
+        /// Verify this one backup, as the child process of a member. The secret keys come from standard input.
+        #[arg(long = CHILD_FLAG.trim_start_matches('-'), hide = true)]
+        for_member: Option<String>,
+        #[command(flatten)]
+        verify: VerifyFlags,
+        #[command(flatten)]
+        output: OutputFlag,
+        #[command(flatten, next_help_heading = keeper::HEADING)]
+        plugin: PluginSetup,
+    },
+    /// Create the data directory of a new cluster's member. The same as `kuorum snapshot restore`.
+    Restore(Box<RestoreArgs>),
 }
 
-fn carry_out(action: Action, format: Output) -> anyhow::Result<()> {
-    match action {
-        Action::Now { is_full, accepts_loss, member } => {
-            show::taken(member::take(&member, BackupTakeRequest { full: is_full, accept_loss: accepts_loss })?, format);
+#[derive(Args, Debug)]
+pub(super) struct OutputFlag {
+    /// The output format.
+    #[arg(short = 'o', long = "output", default_value = "text")]
+    format: Output,
+}
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum Output {
+    Text,
+    Json,
+}
+
+/// Runs `kuorum backup` with these arguments.
+pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    super::run_command("backup", arguments, std::iter::empty())
+}
+
+pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
+    match command {
+        BackupCommand::Now { full, accept_loss, output, member } => {
+            show::taken(member::take(&member.resolve()?, BackupTakeRequest { full, accept_loss })?, output.format);
         }
-        Action::ListOfMember(member) => show::list_of_member(member::list(&member)?, format),
-        Action::List(component, flags) if keeper::is_component(&component) => {
-            show::list(&Keeper::open(&component, &flags)?.list()?, format);
+        BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {
+            bail!(UsageError("the flags of a backup-target plugin need its file as DIR".to_owned()));
         }
-        Action::List(dir, of_plugin) => {
-            check_is_needed(&dir, &of_plugin)?;
-            show::list(&backup::inventory(&dir, None)?, format);
+        BackupCommand::List { dir: None, output, member, .. } => {
+            show::list_of_member(member::list(&member.resolve()?)?, output.format);
         }
-        Action::Verify { dir: component, of_plugin, identity, work_dir } if keeper::is_component(&component) => {
-            let copies = Scratch::within(&work_dir)?;
-            Keeper::open(&component, &of_plugin)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, &copies.0)?;
-            let verify = Action::Verify { dir: copies.0.clone(), of_plugin: Vec::new(), identity, work_dir };
-            carry_out(verify, format)?;
+        BackupCommand::List { dir: Some(component), output, plugin, .. } if keeper::is_component(&component) => {
+            show::list(&Keeper::open(&component, &plugin)?.list()?, output.format);
         }
-        Action::Verify { dir, of_plugin, identity, work_dir } => {
-            check_is_needed(&dir, &of_plugin)?;
-            let keys = Keys::read(identity.as_deref()).map_err(anyhow::Error::msg)?;
-            let (inventory, faults) = backup::check(&dir, &keys).with_context(|| dir.display().to_string())?;
-            inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-            let route = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
-            let tried = route.and_then(|route| try_one(&dir, (&route[route.len() - 1].id, keys), &work_dir, format));
-            if faults.is_empty() {
-                return tried;
-            }
-            let more = match faults.len().saturating_sub(FAULTS_SHOWN) {
-                0 => String::new(),
-                more => format!("; and {more} more"),
-            };
-            return Err(anyhow!("{}: {}{more}", dir.display(), faults[..faults.len().min(FAULTS_SHOWN)].join("; ")));
+        BackupCommand::List { dir: Some(dir), output, plugin, .. } => {
+            keeper::refuse_flags(&dir, &plugin)?;
+            show::list(&backup::inventory(&dir, None)?, output.format);
         }
-        Action::VerifyForMember { dir, id, work_dir } => {
+        BackupCommand::Verify { dir, for_member: Some(id), verify, output, .. } => {
             backup::prepare_child()?;
             let text = io::read_to_string(io::stdin())?;
             let keys =
                 if text.is_empty() { Keys::default() } else { Keys::parse(&text).map_err(anyhow::Error::msg)? };
-            // The member has had all but the last one read before.
-            try_one(&dir, (&id, keys), &work_dir, format)?;
+            // The member has already had the earlier backups of the chain verified.
+            try_one(&dir, (&id, keys), &verify.work_dir(), output.format)?;
         }
-        Action::Restore(_) => unreachable!("handed to kuorum snapshot above"),
+        BackupCommand::Verify { dir: component, verify, output, plugin, .. } if keeper::is_component(&component) => {
+            let copies = Scratch::within(&verify.work_dir())?;
+            Keeper::open(&component, &plugin)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, &copies.0)?;
+            verify_all(&copies.0, &verify, output.format)?;
+        }
+        BackupCommand::Verify { dir, verify, output, plugin, .. } => {
+            keeper::refuse_flags(&dir, &plugin)?;
+            verify_all(&dir, &verify, output.format)?;
+        }
+        BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
     }
     Ok(())
 }
 
-/// Refuses flags for a plugin where none is named.
-pub(super) fn check_is_needed(place: &Path, of_plugin: &[(String, OsString)]) -> anyhow::Result<()> {
-    match of_plugin.first() {
-        Some((flag, _)) => Err(anyhow!("--{flag} is for a plugin, and {} is none", place.display())),
-        None => Ok(()),
+/// Checks every backup in a directory, and restores the newest.
+fn verify_all(dir: &Path, flags: &VerifyFlags, format: Output) -> anyhow::Result<()> {
+    let keys = Keys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
+    inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
+    let chain = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
+    let verified = chain.and_then(|chain| try_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
+    if faults.is_empty() {
+        return verified;
     }
+    let more = match faults.len().saturating_sub(FAULTS_SHOWN) {
+        0 => String::new(),
+        more => format!("; and {more} more"),
+    };
+    bail!("{}: {}{more}", dir.display(), faults[..faults.len().min(FAULTS_SHOWN)].join("; "))
 }
 
-/// Restores a backup for trial.
+/// Verifies a backup by restoring it into a temporary directory.
 fn try_one(dir: &Path, (id, keys): (&str, Keys), work_dir: &Path, format: Output) -> anyhow::Result<()> {
     let open = || {
         let incoming = backup::open_one(dir, id, keys).with_context(|| dir.display().to_string())?;

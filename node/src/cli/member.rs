@@ -1,58 +1,46 @@
-//! `kuorum member`: what is done with a member that does not run.
+//! `kuorum member`: repairs a member that is stopped.
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+use clap::Subcommand;
 use kuorum_config::{self as config, Command};
 
+use super::{UsageError, server_flag_hint};
 use crate::server;
 
-const USAGE: &str = "\
-Usage: kuorum member rebuild [the flags that the member is started with]
-
-Gives a member whose data is damaged the data of the others. Stop the member first. The others remove it and take it in
-again under a new id, its own data is removed, and it gets theirs when you start it again with the same flags. ETCD_*
-variables and --config-file work as for the server.
-";
-
-/// Carries out `kuorum member` with these arguments.
-pub fn run(
-    mut arguments: impl Iterator<Item = OsString>,
-    environment: impl Iterator<Item = (String, String)>,
-) -> ExitCode {
-    let word = arguments.next().unwrap_or_default();
-    let flags: Vec<OsString> = arguments.collect();
-    let asks_for_help = |word: &OsString| word == "--help" || word == "-h" || word == "help";
-    if asks_for_help(&word) || flags.iter().any(asks_for_help) {
-        return print(USAGE);
-    }
-    if word != "rebuild" {
-        super::say(&format!("kuorum member: there is no command {word:?}; see kuorum member --help"));
-        return ExitCode::from(2);
-    }
-    let config = match config::parse(flags.into_iter(), environment) {
-        Ok(Command::Serve(config, _)) => config,
-        Ok(Command::PrintVersion | Command::PrintHelp(_)) => return print(USAGE),
-        Err(error) => {
-            super::say(&format!("kuorum member rebuild: {error}"));
-            return ExitCode::from(2);
-        }
-    };
-    match server::rebuild(&config) {
-        Ok(member) => print(&format!(
-            "Member {} is now member {member} and has no data. Start it with the same flags, and it gets that of the others.\n",
-            config.member.name
-        )),
-        Err(error) => {
-            super::say(&format!("kuorum member rebuild: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+#[derive(Subcommand, Debug)]
+pub(super) enum MemberCommand {
+    /// Replace a member's corrupt data with that of the other members.
+    ///
+    /// Stop the member first. The others remove it and add it again under a new ID, and its own data is deleted. It receives
+    /// their data when you start it again with the same flags.
+    Rebuild {
+        /// The flags that the member is started with. ETCD_* variables and --config-file work as for the server.
+        #[arg(value_name = "SERVER_FLAGS")]
+        flags: Vec<OsString>,
+    },
 }
 
-fn print(text: &str) -> ExitCode {
-    // A reader that has closed the pipe has seen enough.
-    io::stdout().write_all(kuorum_base::trace::escaped_lines(text).as_bytes()).ok();
-    ExitCode::SUCCESS
+/// Runs `kuorum member` with these arguments.
+pub fn run(arguments: impl Iterator<Item = OsString>, environment: impl Iterator<Item = (String, String)>) -> ExitCode {
+    super::run_command("member", arguments, environment)
+}
+
+pub(super) fn execute(
+    MemberCommand::Rebuild { flags }: MemberCommand,
+    environment: impl Iterator<Item = (String, String)>,
+) -> anyhow::Result<()> {
+    let parsed = config::parse(flags.into_iter(), environment).map_err(|error| match server_flag_hint(&error) {
+        Some(hint) => UsageError(format!("{error} ({hint})")),
+        None => UsageError(error.to_string()),
+    });
+    let Command::Serve(config, _) = parsed? else { return super::print_help(["member".into(), "rebuild".into()]) };
+    let (name, id) = (&config.member.name, server::rebuild(&config)?);
+    let done = format!(
+        "Member {name} is now member {id} and has no data. Start it with the same flags, and it gets that of the others.\n"
+    );
+    // The rebuild has succeeded, even if this can't be printed.
+    super::print(&done).ok();
+    Ok(())
 }

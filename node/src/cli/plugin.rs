@@ -1,8 +1,8 @@
 //! `kuorum plugin`: the commands for authors and operators of plugins.
 //!
-//! Authors' commands (`new`, `build`, `test`, `bench`, `replay`, `push`) need no cluster. The others speak to one.
+//! The authors' commands (`new`, `build`, `push`, `test`, `fetch`, `bench`, `replay`) run locally. The others call a cluster.
 
-mod arguments;
+pub(super) mod arguments;
 mod bench;
 mod build;
 mod connection;
@@ -27,79 +27,56 @@ pub(super) mod trial;
 mod wildcard;
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use anyhow::Context as _;
+use kuorum_proto::kuorum::v1::PluginMode;
 
-use self::arguments::{Action, Authoring, Members, Operation, Output, Parsed, Request};
-use super::{access, block_on};
+use self::arguments::{Change, ClusterFlags, PluginArgs, PluginCommand, SetMode};
+use super::block_on;
 
-/// Carries out `kuorum plugin` with these arguments.
+/// Runs `kuorum plugin` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let request = match arguments::parse(arguments) {
-        Ok(Parsed::Request(request)) => request,
-        Ok(Parsed::Help) => {
-            return help(&[arguments::USAGE, arguments::USAGE_OF_MEMBERS, access::USAGE, arguments::USAGE_OF_ALL]);
-        }
-        Err(mistake) => {
-            output::say(&format!("kuorum plugin: {mistake}; see kuorum plugin --help"));
-            return ExitCode::from(2);
-        }
+    super::run_command("plugin", arguments, std::iter::empty())
+}
+
+/// Returns false if the command has failed and has already printed why.
+pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<bool> {
+    let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetMode| {
+        connection::with(cluster, async |connection| mode::set(connection, output, mode, set).await)
     };
-    let failed = match request.action {
-        // Here a failure means that verdicts differ.
-        Action::Author(Authoring::Replay(_)) => ExitCode::from(2),
-        Action::Author(_) | Action::Operator(..) | Action::Recorder(..) => ExitCode::FAILURE,
-    };
-    conclude(&format!("plugin {}", request.word), carry_out(&request), failed)
-}
-
-fn help(usage: &[&str]) -> ExitCode {
-    // A reader that has closed the pipe has seen enough.
-    io::stdout().write_all(usage.concat().as_bytes()).ok();
-    ExitCode::SUCCESS
-}
-
-/// Says what went wrong with a command, and makes its exit code, which is `failed` after an error.
-fn conclude(command: &str, outcome: anyhow::Result<bool>, failed: ExitCode) -> ExitCode {
-    let outcome = outcome.and_then(|is_so| {
-        output::check_written().context("standard output can't be written")?;
-        Ok(is_so)
-    });
-    match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            output::say(&format!("kuorum {command}: {error:#}"));
-            failed
+    match command {
+        PluginCommand::New(new) => new::create(output, &new),
+        PluginCommand::Build(build) => build::build(output, &build),
+        PluginCommand::Push(push) => block_on(load::push(output, &push)),
+        PluginCommand::Test(test) => trial::test(output, &test),
+        PluginCommand::Fetch { from, to } => trial::fetch(output, &from, &to),
+        PluginCommand::Bench(bench) => bench::bench(output, &bench),
+        PluginCommand::Replay(replay) => replay::replay(output, &replay),
+        PluginCommand::Load(on) => {
+            let granted = on.args.grants.granted()?;
+            connection::with(&on.cluster, async |connection| load::load(connection, output, &on.args, granted).await)
         }
+        PluginCommand::List(cluster) => {
+            connection::with(&cluster, async |connection| show::list(connection, output).await)
+        }
+        PluginCommand::Inspect(on) => {
+            connection::with(&on.cluster, async |connection| show::inspect(connection, output, &on.args.name).await)
+        }
+        PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
+        PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),
+        PluginCommand::Off { name, revision, expected_epoch, cluster } => {
+            let change = Change { name, expected_epoch, allow_missing_members: false };
+            set_mode(&cluster, PluginMode::Off, &SetMode { revision, change })
+        }
+        PluginCommand::Rollback(on) => {
+            connection::with(&on.cluster, async |connection| mode::roll_back(connection, output, &on.args).await)
+        }
+        PluginCommand::Remove(on) => {
+            connection::with(&on.cluster, async |connection| mode::remove(connection, output, &on.args.name).await)
+        }
+        PluginCommand::Tail(on) => {
+            connection::with(&on.cluster, async |connection| tail::tail(connection, output, &on.args.name).await)
+        }
+        PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
     }
-}
-
-/// Carries out a request. Returns false if its exit code has to be 1, and the reason was printed already.
-fn carry_out(request: &Request) -> anyhow::Result<bool> {
-    match &request.action {
-        Action::Author(Authoring::New(new)) => new::create(request.output, new),
-        Action::Author(Authoring::Build(build)) => build::build(request.output, build),
-        Action::Author(Authoring::Test(test)) => trial::test(request.output, test),
-        Action::Author(Authoring::Bench(bench)) => bench::bench(request.output, bench),
-        Action::Author(Authoring::Replay(replay)) => replay::replay(request.output, replay),
-        Action::Author(Authoring::Push(push)) => block_on(load::push(request.output, push)),
-        Action::Author(Authoring::Fetch(from, to)) => trial::fetch(request.output, from, to),
-        Action::Operator(members, operation) => operate(request.output, members, operation),
-        Action::Recorder(members, record) => block_on(record::record(members, request.output, record)),
-    }
-}
-
-fn operate(output: Output, members: &Members, operation: &Operation) -> anyhow::Result<bool> {
-    connection::with(members, async |connection| match operation {
-        Operation::Load(load) => load::load(connection, output, load).await,
-        Operation::List => show::list(connection, output).await,
-        Operation::Inspect { name } => show::inspect(connection, output, name).await,
-        Operation::SetMode(change) => mode::set(connection, output, change).await,
-        Operation::Rollback(change) => mode::roll_back(connection, output, change).await,
-        Operation::Remove { name } => mode::remove(connection, output, name).await,
-        Operation::Tail { name } => tail::tail(connection, output, name).await,
-    })
 }

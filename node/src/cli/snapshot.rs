@@ -1,109 +1,242 @@
-//! `kuorum snapshot`: backups of a store, and new data directories made of them.
+//! `kuorum snapshot`: saves a store to a file, and restores data directories from such files.
 //!
-//! It takes the flags of `etcdctl snapshot` and `etcdutl snapshot`, and prints what they print. `save` speaks to a
-//! member. The others work on files alone.
+//! It takes the flags of `etcdctl snapshot` and `etcdutl snapshot`, and prints what they print. Only `save` calls a member.
 
-mod arguments;
 mod output;
 mod save;
 
 use std::ffi::OsString;
-use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
+use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
 use kuorum_maintenance::backup::Wanted;
 use kuorum_maintenance::snapshot::{Contents, Restored};
 
-use self::arguments::{Action, Mistake};
-use super::access;
-use super::backup::check_is_needed;
+use super::UsageError;
+use super::access::MemberFlags;
+use super::plugin::arguments::PluginSetup;
 use super::plugin::keeper::{self, Keeper};
 use super::plugin::trial::Scratch;
 use crate::server::{self, Source};
 
-/// Carries out `kuorum snapshot` with these arguments.
+#[derive(Subcommand, Debug)]
+pub(super) enum SnapshotCommand {
+    /// Save one member's store to a file. With authentication on, this needs root.
+    #[command(mut_arg("write_out", |flag| flag.hide(true)))]
+    Save {
+        /// The file to write.
+        file: PathBuf,
+        #[command(flatten)]
+        common: EtcdutlFlags,
+        #[command(flatten)]
+        member: MemberFlags,
+    },
+    /// Show the hash, revision and size of a snapshot of Kuorum or of etcd 3.4 to 3.7.
+    Status {
+        /// The snapshot.
+        file: PathBuf,
+        #[command(flatten)]
+        common: EtcdutlFlags,
+    },
+    /// Restore a snapshot into a temporary directory, and compare all of it with the file.
+    Verify {
+        /// The snapshot.
+        file: PathBuf,
+        /// Accept a file without a hash at its end.
+        #[arg(long)]
+        skip_hash_check: bool,
+        #[command(flatten)]
+        verify: VerifyFlags,
+        #[command(flatten)]
+        common: EtcdutlFlags,
+    },
+    /// Create the data directory of a new cluster's member. Restore the same file on every member.
+    Restore(Box<RestoreArgs>),
+}
+
+#[derive(Args, Debug)]
+pub(super) struct EtcdutlFlags {
+    /// The output format.
+    #[arg(short, long, value_name = "FORMAT", default_value = "simple")]
+    write_out: Format,
+    /// Has no effect. etcdutl waits this long for a file lock.
+    #[arg(long, hide = true)]
+    timeout: Option<OsString>,
+    /// Has no effect. etcdutl maps this much of the file.
+    #[arg(long, hide = true)]
+    initial_memory_map_size: Option<OsString>,
+}
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum Format {
+    Simple,
+    Table,
+    Json,
+    Fields,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct VerifyFlags {
+    /// A directory with free space for the restore (default: the system's temporary directory).
+    #[arg(long, value_name = "DIR")]
+    work_dir: Option<PathBuf>,
+    /// The age secret key, for encrypted files.
+    #[arg(long, value_name = "FILE")]
+    pub(super) identity: Option<PathBuf>,
+}
+
+impl VerifyFlags {
+    pub(super) fn work_dir(&self) -> PathBuf {
+        self.work_dir.clone().unwrap_or_else(std::env::temp_dir)
+    }
+}
+
+/// Most values stay unparsed here, because the server's configuration checks them.
+#[derive(Args, Debug)]
+pub(super) struct RestoreArgs {
+    /// A snapshot, a directory of backups, or the data directory of a stopped etcd.
+    file: Option<PathBuf>,
+    /// Restore the newest backup in this directory or backup-target plugin, instead of FILE.
+    #[arg(long, value_name = "DIR")]
+    from: Vec<PathBuf>,
+    /// Point-in-time restore from backups: the store as it was just before the revision after N.
+    #[arg(long, value_name = "N")]
+    revision: Option<OsString>,
+    /// Point-in-time restore from backups: the store at a time, such as 2026-12-19T18:20:00Z or '10m ago'.
+    #[arg(long)]
+    time: Option<OsString>,
+    /// The cluster to restore, if several share the directory. See `kuorum backup list`.
+    #[arg(long, value_name = "ID")]
+    cluster: Option<OsString>,
+    /// The age secret key, for encrypted backups.
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    /// The new data directory, which must be missing or empty (default: NAME.etcd).
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// A separate directory for the WAL.
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// This member's name (default: default).
+    #[arg(long)]
+    name: Option<OsString>,
+    /// The name and peer URLs of every member (default: default=http://localhost:2380).
+    #[arg(long, value_name = "LIST")]
+    initial_cluster: Option<OsString>,
+    /// Tells apart clusters with the same members (default: etcd-cluster).
+    #[arg(long, value_name = "TOKEN")]
+    initial_cluster_token: Option<OsString>,
+    /// This member's peer URLs (default: http://localhost:2380).
+    #[arg(long, value_name = "LIST")]
+    initial_advertise_peer_urls: Option<OsString>,
+    /// Skip N revisions, so that no client takes an old revision for a new one. Needs --mark-compacted.
+    #[arg(long, value_name = "N")]
+    bump_revision: Option<OsString>,
+    /// Mark all revisions before the bump as compacted. Needs --bump-revision.
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Accept a file without a hash at its end, such as a copy of member/snap/db.
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// The directory that a plugin's backups are copied to first (default: next to the new data directory).
+    #[arg(long, value_name = "DIR")]
+    work_dir: Option<PathBuf>,
+    #[command(flatten)]
+    common: EtcdutlFlags,
+    #[command(flatten, next_help_heading = keeper::HEADING)]
+    plugin: PluginSetup,
+}
+
+impl RestoreArgs {
+    /// The flags with which a server would restore at its first start.
+    pub(super) fn server_flags(&self) -> Result<Vec<OsString>, UsageError> {
+        let [source] = self.file.iter().chain(&self.from).collect::<Vec<_>>()[..] else {
+            return Err(UsageError("name exactly one source: FILE or --from DIR".to_owned()));
+        };
+        let path = |path: &Option<PathBuf>| path.clone().map(OsString::from);
+        let values = [
+            ("--restore-from", Some(source.into())),
+            ("--restore-revision", self.revision.clone()),
+            ("--restore-time", self.time.clone()),
+            ("--restore-cluster", self.cluster.clone()),
+            ("--restore-identity", path(&self.identity)),
+            ("--data-dir", path(&self.data_dir)),
+            ("--wal-dir", path(&self.wal_dir)),
+            ("--name", self.name.clone()),
+            ("--initial-cluster", self.initial_cluster.clone()),
+            ("--initial-cluster-token", self.initial_cluster_token.clone()),
+            ("--initial-advertise-peer-urls", self.initial_advertise_peer_urls.clone()),
+            ("--bump-revision", self.bump_revision.clone()),
+        ];
+        let values = values.into_iter().filter_map(|(flag, value)| Some([OsString::from(flag), value?])).flatten();
+        let switches = [("--mark-compacted", self.mark_compacted), ("--skip-hash-check", self.skip_hash_check)];
+        Ok(values.chain(switches.into_iter().filter(|(_, is_on)| *is_on).map(|(flag, _)| flag.into())).collect())
+    }
+}
+
+/// Runs `kuorum snapshot` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let (word, action) = match arguments::parse(arguments) {
-        Ok(request) => request,
-        Err(Mistake::Help) => {
-            // A reader that has closed the pipe has seen enough.
-            let usage = [arguments::USAGE, access::USAGE, arguments::USAGE_OF_FILES].concat();
-            io::stdout().write_all(usage.as_bytes()).ok();
-            return ExitCode::SUCCESS;
-        }
-        Err(Mistake::Said(mistake)) => {
-            super::say(&format!("kuorum snapshot: {mistake}; see kuorum snapshot --help"));
-            return ExitCode::from(2);
-        }
-    };
-    match carry_out(action) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            super::say(&format!("kuorum snapshot {word}: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+    super::run_command("snapshot", arguments, std::iter::empty())
 }
 
-fn carry_out(action: Action) -> anyhow::Result<()> {
-    let text = match action {
-        Action::Save { file, endpoint, access } => save::save(&endpoint, &access, &file)?,
-        Action::Status { file, format } => {
+pub(super) fn execute(command: SnapshotCommand) -> anyhow::Result<()> {
+    super::print(&match command {
+        SnapshotCommand::Save { file, member, .. } => {
+            let member = member.resolve()?;
+            save::save(&member.url, &member.access, &file)?
+        }
+        SnapshotCommand::Status { file, common } => {
             let contents = Contents::read(&file).with_context(|| file.display().to_string())?;
-            output::contents(&contents, format)
+            output::contents(&contents, common.write_out)
         }
-        Action::Restore { flags, of_plugin, work_dir, format } => {
-            let config = configuration(flags)?;
-            let from = config.restore.as_ref().context("no snapshot is named")?;
-            let restored = match keeper::is_component(&from.file) {
-                true => restore_kept(&config, from, &of_plugin, work_dir.as_deref())?,
-                false if work_dir.is_some() => {
-                    bail!("--work-dir is for a plugin that keeps backups, and {} is none", from.file.display())
-                }
-                false => {
-                    check_is_needed(&from.file, &of_plugin)?;
-                    server::into_new_dir(&config, from)?
-                }
-            };
-            restored.report().iter().for_each(|line| super::say(line));
-            output::restored(&restored, format)
-        }
-        Action::Verify { file, skip_hash_check, identity, work_dir, format } => {
-            let (moment, cluster) = (RestoreMoment::Newest, None);
+        SnapshotCommand::Restore(arguments) => output::restored(&restore(&arguments)?, arguments.common.write_out),
+        SnapshotCommand::Verify { file, skip_hash_check, verify, common } => {
+            let (moment, cluster, identity) = (RestoreMoment::Newest, None, verify.identity.clone());
             let from = RestoreConfig { file, moment, cluster, skip_hash_check, identity, bump_revision: 0 };
-            output::restored(&restore_and_remove(|| server::open_snapshot(&from), &work_dir)?, format)
+            let restored = restore_and_remove(|| server::open_snapshot(&from), &verify.work_dir())?;
+            output::restored(&restored, common.write_out)
         }
-    };
-    match io::stdout().write_all(kuorum_base::trace::escaped_lines(&text).as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(error).context("standard output can't be written")
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    })
 }
 
-/// Restores from a plugin that keeps backups. They are copied first, to a place beside the new data unless another is named.
+fn restore(arguments: &RestoreArgs) -> anyhow::Result<Restored> {
+    let RestoreArgs { plugin, work_dir, .. } = arguments;
+    let config = configuration(arguments.server_flags()?)?;
+    let from = config.restore.as_ref().context("no snapshot is named")?;
+    let restored = if keeper::is_component(&from.file) {
+        restore_kept(&config, from, plugin, work_dir.as_deref())?
+    } else if work_dir.is_some() {
+        bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
+    } else {
+        keeper::refuse_flags(&from.file, plugin)?;
+        server::into_new_dir(&config, from)?
+    };
+    restored.report().iter().for_each(|line| super::say(line));
+    Ok(restored)
+}
+
+/// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or next to the new data directory.
 fn restore_kept(
     config: &Config,
     from: &RestoreConfig,
-    flags: &[(String, OsString)],
+    setup: &PluginSetup,
     work_dir: Option<&Path>,
 ) -> anyhow::Result<Restored> {
     server::check_is_new(config)?;
     let data_dir = std::path::absolute(&config.member.data_dir)?;
     let work_dir = std::path::absolute(work_dir.or(data_dir.parent()).unwrap_or(&data_dir))?;
     if work_dir.starts_with(&data_dir) {
-        bail!("--work-dir {} is in the new data directory: name another place", work_dir.display());
+        bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
     }
     let copies = Scratch::within(&work_dir)?;
-    Keeper::open(&from.file, flags)?.fetch(Wanted { moment: from.moment.into(), cluster: from.cluster }, &copies.0)?;
+    Keeper::open(&from.file, setup)?.fetch(Wanted { moment: from.moment.into(), cluster: from.cluster }, &copies.0)?;
     server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
-/// The configuration that the server makes of these flags.
+/// Parses server flags.
 fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
     match kuorum_config::parse(flags.into_iter(), std::iter::empty()) {
         Ok(Command::Serve(config, _)) => Ok(*config),
@@ -112,7 +245,7 @@ fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
     }
 }
 
-/// Restores a snapshot into a directory that is removed again.
+/// Restores a snapshot into a temporary directory.
 pub(super) fn restore_and_remove<'a>(
     open: impl FnOnce() -> anyhow::Result<Source<'a>>,
     work_dir: &Path,

@@ -10,8 +10,7 @@ use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 use tonic::Status;
 
-use super::arguments::Member;
-use crate::cli::access::Access;
+use crate::cli::access::{Access, MemberEndpoint};
 use crate::cli::plugin::output;
 use crate::cli::{block_on, login};
 
@@ -33,9 +32,9 @@ pub(super) struct Lists {
 }
 
 /// Has the member take a backup. Shows on standard error how far it has come.
-pub(super) fn take(member: &Member, request: BackupTakeRequest) -> anyhow::Result<BackupTakeResponse> {
+pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyhow::Result<BackupTakeResponse> {
     block_on(async {
-        let connection = connect(&member.access, &member.endpoint).await?;
+        let connection = connect(&member.access, &member.url).await?;
         let mut client = BackupsClient::with_interceptor(connection.0.clone(), connection.1.clone());
         let taken = client.take(request);
         tokio::pin!(taken);
@@ -58,9 +57,9 @@ pub(super) fn take(member: &Member, request: BackupTakeRequest) -> anyhow::Resul
 }
 
 /// Asks the member, and then the others of its cluster: any of them may be the one that takes the backups.
-pub(super) fn list(member: &Member) -> anyhow::Result<Lists> {
+pub(super) fn list(member: &MemberEndpoint) -> anyhow::Result<Lists> {
     block_on(async {
-        let connection = connect(&member.access, &member.endpoint).await?;
+        let connection = connect(&member.access, &member.url).await?;
         // First, so that the list of this member has what they add.
         let others = list_others(member, connection.clone()).await;
         Ok(Lists { own: list_at(connection).await?, others })
@@ -74,7 +73,7 @@ async fn list_at((channel, login): (Channel, Login)) -> anyhow::Result<BackupLis
 
 /// Asks the other members at their client URLs. Takes only URLs with the scheme of the endpoint, so that no password leaves TLS.
 async fn list_others(
-    member: &Member,
+    member: &MemberEndpoint,
     (channel, login): (Channel, Login),
 ) -> Vec<(String, anyhow::Result<BackupListResponse>)> {
     let mut cluster = ClusterClient::with_interceptor(channel, login);
@@ -86,7 +85,7 @@ async fn list_others(
     let others = listed.members.into_iter().filter(|other| Some(other.id) != own && !other.is_learner);
     let answers = others.map(|other| async move {
         let ask = async {
-            let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.endpoint));
+            let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.url));
             let url = url.ok_or_else(|| anyhow::anyhow!("it has no client URL with the scheme of the endpoint"))?;
             list_at(connect(&member.access, url).await?).await
         };

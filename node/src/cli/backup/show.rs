@@ -7,7 +7,7 @@ use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
 use kuorum_state::policy::backup::Existing;
 use serde_json::{Value, json};
 
-use super::arguments::Output;
+use super::Output;
 use super::member::Lists;
 use crate::cli::plugin::output;
 

@@ -9,7 +9,7 @@ use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use super::arguments::Members;
+use super::arguments::{ClusterFlags, Members};
 use crate::cli::login;
 
 /// How long each endpoint may take to accept a connection.
@@ -23,10 +23,11 @@ type Client = PluginsClient<LoggedIn>;
 
 /// Runs a command over a connection to the first of these members that answers.
 pub(super) fn with<T>(
-    members: &Members,
+    cluster: &ClusterFlags,
     command: impl AsyncFnOnce(&mut Connection) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    crate::cli::block_on(async { command(&mut Connection::open(members).await?).await })
+    let members = cluster.resolve()?;
+    crate::cli::block_on(async { command(&mut Connection::open(&members).await?).await })
 }
 
 /// A connection to the first endpoint that answered.

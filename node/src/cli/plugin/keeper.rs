@@ -1,6 +1,5 @@
 //! A plugin that keeps backups, asked on this machine. No member is needed.
 
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::Path;
@@ -11,28 +10,12 @@ use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
 use kuorum_maintenance::backup::{self, Inventory, PluginTarget, Target as _, Wanted};
 use kuorum_plugin_host::{Compiler, Host, Keys, describe_component};
 
-use super::arguments::{self, Action, Authoring, Parsed, Test};
+use super::arguments::PluginSetup;
 use super::load::read;
 use super::trial::{Scratch, source};
 
-/// Flags that say how the plugin is set up, as for `kuorum plugin fetch`.
-pub(in crate::cli) const FLAGS: [&str; 9] = [
-    "config",
-    "config-json",
-    "http",
-    "credentials",
-    "credentials-file",
-    "files",
-    "fuel",
-    "memory-bytes",
-    "deadline-ms",
-];
-
-pub(in crate::cli) const USAGE: &str = "
-A component that keeps backups can stand in the place of DIR, such as backup-s3.wasm. Its configuration, servers and directories
-are named as for kuorum plugin fetch: --config, --config-json, --http, --credentials, --credentials-file, --files. So are
-its limits: --fuel, --memory-bytes, --deadline-ms.
-";
+/// The heading of [`PluginSetup`] in the help of `backup` and `snapshot`.
+pub(in crate::cli) const HEADING: &str = "Backup-target plugin (if DIR is a component)";
 
 /// The first bytes of a component.
 const MAGIC: &[u8; 4] = b"\0asm";
@@ -49,33 +32,25 @@ pub(in crate::cli) fn is_component(path: &Path) -> bool {
     path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok() && magic == *MAGIC
 }
 
-impl Keeper {
-    /// Starts the plugin in a file. `flags` are among [`FLAGS`].
-    pub(in crate::cli) fn open(component: &Path, flags: &[(String, OsString)]) -> anyhow::Result<Keeper> {
-        let words = flags.iter().map(|(name, value)| {
-            let mut word = OsString::from(format!("--{name}="));
-            word.push(value);
-            word
-        });
-        let words = ["test".into(), component.into()].into_iter().chain(words);
-        let Parsed::Request(request) = arguments::parse(words).map_err(anyhow::Error::msg)? else {
-            bail!("no plugin is named");
-        };
-        match &request.action {
-            Action::Author(Authoring::Test(from)) => Keeper::new(from),
-            _ => unreachable!("the first word asks for a test"),
-        }
+/// Fails if flags for a plugin were given for `dir`, which is not a component.
+pub(in crate::cli) fn refuse_flags(dir: &Path, setup: &PluginSetup) -> anyhow::Result<()> {
+    if *setup != PluginSetup::default() {
+        bail!("{} is not a plugin: leave out --config, --http, --files and the other plugin flags", dir.display());
     }
+    Ok(())
+}
 
-    pub(super) fn new(from: &Test) -> anyhow::Result<Keeper> {
-        let component = read(&from.component)?;
-        let told = |problem: String| anyhow!("{}: {problem}", from.component.display());
+impl Keeper {
+    /// Starts the plugin in a file.
+    pub(in crate::cli) fn open(path: &Path, setup: &PluginSetup) -> anyhow::Result<Keeper> {
+        let (lent, component) = (setup.lent()?, read(path)?);
+        let told = |problem: String| anyhow!("{}: {problem}", path.display());
         let (manifest, _) = describe_component(&component).map_err(told)?;
         let scratch = Scratch::new()?;
         trace::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
         let mut host = Host::start(&scratch.0, Compiler::own(), Arc::new(Keys::default())).map_err(told)?;
-        host.set_outside(from.lent.outside()?);
-        let source = source(&manifest, component, from.config.text()?, (from.lent.granted.clone(), from.limits));
+        host.set_outside(lent.outside()?);
+        let source = source(&manifest, component, setup.config.text()?, (lent.granted, setup.limits.into()));
         let prepared = host.prepare(&source).map_err(|problem| told(problem.to_string()))?;
         Ok(Keeper { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_plugin_host::{AskedLimits, Manifest, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{
-    PluginLoadProgress, PluginLoadRequest, PluginOutside, PluginPreparation, PluginUploadBegin, PluginUploadRequest,
-    plugin_upload_request,
+    PluginLimits, PluginLoadProgress, PluginLoadRequest, PluginOutside, PluginPreparation, PluginUploadBegin,
+    PluginUploadRequest, plugin_upload_request,
 };
 use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, check_json};
 use serde_json::json;
@@ -27,9 +27,14 @@ use super::{registry, wildcard};
 const MESSAGE_BYTES: usize = 256 << 10;
 const MIB: usize = 1 << 20;
 
-pub(super) async fn load(connection: &mut Connection, output: Output, load: &Load) -> anyhow::Result<bool> {
+pub(super) async fn load(
+    connection: &mut Connection,
+    output: Output,
+    load: &Load,
+    granted: PluginOutside,
+) -> anyhow::Result<bool> {
     let (component, source) = fetch(&load.component).await?;
-    let (manifest, not_granted) = check(&component, load)?;
+    let (manifest, not_granted) = check(&component, load, &granted)?;
     wildcard::check_manifest(&manifest);
     if output == Output::Table && !not_granted.is_empty() {
         output::say(&format!(
@@ -38,7 +43,7 @@ pub(super) async fn load(connection: &mut Connection, output: Output, load: &Loa
             output::prefixes_text(&not_granted)
         ));
     }
-    let lacking = manifest.outside_not_granted(&load.outside);
+    let lacking = manifest.outside_not_granted(&granted);
     if output == Output::Table && !lacking.is_empty() {
         let names = lacking.join(" ");
         output::say(&format!("{} asks for servers or directories that it is not granted: {names}", manifest.name));
@@ -56,11 +61,11 @@ pub(super) async fn load(connection: &mut Connection, output: Output, load: &Loa
         sha256: sha256.clone(),
         config,
         kv_read: load.kv_read.clone(),
-        limits: Some(load.limits),
+        limits: Some(load.limits.into()),
         signature,
         wait_ms: u64::try_from(load.wait.as_millis()).unwrap_or(u64::MAX),
         source: source.clone(),
-        outside: (load.outside != PluginOutside::default()).then(|| load.outside.clone()),
+        outside: (granted != PluginOutside::default()).then_some(granted),
     };
     let last = follow(connection, output, request).await?;
     let ready = last.members.iter().all(is_ready);
@@ -100,20 +105,17 @@ pub(super) async fn load(connection: &mut Connection, output: Output, load: &Loa
 impl Configuration {
     /// The text that the plugin is given. Empty if there is no configuration.
     pub(super) fn text(&self) -> anyhow::Result<String> {
-        let text = match self {
-            Configuration::None => String::new(),
-            Configuration::Text(text) => text.clone(),
-            Configuration::File(path) => {
-                files::text::read(path).with_context(|| format!("configuration {}", path.display()))?
-            }
+        let text = match &self.config {
+            Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
+            None => self.config_json.clone().unwrap_or_default(),
         };
         if text.len() > CONFIG_BYTES_MAX {
             bail!(Refused::ConfigTooLarge);
         }
         if !text.is_empty() {
-            check_json(&text).map_err(|problem| match self {
-                Configuration::File(path) => anyhow!("{}: {problem}", path.display()),
-                Configuration::None | Configuration::Text(_) => anyhow!(problem),
+            check_json(&text).map_err(|problem| match &self.config {
+                Some(path) => anyhow!("{}: {problem}", path.display()),
+                None => anyhow!(problem),
             })?;
             wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
         }
@@ -166,8 +168,9 @@ fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
 }
 
 /// Reads and checks the file's manifest. Returns it with the prefixes that it asks to read and is not granted.
-fn check(component: &[u8], load: &Load) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
-    let Load { component: place, name, kv_read, outside, limits, .. } = load;
+fn check(component: &[u8], load: &Load, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
+    let Load { component: place, name, kv_read, limits, .. } = load;
+    let limits = PluginLimits::from(*limits);
     let told = |problem: String| anyhow!("{place}: {problem}");
     let manifest = Manifest::of_file(component).map_err(told)?;
     let name = name.as_ref().unwrap_or(&manifest.name);

@@ -30,7 +30,8 @@ impl LocalHost {
         let shown = tried.component.display();
         let component = read(&tried.component)?;
         let (manifest, _) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
-        let source = source(&manifest, component, tried.config.text()?, (PluginOutside::default(), tried.limits));
+        let source =
+            source(&manifest, component, tried.config.text()?, (PluginOutside::default(), tried.limits.into()));
         self.host.prepare(&source).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
 }

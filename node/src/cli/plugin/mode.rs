@@ -11,17 +11,22 @@ use super::arguments::{Change, Output, SetMode};
 use super::connection::Connection;
 use super::output::{self, mode_text};
 
-pub(super) async fn set(connection: &mut Connection, output: Output, set: &SetMode) -> anyhow::Result<bool> {
+pub(super) async fn set(
+    connection: &mut Connection,
+    output: Output,
+    mode: PluginMode,
+    set: &SetMode,
+) -> anyhow::Result<bool> {
     let Change { name, expected_epoch, allow_missing_members } = &set.change;
-    let expected_policy_epoch = match (set.mode, *expected_epoch) {
+    let expected_policy_epoch = match (mode, *expected_epoch) {
         // Changes by others must not keep an operator from switching a plugin off.
         (PluginMode::Off, epoch) | (_, epoch @ Some(_)) => epoch,
         (PluginMode::Shadow | PluginMode::Enforce, None) => Some(epoch(connection).await?),
     };
     let request = PluginSetModeRequest {
         name: name.clone(),
-        mode: set.mode.into(),
-        revision: set.revision,
+        mode: mode.into(),
+        revision: set.revision.unwrap_or(0),
         expected_policy_epoch,
         allow_missing_members: *allow_missing_members,
     };

@@ -103,6 +103,7 @@ impl Template {
 
 pub(super) fn create(output: Output, new: &New) -> anyhow::Result<bool> {
     let New { name, kind, path, sdk } = new;
+    let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
     if TAKEN.contains(&name.as_str()) || KEYWORDS.split_whitespace().any(|keyword| keyword == name) {
         bail!("{name:?} can't be the name of a crate: choose another");
@@ -210,7 +211,7 @@ mod tests {
 
     fn new(name: &str, kind: Kind, path: &Path) -> New {
         let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugin-sdk");
-        New { name: name.to_owned(), kind, path: path.to_owned(), sdk: Some(sdk) }
+        New { name: name.to_owned(), kind, path: Some(path.to_owned()), sdk: Some(sdk) }
     }
 
     #[test]

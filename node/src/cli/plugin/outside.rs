@@ -2,31 +2,43 @@
 
 use std::path::PathBuf;
 
+use clap::Args;
 use kuorum_plugin_host::Outside;
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 use serde_json::{Value, json};
 
-/// Reads `--http NAME=URL`, `--credentials NAME=ENTRY` and `--files NAME=DIRECTORY`. `take_one` takes the next value of a
-/// flag that may be given several times.
-pub(super) fn parse(mut take_one: impl FnMut(&str) -> Result<Option<String>, String>) -> Result<PluginOutside, String> {
-    let mut all = |flag: &str| {
-        let mut pairs = Vec::new();
-        while let Some(text) = take_one(flag)? {
-            let pair = text.split_once('=').filter(|(name, value)| !name.is_empty() && !value.is_empty());
-            let (name, value) = pair.ok_or_else(|| format!("--{flag} is NAME=VALUE, not {text:?}"))?;
-            pairs.push((name.to_owned(), value.to_owned()));
+use crate::cli::usage::{UsageError, redact};
+
+#[derive(Args, Default, PartialEq, Debug)]
+pub(super) struct GrantFlags {
+    /// Let the plugin send requests to URL (https://host:port/path), which it knows as NAME. Repeatable.
+    #[arg(long, value_name = "NAME=URL", value_parser = pair)]
+    http: Vec<(String, String)>,
+    /// Add this entry of the credentials file (on members: --plugin-credentials) to requests to NAME. Repeatable.
+    #[arg(long, value_name = "NAME=ENTRY", value_parser = pair)]
+    credentials: Vec<(String, String)>,
+    /// Let the plugin keep files in DIR, which it knows as NAME. On members, DIR is one of --plugin-dirs. Repeatable.
+    #[arg(long, value_name = "NAME=DIR", value_parser = pair)]
+    files: Vec<(String, String)>,
+}
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    let pair = text.split_once('=').filter(|(name, value)| !name.is_empty() && !value.is_empty());
+    pair.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or("expected NAME=VALUE")
+}
+
+impl GrantFlags {
+    pub(super) fn granted(&self) -> Result<PluginOutside, UsageError> {
+        let server = |(name, url)| PluginHttpGrant { name, url, credentials: String::new() };
+        let mut http: Vec<PluginHttpGrant> = self.http.iter().cloned().map(server).collect();
+        for (name, entry) in &self.credentials {
+            let unknown =
+                || UsageError(format!("--credentials names the server '{}', and --http does not", redact(name)));
+            http.iter_mut().find(|grant| grant.name == *name).ok_or_else(unknown)?.credentials.clone_from(entry);
         }
-        Ok::<_, String>(pairs)
-    };
-    let server = |(name, url)| PluginHttpGrant { name, url, credentials: String::new() };
-    let mut http: Vec<PluginHttpGrant> = all("http")?.into_iter().map(server).collect();
-    for (name, entry) in all("credentials")? {
-        let server = http.iter_mut().find(|grant| grant.name == name);
-        server.ok_or_else(|| format!("--credentials names the server {name:?}, and --http does not"))?.credentials =
-            entry;
+        let files = self.files.iter().cloned().map(|(name, directory)| PluginFilesGrant { name, directory }).collect();
+        Ok(PluginOutside { http, files })
     }
-    let files = all("files")?.into_iter().map(|(name, directory)| PluginFilesGrant { name, directory }).collect();
-    Ok(PluginOutside { http, files })
 }
 
 /// The grants of a plugin that runs on this machine alone. Its directories are named by their paths.

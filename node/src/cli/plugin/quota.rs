@@ -4,109 +4,90 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use kuorum_plugin_host::Key;
+use bytes::Bytes;
+use clap::{Args, Subcommand};
 use kuorum_proto::kuorum::v1::{
     PrefixLimit, PrefixUsage, QuotaAlarm, QuotaDecision, QuotaMember, QuotaSetRequest, QuotaShowRequest,
     QuotaShowResponse,
 };
 use serde_json::{Value, json};
 
-use super::arguments::{self, Flags, Members, Output};
-use super::connection::{self, Connection};
+use super::arguments::{self, ClusterFlags, Output};
+use super::connection;
 use super::output::{self, key_text, member_label};
-use crate::cli::access;
-
-const USAGE: &str = "Usage: kuorum quota COMMAND [flags]
-
-  show                     How full the members are, what lies below which prefix, and the alarm and limits in force.
-      --prefix PREFIX      Show what lies below this prefix too. May be given several times. hex:00ff stands for bytes.
-  set SIZE                 Set the quota of all members: bytes, or a size such as 512MiB or 8GiB. It goes before
-                           --quota-backend-bytes, without a restart.
-  reset                    Let each member go by its own --quota-backend-bytes again.
-
-Where authentication is on, KUORUM_USER (NAME:PASSWORD) says who asks:
-";
 
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
-#[derive(PartialEq, Debug)]
-enum Operation {
+#[derive(Args, Debug)]
+pub(in crate::cli) struct QuotaArgs {
+    /// The output format.
+    #[arg(long, global = true, value_name = "FORMAT", default_value = "table")]
+    output: Output,
+    #[command(subcommand)]
+    command: QuotaCommand,
+}
+
+#[derive(Subcommand, Debug)]
+enum QuotaCommand {
+    /// Show how full the members are, the usage by prefix, and the active alarm and limits.
     Show {
-        prefixes: Vec<Vec<u8>>,
+        /// Also show the usage under this prefix. Write bytes as hex:00ff. Repeatable.
+        #[arg(long = "prefix", value_name = "PREFIX", value_parser = |text: &str| arguments::prefix("--prefix", text))]
+        prefixes: Vec<Bytes>,
+        #[command(flatten)]
+        cluster: ClusterFlags,
     },
-    /// Without a size each member goes by its own.
+    /// Set the quota of all members, without a restart. It overrides --quota-backend-bytes.
     Set {
-        bytes: Option<u64>,
+        /// Bytes, or a size such as 512MiB or 8GiB.
+        #[arg(value_parser = size)]
+        size: u64,
+        #[command(flatten)]
+        cluster: ClusterFlags,
     },
+    /// Let each member use its own --quota-backend-bytes again.
+    Reset(ClusterFlags),
 }
 
-/// Carries out `kuorum quota` with these arguments.
+/// Runs `kuorum quota` with these arguments.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    let (output, members, operation) = match parse(arguments) {
-        Ok(Some(request)) => request,
-        Ok(None) => return super::help(&[USAGE, arguments::USAGE_OF_MEMBERS, access::USAGE, arguments::USAGE_OF_ALL]),
-        Err(mistake) => {
-            output::say(&format!("kuorum quota: {mistake}; see kuorum quota --help"));
-            return ExitCode::from(2);
-        }
-    };
-    super::conclude(
-        "quota",
-        connection::with(&members, async |connection| carry_out(connection, output, operation).await),
-        ExitCode::FAILURE,
-    )
+    crate::cli::run_command("quota", arguments, std::iter::empty())
 }
 
-/// Returns `None` if help is asked for.
-fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Option<(Output, Members, Operation)>, String> {
-    let Some(mut flags) = Flags::of(arguments)? else { return Ok(None) };
-    let output = flags.output()?;
-    let operation = match flags.word("a command")?.as_str() {
-        "show" => {
-            let mut prefixes = Vec::new();
-            while let Some(prefix) = flags.take_one("prefix")? {
-                super::wildcard::check("--prefix", prefix.as_bytes());
-                prefixes.push(Key::parse(&prefix)?.0);
-            }
-            Operation::Show { prefixes }
-        }
-        "set" => Operation::Set { bytes: Some(size(&flags.word("a size")?)?) },
-        "reset" => Operation::Set { bytes: None },
-        other => return Err(format!("there is no command {other:?}")),
-    };
-    let members = arguments::members(&mut flags)?;
-    flags.finish()?;
-    Ok(Some((output, members, operation)))
-}
-
-/// Reads a number of bytes, or of larger units.
-fn size(text: &str) -> Result<u64, String> {
-    let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
-    let (digits, shift) = unit.unwrap_or((text, 0));
-    let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
-    bytes.ok_or_else(|| format!("{text:?} is no size: write bytes, or a whole number of KiB, MiB, GiB or TiB"))
-}
-
-async fn carry_out(connection: &mut Connection, output: Output, operation: Operation) -> anyhow::Result<bool> {
-    match operation {
-        Operation::Show { prefixes } => {
-            let request = QuotaShowRequest { prefixes: prefixes.into_iter().map(Into::into).collect() };
-            let shown = connection.call(async |client| client.show_quota(request).await).await?;
+pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Result<()> {
+    match command {
+        QuotaCommand::Show { prefixes, cluster } => connection::with(&cluster, async |connection| {
+            let shown = connection.call(async |client| client.show_quota(QuotaShowRequest { prefixes }).await).await?;
             match output {
                 Output::Json => output::json(&as_json(&shown)),
                 Output::Table => show(&shown),
             }
-        }
-        Operation::Set { bytes } => {
-            let request = QuotaSetRequest { quota_bytes: bytes };
-            let quota_bytes = connection.call(async |client| client.set_quota(request).await).await?.quota_bytes;
-            match output {
-                Output::Json => output::json(&json!({ "quota_bytes": quota_bytes, "is_set": bytes.is_some() })),
-                Output::Table => output::line(&quota_text(quota_bytes, bytes.is_some())),
-            }
-        }
+            Ok(())
+        }),
+        QuotaCommand::Set { size, cluster } => set(&cluster, output, Some(size)),
+        QuotaCommand::Reset(cluster) => set(&cluster, output, None),
     }
-    Ok(true)
+}
+
+/// Reads a number of bytes, or of larger units.
+fn size(text: &str) -> Result<u64, &'static str> {
+    let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
+    let (digits, shift) = unit.unwrap_or((text, 0));
+    let bytes = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(1 << shift));
+    bytes.ok_or("expected bytes, or a whole number of KiB, MiB, GiB or TiB")
+}
+
+/// Without `bytes`, each member uses its own flag again.
+fn set(cluster: &ClusterFlags, output: Output, bytes: Option<u64>) -> anyhow::Result<()> {
+    let request = QuotaSetRequest { quota_bytes: bytes };
+    let response = connection::with(cluster, async |connection| {
+        connection.call(async |client| client.set_quota(request).await).await
+    })?;
+    match output {
+        Output::Json => output::json(&json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() })),
+        Output::Table => output::line(&quota_text(response.quota_bytes, bytes.is_some())),
+    }
+    Ok(())
 }
 
 fn quota_text(bytes: u64, is_set: bool) -> String {
@@ -239,23 +220,12 @@ fn as_json(shown: &QuotaShowResponse) -> Value {
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<Operation, String> {
-        parse(line.split_whitespace().map(OsString::from))?.map(|request| request.2).ok_or_else(|| "help".to_owned())
-    }
-
     #[test]
-    fn commands_and_their_mistakes() {
-        let prefixes = vec![b"/a/".to_vec(), vec![0, 0xff]];
-        assert_eq!(parsed("show --prefix /a/ --prefix hex:00ff --output json"), Ok(Operation::Show { prefixes }));
-        assert_eq!(parsed("set 8GiB --endpoints a:1"), Ok(Operation::Set { bytes: Some(8 << 30) }));
-        assert_eq!(parsed("set 1048576"), Ok(Operation::Set { bytes: Some(1 << 20) }));
-        assert_eq!(parsed("reset"), Ok(Operation::Set { bytes: None }));
-        assert_eq!(parsed("show --help"), Err("help".to_owned()));
+    fn a_size_is_bytes_or_whole_binary_units() {
+        assert_eq!(["8GiB", "1048576"].map(size), [Ok(8 << 30), Ok(1 << 20)]);
         for wrong in ["8GB", "1.5GiB", "-1", "", "99999999999TiB"] {
-            assert!(size(wrong).unwrap_err().contains("is no size"), "{wrong}");
+            assert!(size(wrong).is_err(), "{wrong}");
         }
-        assert_eq!(parsed("set"), Err("a size is missing".to_owned()));
-        assert_eq!(parsed("set 1GiB --prefix a"), Err("--prefix has no meaning here".to_owned()));
     }
 
     #[test]

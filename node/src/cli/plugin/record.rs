@@ -48,13 +48,13 @@ pub(super) async fn record(members: &Members, output: Output, record: &Record) -
     }
     let mut records = stream::select_all(sources);
     // The file is made once every member answers, so that a mistake leaves none behind.
-    let mut file = Writer::create(&record.out, record.bytes_max)?;
+    let mut file = Writer::create(&record.out, record.max_bytes)?;
     let mut has_room = copy_keys(members, record, &mut file).await?;
     output::say(&format!("recording {}", members.endpoints.join(", ")));
     if has_room {
         let stopped = async {
             tokio::select! {
-                () = sleep(record.lasts) => {}
+                () = sleep(record.duration) => {}
                 Ok(()) = tokio::signal::ctrl_c() => {}
             }
         };

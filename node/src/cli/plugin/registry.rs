@@ -65,7 +65,7 @@ impl Reference {
     /// Reads a reference. Returns `None` if the text is none, but the name of a file.
     pub(super) fn parse(text: &str) -> Option<Result<Reference, String>> {
         let place = text.strip_prefix(SCHEME)?;
-        Some(Reference::read(place).ok_or_else(|| format!("{text:?} is not oci://REGISTRY/NAME:TAG")))
+        Some(Reference::read(place).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
     }
 
     fn read(place: &str) -> Option<Reference> {

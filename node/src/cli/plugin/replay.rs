@@ -46,11 +46,12 @@ pub(super) fn replay(output: Output, replay: &Replay) -> anyhow::Result<bool> {
     }
     let has_keys = survey.counts.keys > 0;
     let host = LocalHost::start(survey.keys)?;
-    let new = host.prepare_file(&replay.new)?;
+    let (new, old) = replay.plugins();
+    let new = host.prepare_file(&new)?;
     if !has_keys && !new.manifest().kv_read.is_empty() {
         output::say("the plugin reads keys, and the recording has none: record with --kv-read");
     }
-    let old = replay.old.as_ref().map(|old| host.prepare_file(old)).transpose()?;
+    let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let mut comparison =
         Comparison { output, new: Instances::of(&new), old: old.as_ref().map(Instances::of), tally: Tally::default() };
     let mut reader = Reader::open(&replay.recording)?;

@@ -52,6 +52,7 @@ struct Asked {
 }
 
 pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
+    let (setup, lent) = (&test.setup, test.setup.lent()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
@@ -63,15 +64,15 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
             files::json::parse(&text).map_err(|problem| anyhow!("{}: {problem}", path.display()))?
         }
     };
-    let config = test.config.text()?;
+    let config = setup.config.text()?;
     let scratch = Scratch::new()?;
     // The node's lines about compiling are not for authors.
     trace::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
-    let lent = keeping::lend(&test.lent, &manifest, &scratch.0)?;
+    let lent = keeping::lend(&lent, &manifest, &scratch.0)?;
     let host = Host::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
     host.set_outside(lent.outside()?);
-    let prepared = match host.prepare(&source(&manifest, component, config, (lent.granted, test.limits))) {
+    let prepared = match host.prepare(&source(&manifest, component, config, (lent.granted, setup.limits.into()))) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
@@ -83,7 +84,8 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
 
 /// Copies the newest backup that a plugin keeps into a directory.
 pub(super) fn fetch(output: Output, from: &Test, to: &Path) -> anyhow::Result<bool> {
-    let ids = Keeper::new(from)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, to)?;
+    let ids =
+        Keeper::open(&from.component, &from.setup)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, to)?;
     match output {
         Output::Json => output::json(&json!({ "backups": ids })),
         Output::Table => ids.iter().for_each(|id| output::line(id)),

@@ -4,7 +4,7 @@ use kuorum_base::clock::date;
 use kuorum_maintenance::snapshot::{Contents, Restored};
 use serde_json::json;
 
-use super::arguments::Format;
+use super::Format;
 
 /// One figure: its heading in a table, its name among fields, and how it is shown.
 struct Figure {

@@ -1,0 +1,44 @@
+//! Shell completions and man pages. Both cover the commands and the server's flags.
+
+use std::path::Path;
+use std::{fs, iter};
+
+use anyhow::Context as _;
+use clap::{Arg, ArgAction};
+use clap_complete::Shell;
+
+use super::syntax;
+
+pub(super) fn completions(shell: Shell) -> String {
+    // The generator panics on a write error, so it gets a buffer.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut syntax::tree().args(server_flags()), "kuorum", &mut script);
+    String::from_utf8_lossy(&script).into_owned()
+}
+
+pub(super) fn write_pages(dir: &Path) -> anyhow::Result<()> {
+    let written =
+        fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(syntax::tree().args(server_flags()), dir));
+    written.with_context(|| format!("{} can't be written", dir.display()))
+}
+
+/// The server's flags, read from the text of `kuorum --help`. They only describe: `kuorum_config` does the parsing.
+pub(super) fn server_flags() -> Vec<Arg> {
+    let parsed = kuorum_config::parse(iter::once("--help".into()), iter::empty());
+    let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { unreachable!("--help yields the help text") };
+    let mut flags = Vec::new();
+    // A paragraph is a heading, followed by `  --name 'default'` and an indented description for each flag.
+    for (heading, body) in help.split("\n\n").filter_map(|paragraph| paragraph.split_once(":\n  --")) {
+        for (head, about) in body.split("\n  --").filter_map(|flag| flag.split_once('\n')) {
+            let (name, default) = head.split_once(' ').unwrap_or((head, "''"));
+            let about: Vec<&str> = about.lines().map(str::trim).collect();
+            let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
+            let flag = Arg::new(name.to_owned()).long(name.to_owned()).help_heading(format!("Server flags: {heading}"));
+            let flag = flag.help(about[0].to_owned());
+            let flag = flag.long_help(format!("{}\n\nDefault: {default}. Variable: {variable}.", about.join("\n\n")));
+            let is_switch = matches!(default, "'true'" | "'false'");
+            flags.push(if is_switch { flag.action(ArgAction::SetTrue) } else { flag.value_name("VALUE") });
+        }
+    }
+    flags
+}

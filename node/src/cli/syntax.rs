@@ -1,0 +1,110 @@
+//! The rules of Kuorum's command lines that clap's defaults lack. Scripts rely on all of them.
+//!
+//! A flag takes the next argument as its value, whatever that looks like. A boolean flag takes a value only after `=`. Flags
+//! may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last of a repeated
+//! flag wins. `plugin` and `quota` refuse a repeated flag, and read `-x` and `--` as positional arguments.
+
+use std::any::TypeId;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
+use clap::{Arg, ArgAction, Command, CommandFactory as _};
+
+use super::{Cli, UsageError};
+
+const HELP_TEMPLATE: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n{all-args}";
+
+/// The tree of all commands.
+pub(super) fn tree() -> Command {
+    configure(Cli::command(), "")
+}
+
+fn configure(mut command: Command, parent: &str) -> Command {
+    let path = format!("{parent}{} ", command.get_name());
+    if command.has_subcommands() {
+        command = command.override_usage(format!("{path}COMMAND [ARGUMENTS]"));
+    }
+    let command = command.help_template(HELP_TEMPLATE).arg_required_else_help(false);
+    command.mut_args(configure_argument).mut_subcommands(|subcommand| configure(subcommand, &path))
+}
+
+fn configure_argument(argument: Arg) -> Arg {
+    if matches!(argument.get_action(), ArgAction::SetTrue) {
+        let default = argument.get_default_values().first().cloned().unwrap_or_else(|| "false".into());
+        let name = argument.get_long().unwrap_or_default().to_owned();
+        let argument = argument.action(ArgAction::Set).num_args(0..=1).require_equals(true).value_name("BOOL");
+        let argument = argument.default_missing_value("true").default_value(default).hide_default_value(true);
+        argument.value_parser(move |text: &str| kuorum_config::switch(&name, text).or(Err("expected true or false")))
+    } else if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
+        // clap's own parser refuses an empty path, but `--cacert=` is how a script overrides KUORUM_CACERT.
+        argument.value_parser(OsStringValueParser::new().map(PathBuf::from))
+    } else {
+        argument
+    }
+}
+
+/// Rewrites the arguments of the command `name` as `NAME SUBCOMMAND --flag=value... -- POSITIONAL...`, for clap.
+pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) -> Result<Vec<OsString>, UsageError> {
+    let Some(group) = tree.find_subcommand(name).filter(|group| group.has_subcommands()) else {
+        return Ok([vec![name.into()], arguments].concat());
+    };
+    let is_etcd_style = matches!(name, "snapshot" | "backup");
+    let is_plugin_style = matches!(name, "plugin" | "quota");
+    // These commands print their paths as JSON.
+    if is_plugin_style && let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none()) {
+        return Err(UsageError(format!("argument {} is not UTF-8", index + 1)));
+    }
+    let is_help = |argument: &OsString| ["-h", "--help", "help"].iter().any(|help| argument == help);
+    let (flags, mut positionals) =
+        if name == "member" { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
+    let wants_help = match is_etcd_style {
+        true => flags.iter().any(is_help) || positionals.first().is_some_and(is_help),
+        false => arguments.iter().any(is_help) || (is_plugin_style && arguments.is_empty()),
+    };
+    if wants_help {
+        let subcommand = arguments.into_iter().find(|argument| group.find_subcommand(argument).is_some());
+        return Ok([name.into()].into_iter().chain(subcommand).chain(["--help".into()]).collect());
+    }
+    let subcommand = positionals.drain(..positionals.len().min(1)).collect();
+    Ok([vec![name.into()], subcommand, flags, vec!["--".into()], positionals].concat())
+}
+
+/// Separates the flags, each joined with its value, from the positional arguments.
+fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<OsString>, Vec<OsString>) {
+    let (mut flags, mut positionals) = (Vec::<(Option<&Arg>, OsString)>::new(), Vec::new());
+    let dashes = if is_etcd_style { "-" } else { "--" };
+    let mut arguments = arguments.iter().peekable();
+    while let Some(argument) = arguments.next() {
+        if is_etcd_style && argument == "--" {
+            positionals.extend(arguments.by_ref().cloned());
+        } else if let Some(text) = argument.to_str().filter(|text| text.starts_with(dashes) && *text != dashes) {
+            let name = text.split_once('=').map_or(text, |(name, _)| name);
+            let known = group.get_subcommands().flat_map(Command::get_arguments).find(|flag| {
+                flag.get_long().is_some_and(|long| name.strip_prefix("--") == Some(long))
+                    || flag.get_short().is_some_and(|short| name == format!("-{short}"))
+            });
+            let is_help = known.is_some_and(|flag| !flag.get_action().takes_values());
+            let mut flag = OsString::from(if is_help { name } else { text });
+            // An unknown flag takes its value along too, so that no error shows the value of `--password`.
+            if name == text
+                && !(is_help || known.is_some_and(Arg::is_require_equals_set))
+                && let Some(value) = arguments.next_if(|next| known.is_some() || group.find_subcommand(next).is_none())
+            {
+                flag.push("=");
+                flag.push(value);
+            }
+            if is_etcd_style && known.is_some_and(|flag| matches!(flag.get_action(), ArgAction::Set)) {
+                flags.retain(|(earlier, _)| earlier.map(Arg::get_id) != known.map(Arg::get_id));
+            }
+            flags.push((known, flag));
+        } else {
+            positionals.push(argument.clone());
+        }
+    }
+    if positionals.is_empty() {
+        // The error to report is the missing subcommand.
+        flags.retain(|(known, _)| known.is_none_or(|flag| !flag.get_action().takes_values()));
+    }
+    (flags.into_iter().map(|(_, flag)| flag).collect(), positionals)
+}

@@ -1,0 +1,198 @@
+//! Tests of the whole command tree: spellings, usage errors, and the generated documents.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+
+use clap::{Command, ValueEnum as _};
+use clap_complete::Shell;
+
+use super::snapshot::SnapshotCommand;
+use super::{Cli, UsageError, execute, manual, parse, server_flag_hint, syntax, usage};
+
+pub(super) fn parsed(line: &str) -> anyhow::Result<Cli> {
+    let mut arguments = line.split(' ');
+    parse(arguments.next().unwrap(), arguments.map(OsString::from).collect()).1
+}
+
+#[test]
+fn spellings_mean_the_same() {
+    for (one, other) in [
+        (
+            "plugin activate n --revision 2 --allow-missing-members",
+            "plugin --allow-missing-members activate --revision=2 n",
+        ),
+        ("plugin list --output=json", "plugin --output json list"),
+        ("plugin record --out r", "plugin record --redact=false --for 60m --max-bytes 1073741824 --out=r"),
+        ("plugin record --out=--x --prefix=-- --prefix=-1", "plugin record --out --x --prefix -- --prefix -1"),
+        ("quota set 1024 --timeout 1m", "quota --timeout 60 set 1KiB"),
+        ("snapshot status a --write-out json", "snapshot status -w yaml -w=table -w json -- a"),
+        ("snapshot verify a --skip-hash-check", "snapshot verify --skip-hash-check=0 --skip-hash-check=T a"),
+        ("snapshot restore a --name=-h --time=-5m", "snapshot restore --name -h --time -5m a"),
+        ("backup now --output=json --full", "backup now --full=1 --accept-loss=false -o json"),
+    ] {
+        assert_eq!(format!("{:?}", parsed(one).unwrap()), format!("{:?}", parsed(other).unwrap()));
+    }
+}
+
+#[test]
+fn unusual_arguments_reach_their_command() {
+    for (line, part) in [
+        ("plugin test -x.wasm", r#"component: "-x.wasm""#),
+        ("plugin build --path=", r#"path: """#),
+        ("snapshot status help --timeout 3s", r#"file: "help""#),
+        ("backup list p --files a=b --files c=d", r#"[("a", "b"), ("c", "d")]"#),
+        ("backup verify --output=json --for-member id --work-dir w d", r#"for_member: Some("id")"#),
+        ("member rebuild -name n --force-new-cluster --", r#"["-name", "n", "--force-new-cluster", "--"]"#),
+    ] {
+        let cli = format!("{:?}", parsed(line).unwrap());
+        assert!(cli.contains(part), "{line}: {cli}");
+    }
+    let path = OsString::from_vec(b"a\xff".to_vec());
+    let cli = parse("snapshot", vec!["verify".into(), path.clone(), "--work-dir".into(), path.clone()]).1.unwrap();
+    assert_eq!(format!("{cli:?}").matches(r#""a\xFF""#).count(), 2, "{cli:?}");
+    assert!(parse("plugin", vec!["test".into(), path]).1.unwrap_err().is::<UsageError>());
+}
+
+#[test]
+fn restore_passes_its_flags_to_the_server() {
+    let line = "snapshot restore --from d --revision 7 --wal-dir= --mark-compacted --timeout 3s -w json --http a=b";
+    let Ok(Cli::Snapshot(command)) = parsed(line) else { panic!("refused") };
+    let SnapshotCommand::Restore(restore) = *command else { panic!("not a restore") };
+    let expected = ["--restore-from", "d", "--restore-revision", "7", "--wal-dir", "", "--mark-compacted"];
+    assert_eq!(restore.server_flags().unwrap(), expected);
+}
+
+#[test]
+fn help_wins_over_mistakes() {
+    for (line, usage) in [
+        ("plugin", "plugin COMMAND"),
+        ("plugin burn -h", "plugin COMMAND"),
+        ("plugin help load", "plugin load"),
+        ("quota set x help", "quota set"),
+        ("snapshot help", "snapshot COMMAND"),
+        ("snapshot status a b -w yaml --help", "snapshot status"),
+        ("backup -h", "backup COMMAND"),
+        ("member rebuild --name n -h", "member rebuild"),
+    ] {
+        let help = parsed(line).unwrap_err().downcast::<clap::Error>().unwrap().to_string();
+        assert!(help.starts_with(&format!("Usage: kuorum {usage}")), "{line}: {help}");
+    }
+}
+
+#[test]
+fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
+    for (line, part) in [
+        ("snapshto", "did you mean 'snapshot'?"),
+        ("help snapshot sav", "did you mean 'save'?"),
+        ("snapshot", "requires a subcommand"),
+        ("plugin --output json", "requires a subcommand"),
+        ("plugin lst", "did you mean 'list'?"),
+        ("plugin --endpoint a:1 list", "did you mean '--endpoints'?"),
+        ("plugin list --output jsn", "did you mean 'json'?"),
+        ("member rebuild --data-dri d", "did you mean '--data-dir'?"),
+        ("plugin inspect n --output", "a value is required for '--output"),
+        ("plugin inspect", "<NAME>"),
+        ("plugin list --timeout 1 --timeout 2", "multiple times"),
+        ("plugin off n --allow-missing-members", "unexpected argument"),
+        ("plugin shadow n --allow-missing-members=maybe", "true or false"),
+        ("plugin load x --fuel 0", "at least 1"),
+        ("plugin load x --wait 601", "at most 600"),
+        ("plugin load x --config c --config-json {}", "cannot be used with"),
+        ("plugin load x --credentials a=b", "--credentials names the server 'a'"),
+        ("plugin record --out r --for 5", "such as 90s"),
+        ("plugin list --cert c.pem", "--cert and --key go together"),
+        ("snapshot restore a --from d", "exactly one source"),
+        ("backup now --endpoints a,b", "name one endpoint"),
+        ("backup list d --cacert c", "cannot be used with"),
+        ("backup list --fuel 1", "need its file"),
+        ("backup now a\n\n\u{1b}[2J", r"a\u000a\u000a\u001b[2J"),
+        ("snapshot save f --user=root:secret", "KUORUM_USER"),
+        ("plugin --password secret list", "KUORUM_USER"),
+        ("snapshot save f root:secret", "'root:...'"),
+        ("plugin list --endpoints https://root:secret@h", "is not host:port"),
+        ("plugin push x oci://root:secret@h/x", "is not oci://REGISTRY/NAME:TAG"),
+    ] {
+        let error = parsed(line).and_then(|cli| execute(cli, std::iter::empty())).unwrap_err();
+        let UsageError(text) = error.downcast().unwrap();
+        assert!(text.contains(part) && text.len() < 200, "{line}: {text}");
+        assert!(!text.contains("secret") && !text.contains(char::is_control), "{line}: {text}");
+    }
+}
+
+#[test]
+fn other_arguments_are_left_to_the_server() {
+    for argument in ["foo", "", "gateway", "grpc-proxy", "true"] {
+        assert!(!usage::resembles_command(argument), "{argument}");
+    }
+    let hint = |flag: &str| {
+        server_flag_hint(&kuorum_config::parse([flag.into()].into_iter(), std::iter::empty()).err().unwrap())
+    };
+    assert_eq!((hint("-nmae"), hint("--zzz")), (Some("did you mean '--name'?".to_owned()), None));
+}
+
+#[test]
+fn completions_and_man_pages_cover_commands_and_server_flags() {
+    for shell in Shell::value_variants() {
+        let script = manual::completions(*shell);
+        assert!(script.contains("accept-loss") && script.contains("listen-client-urls"), "{shell}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    manual::write_pages(&dir.path().join("man1")).unwrap();
+    let page = |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap().replace("\\-", "-");
+    assert!(page("kuorum-snapshot-restore.1").contains("--bump-revision"));
+    assert!(page("kuorum.1").contains("ETCD_DATA_DIR") && page("kuorum.1").contains("kuorum-backup(1)"));
+}
+
+#[test]
+fn the_reference_page_is_current() {
+    let mut page = "# Command-line reference\n\n\
+        <!-- Generated from the help texts: UPDATE_GOLDENFILES=1 cargo test -p kuorum --lib cli::tests -->\n\n\
+        Results go to standard output, progress and errors to standard error. The exit code is 0 on success, 1 on failure,\n\
+        and 2 after a usage error. Write a value as `--flag value` or `--flag=value`, and switch a boolean off with `--flag=false`.\n"
+        .to_owned();
+    let mut tree = syntax::tree();
+    tree.build();
+    describe(&mut tree, &mut page);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/cli.md");
+    if std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
+        std::fs::write(&path, &page).unwrap();
+    }
+    assert!(std::fs::read_to_string(path).unwrap() == page, "cli.md is stale: rerun with UPDATE_GOLDENFILES=1");
+}
+
+/// Appends a command and its subcommands as Markdown.
+fn describe(command: &mut Command, page: &mut String) {
+    let usage = command.render_usage().to_string().replace("Usage: ", "");
+    let name = command.get_bin_name().unwrap_or("kuorum").to_owned();
+    let level = "#".repeat(name.split(' ').count().max(2));
+    let about = command.get_long_about().or(command.get_about()).unwrap();
+    write!(page, "\n{level} {name}\n\n```text\n{usage}\n```\n\n{about}\n").unwrap();
+    let mut tables = vec![("Command", String::new())];
+    for subcommand in command.get_subcommands() {
+        let (child, about) = (subcommand.get_name(), subcommand.get_about().unwrap());
+        writeln!(tables[0].1, "| [`{child}`](#{}-{child}) | {about} |", name.replace(' ', "-")).unwrap();
+    }
+    for argument in command.get_arguments().filter(|argument| !argument.is_hide_set() && argument.get_id() != "help") {
+        let heading = argument.get_help_heading().unwrap_or("Argument");
+        let index = tables.iter().position(|(known, _)| *known == heading).unwrap_or_else(|| {
+            tables.push((heading, String::new()));
+            tables.len() - 1
+        });
+        let short = argument.get_short().map(|short| format!("`-{short}`, ")).unwrap_or_default();
+        let mut text = format!("{}.", argument.get_help().unwrap());
+        let values: Vec<_> = argument.get_possible_values().iter().map(|value| value.get_name().to_owned()).collect();
+        if !values.is_empty() {
+            write!(text, " One of `{}`.", values.join("`, `")).unwrap();
+        }
+        if let Some(default) = argument.get_default_values().first().filter(|_| !argument.is_hide_default_value_set()) {
+            write!(text, " Default: `{}`.", default.display()).unwrap();
+        }
+        writeln!(tables[index].1, "| {short}`{argument}` | {text} |").unwrap();
+    }
+    for (heading, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {
+        write!(page, "\n| {heading} | Description |\n|---|---|\n{rows}").unwrap();
+    }
+    command.get_subcommands_mut().for_each(|subcommand| describe(subcommand, page));
+}

@@ -1,4 +1,4 @@
-//! The `kuorum` binary: reads the configuration, starts the log, runs the server; or speaks to one that runs.
+//! The `kuorum` binary: runs a subcommand, or reads the configuration, starts logging and runs the server.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -7,8 +7,8 @@ use kuorum::cli::{self, say};
 use kuorum::config::{self, Command, Config, ConfigError, Warning};
 use kuorum::{plugin, trace};
 
-/// Memory is mostly freed by another thread than took it, which cost glibc's allocator a third of the time of large reads.
-/// jemalloc needed 5.4 ms of CPU for a range of 10,000 keys where mimalloc needed 7.4 and glibc 8.9, and held the least.
+/// Most memory is freed by a thread other than the one that allocated it. That costs glibc a third of the time of large reads.
+/// A range of 10,000 keys takes 5.4 ms of CPU with jemalloc, 7.4 with mimalloc and 8.9 with glibc. jemalloc also holds the least.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -33,7 +33,7 @@ fn run() -> ExitCode {
         Ok(Command::Serve(config, warnings)) => match serve(*config, &warnings) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                // The reason is the last line.
+                // Flush first, so that the error is the last line.
                 trace::flush();
                 say(&format!("kuorum: {error:#}"));
                 ExitCode::FAILURE
@@ -43,12 +43,12 @@ fn run() -> ExitCode {
     }
 }
 
-/// Variables that are not UTF-8 can name no flag and hold no value of one.
+/// Skips variables that are not UTF-8: they can't name a flag or hold a flag's value.
 fn environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// A reader that has closed the pipe has seen enough.
+/// Unlike `print!`, does not panic on a closed pipe.
 fn print(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,

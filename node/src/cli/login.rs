@@ -1,14 +1,14 @@
-//! Commands in a user's name, for clusters in which authentication is on.
+//! Authenticates commands, for clusters in which authentication is on.
 //!
-//! A variable says who it is: the arguments of a process can be read by everybody on the machine.
+//! The credentials come from an environment variable, because every user of the machine can read a process's arguments.
 
 use anyhow::anyhow;
 use kuorum_net::channel::{Channel, Login};
 
-/// `NAME:PASSWORD`, as etcdctl has it in ETCDCTL_USER.
+/// `NAME:PASSWORD`, like etcdctl's ETCDCTL_USER.
 const USER_VARIABLE: &str = "KUORUM_USER";
 
-/// Logs in whoever the variable names.
+/// Logs in as the user that the variable names, if it is set.
 pub(super) async fn of_variable(channel: &Channel) -> anyhow::Result<Login> {
     let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(Login::default()) };
     let (name, password) =

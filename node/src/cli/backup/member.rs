@@ -1,4 +1,4 @@
-//! What a running member is asked.
+//! The backup RPCs to a running member.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ const PING_AFTER: Duration = Duration::from_secs(10);
 /// How often the progress of a backup is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long the other members are waited for.
+/// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answers of a cluster's members.
+/// The backup lists of a cluster's members.
 pub(super) struct Lists {
-    /// The answer of the member that was named.
+    /// The response of the member that `--endpoints` names.
     pub(super) own: BackupListResponse,
-    /// The names of the others, each with its answer or the reason why there is none.
+    /// The names of the others, each with its response or error.
     pub(super) others: Vec<(String, anyhow::Result<BackupListResponse>)>,
 }
 
-/// Has the member take a backup. Shows on standard error how far it has come.
+/// Has the member take a backup. Shows progress on standard error.
 pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyhow::Result<BackupTakeResponse> {
     block_on(async {
         let connection = connect(&member.access, &member.url).await?;
@@ -49,18 +49,18 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyho
             }
         };
         if taken.backup.as_ref().is_some_and(|backup| backup.id.ends_with("-full")) {
-            // The member may have lacked changes. Others that have them fill the gap when they see it.
+            // The member may have lacked entries. Listing makes the others see the gap, and fill it if they have them.
             list_others(member, connection).await;
         }
         Ok(taken)
     })
 }
 
-/// Asks the member, and then the others of its cluster: any of them may be the one that takes the backups.
+/// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
 pub(super) fn list(member: &MemberEndpoint) -> anyhow::Result<Lists> {
     block_on(async {
         let connection = connect(&member.access, &member.url).await?;
-        // First, so that the list of this member has what they add.
+        // The others come first, so that this member's list includes the backups that they add.
         let others = list_others(member, connection.clone()).await;
         Ok(Lists { own: list_at(connection).await?, others })
     })
@@ -71,7 +71,7 @@ async fn list_at((channel, login): (Channel, Login)) -> anyhow::Result<BackupLis
     Ok(client.list(BackupListRequest {}).await.map_err(|status| words_of(&status))?.into_inner())
 }
 
-/// Asks the other members at their client URLs. Takes only URLs with the scheme of the endpoint, so that no password leaves TLS.
+/// Calls the other members at their client URLs. Uses only URLs with the endpoint's scheme, so that no password leaves TLS.
 async fn list_others(
     member: &MemberEndpoint,
     (channel, login): (Channel, Login),

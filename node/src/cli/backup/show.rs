@@ -11,13 +11,13 @@ use super::Output;
 use super::member::Lists;
 use crate::cli::plugin::output;
 
-/// The trouble that members report.
+/// The problems that members report.
 #[derive(Default)]
 struct Reports {
     /// The reasons why there is no new backup.
     delays: Vec<String>,
     losses: Vec<String>,
-    /// Gaps in other places than the one that is listed.
+    /// Gaps in targets other than the listed one.
     gaps: Vec<Gap>,
 }
 
@@ -51,7 +51,7 @@ fn list_with(inventory: &Inventory, reports: Reports, format: Output) {
     }
     let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
     rows.extend(items.iter().map(|item| row(&item.backup)));
-    // Most lists need neither of these.
+    // Most lists need neither of these columns.
     let names = inventory.names();
     if names.len() > 1 {
         let name =
@@ -71,7 +71,7 @@ fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item
     rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
 }
 
-/// Writes the backups that a member knows of, or else those of another, and the trouble of all.
+/// Writes the backups that the member knows of, or else those of another member, and the problems of all.
 pub(super) fn list_of_member(Lists { own, others }: Lists, format: Output) {
     let mut reports = Reports::default();
     reports.add(&own, "");
@@ -125,7 +125,7 @@ pub(super) fn taken(taken: BackupTakeResponse, format: Output) {
     }
 }
 
-/// Writes the outcome of a restore. `id` is the last backup in it.
+/// Writes the result of a verification. `id` is the last backup of the restored chain.
 pub(super) fn verified(id: &str, restored: &Restored, format: Output) {
     let Restored { revision, compacted, keys, hash, proven, .. } = restored;
     match format {

@@ -1,7 +1,7 @@
-//! `bench`: measures what a plugin costs, in the host that nodes have.
+//! `bench`: measures what a plugin costs, in the same plugin host that members use.
 //!
-//! A member keeps instances of admission warm, and asks them again and again. It makes a new instance after a trap, and for
-//! each question of another kind.
+//! A member keeps admission instances warm and reuses them. It creates a new instance after a trap, and for each call of
+//! another kind.
 
 use std::path::Path;
 
@@ -19,11 +19,11 @@ use super::questions::{AdmissionCase, CompactionCase, Questions};
 use super::recording::{self, Reader};
 use super::trial::micros;
 
-/// Calls of one series.
+/// The most calls of one series.
 const CALLS_MAX: usize = 20_000;
 /// Seconds that the calls of one series may take together.
 const SECONDS_MAX: f64 = 2.0;
-/// Requests that are taken from a recording.
+/// The most requests that are taken from a recording.
 const REQUESTS_MAX: usize = 10_000;
 
 pub(super) fn bench(output: Output, bench: &Bench) -> anyhow::Result<bool> {
@@ -38,7 +38,7 @@ pub(super) fn bench(output: Output, bench: &Bench) -> anyhow::Result<bool> {
         None => suggested_questions(&prepared),
     };
     if questions.is_empty() {
-        bail!("there is nothing to ask {} about", bench.tried.component.display());
+        bail!("there are no inputs to call {} with", bench.tried.component.display());
     }
     let mut all = Vec::new();
     for (kind, is_warm) in [(Kind::Admission, false), (Kind::Admission, true), (Kind::Compaction, false)] {
@@ -51,7 +51,7 @@ pub(super) fn bench(output: Output, bench: &Bench) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// A question that is asked many times.
+/// An input that is run many times.
 enum Asked {
     Suggested(AdmissionCase),
     Recorded(PluginRecordedRequest),
@@ -66,7 +66,7 @@ impl Asked {
         }
     }
 
-    /// Asks an instance. Returns the cost.
+    /// Calls an instance. Returns the cost.
     fn ask(&self, trial: &mut Trial<'_>) -> Result<Spent, Failure> {
         match self {
             Asked::Suggested(case) => case.with(|question| trial.admission(question)).map(|judged| judged.spent),
@@ -84,7 +84,7 @@ fn suggested_questions(prepared: &Prepared) -> Vec<Asked> {
     admission.chain(compaction.into_iter().map(Asked::Compaction)).collect()
 }
 
-/// The first requests of a recording that the plugin has to judge.
+/// The first requests of a recording that match the plugin's rules.
 fn recorded_questions(path: &Path, prepared: &Prepared) -> anyhow::Result<Vec<Asked>> {
     let (mut reader, mut questions) = (Reader::open(path)?, Vec::new());
     while let Some(records) = reader.next()? {
@@ -116,7 +116,7 @@ struct Series {
     costs: Vec<Cost>,
 }
 
-/// Asks all questions in turn, as long as there is time.
+/// Runs the inputs in turn, until the call limit or the time limit.
 fn measure(prepared: &Prepared, questions: &[&Asked], is_warm: bool) -> anyhow::Result<Vec<Cost>> {
     let told = |failure: Failure| anyhow!("the plugin has no answer: {failure}");
     let (mut costs, mut seconds, mut kept) = (Vec::new(), 0.0, None);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! plugin.toml --checked--> manifest ----+
-//! src/ --cargo--> core module --encoded-+--> component --looked at as a node does--> NAME.wasm
+//! src/ --cargo--> core module --encoded-+--> component --checked as on a member--> NAME.wasm
 //! ```
 
 use std::fs;
@@ -22,8 +22,8 @@ use super::toolchain::{self, TARGET, Toolchain};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
 
-/// Cargo's settings for a small plugin that is optimized as a whole. Variables of the author's shell go before these.
-/// Names of functions stay, so that traps name them.
+/// Cargo's settings for a small plugin with LTO. The author's environment variables override them.
+/// Function names are kept, so that traps name them.
 const PROFILE: [(&str, &str); 6] = [
     ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s"),
     ("CARGO_PROFILE_RELEASE_LTO", "fat"),
@@ -76,7 +76,7 @@ pub(super) fn build(output: Output, build: &Build) -> anyhow::Result<bool> {
     Ok(true)
 }
 
-/// Lets cargo compile the project's core module. Returns its path.
+/// Compiles the project's core module with cargo. Returns its path.
 fn compile(project: &Path, name: &str) -> anyhow::Result<PathBuf> {
     if !project.join("Cargo.toml").is_file() {
         bail!(
@@ -87,7 +87,7 @@ fn compile(project: &Path, name: &str) -> anyhow::Result<PathBuf> {
     let toolchain = Toolchain::find(project)?;
     output::say(&format!("compiling {name} for {TARGET}"));
     let mut cargo = toolchain::cargo(project);
-    // The crate's other type would keep cargo from optimizing it as a whole.
+    // The crate's other type, rlib, would disable LTO.
     cargo.args(["rustc", "--release", "--lib", "--crate-type", "cdylib", "--target", TARGET]);
     cargo.args(["--message-format", "json-render-diagnostics"]);
     if !io::stderr().is_terminal() {

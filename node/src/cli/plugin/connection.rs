@@ -14,14 +14,14 @@ use crate::cli::login;
 
 /// How long each endpoint may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a silent member is pinged. If it does not answer within the command's timeout, the connection ends.
+/// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_AFTER: Duration = Duration::from_secs(2);
 /// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
 const USE_TOKEN_EVERY: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<LoggedIn>;
 
-/// Runs a command over a connection to the first of these members that answers.
+/// Runs a command over a connection to the first member that responds.
 pub(super) fn with<T>(
     cluster: &ClusterFlags,
     command: impl AsyncFnOnce(&mut Connection) -> anyhow::Result<T>,
@@ -30,7 +30,7 @@ pub(super) fn with<T>(
     crate::cli::block_on(async { command(&mut Connection::open(&members).await?).await })
 }
 
-/// A connection to the first endpoint that answered.
+/// A connection to the first endpoint that responded.
 pub(super) struct Connection {
     pub(super) client: Client,
     /// For clients of other services.
@@ -42,13 +42,13 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects to the first member that answers.
+    /// Connects to the first member that responds.
     pub(super) async fn open(members: &Members) -> anyhow::Result<Connection> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
             match Connection::to(members, endpoint).await {
                 Ok(mut connection) => {
-                    // With a single endpoint, the first request shows whether it answers.
+                    // With a single endpoint, the first request shows whether it responds.
                     if members.endpoints.len() == 1 {
                         return Ok(connection);
                     }
@@ -81,20 +81,20 @@ impl Connection {
         Ok(Connection { client, service, channel, has_token, endpoint, timeout })
     }
 
-    /// Logs in again, for a stream that has [lost its rights](is_about_rights).
+    /// Logs in again, after a stream has ended with an [auth error](is_about_rights).
     pub(super) async fn log_in_again(&mut self) -> anyhow::Result<()> {
         *self = Connection::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
         Ok(())
     }
 
-    /// Keeps a simple token alive until the result is dropped. A stream ends with its token, and is no use of it.
+    /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with it.
     pub(super) fn keep_token(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
         if self.has_token {
             tasks.spawn(async move {
                 loop {
                     tokio::time::sleep(USE_TOKEN_EVERY).await;
-                    // The stream tells what goes wrong.
+                    // The stream reports any error.
                     client.list(PluginListRequest { serializable: true }).await.ok();
                 }
             });
@@ -102,12 +102,12 @@ impl Connection {
         tasks
     }
 
-    /// Checks that the member answers. A process that stands still accepts connections, but answers nothing.
+    /// Checks that the member responds. A stalled process accepts connections, but never responds.
     pub(super) async fn check_answers(&mut self) -> anyhow::Result<()> {
         let request = PluginListRequest { serializable: true };
         match tokio::time::timeout(self.timeout, self.client.list(request)).await {
             Ok(Err(status)) if is_of_transport(&status) => Err(self.error_of(&status)),
-            // A refusal is an answer too.
+            // A refusal is a response too.
             Ok(_) => Ok(()),
             Err(_) => Err(self.silence()),
         }
@@ -117,7 +117,7 @@ impl Connection {
         anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs())
     }
 
-    /// Makes a call, and waits for its answer up to the command's timeout.
+    /// Makes a call, and waits for its response up to the command's timeout.
     pub(super) async fn call<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<tonic::Response<T>, Status>,
@@ -129,7 +129,7 @@ impl Connection {
         }
     }
 
-    /// The error of a call, in the member's own words if it has some.
+    /// The error of a call, with the member's message if there is one.
     pub(super) fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_of_transport(status) {
             let (endpoint, hint) = (&self.endpoint, crate::cli::access::certificate_hint(&self.endpoint));
@@ -142,13 +142,13 @@ impl Connection {
     }
 }
 
-/// Whether a stream has ended because its token has, or its user is gone or no longer root, or it has no user.
+/// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
 pub(super) fn is_about_rights(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
     codes.contains(&status.code())
 }
 
-/// Whether the connection failed, and not the member. Only errors of the connection have a source.
+/// Whether the connection failed, and not the member. Only transport errors have a source.
 fn is_of_transport(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
@@ -157,7 +157,7 @@ fn words_of(status: &Status) -> anyhow::Error {
     let words = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
     match status.code() {
         _ if !words.is_empty() => anyhow!("{words}"),
-        Code::Unimplemented => anyhow!("the member knows nothing of plugins"),
+        Code::Unimplemented => anyhow!("the member does not support plugins"),
         code => anyhow!("{code}"),
     }
 }

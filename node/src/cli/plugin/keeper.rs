@@ -1,4 +1,4 @@
-//! A plugin that keeps backups, asked on this machine. No member is needed.
+//! Runs a backup-target plugin locally, without a member.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -55,12 +55,12 @@ impl Keeper {
         Ok(Keeper { target: PluginTarget::new(prepared), _host: host, _scratch: scratch })
     }
 
-    /// Lists the backups that the plugin keeps.
+    /// Lists the backups that the plugin stores.
     pub(in crate::cli) fn list(&mut self) -> anyhow::Result<Inventory> {
         Ok(backup::listed(&self.target.list()?, None))
     }
 
-    /// Copies the backups that lead to a moment into a directory. Returns their ids.
+    /// Copies the backups that a restore point needs into a directory. Returns their ids.
     pub(in crate::cli) fn fetch(&mut self, wanted: Wanted, to: &Path) -> anyhow::Result<Vec<String>> {
         fs::create_dir_all(to).with_context(|| to.display().to_string())?;
         backup::fetch(&mut self.target, wanted, to).map_err(anyhow::Error::msg)

@@ -1,4 +1,4 @@
-//! The questions of `test` for a plugin that keeps backups: it has to take one, list it, give it back and forget it.
+//! The `test` of a backup-target plugin: it must store a backup, list it, return it and delete it.
 
 use std::path::Path;
 
@@ -10,29 +10,29 @@ use sha2::{Digest as _, Sha256};
 
 use super::outside::Lent;
 
-/// The beginning of the backup's id. The rest is new each time, because a place may keep the backup for long.
+/// The prefix of the backup's id. The rest is random, because a target may retain the backup for a long time.
 const ID: &str = "kuorum-plugin-test";
-/// Bytes of the backup. They are handed over in several pieces, and more than servers take in one part if it is small.
+/// The size of the backup. It spans several chunks, and several parts of a multipart upload if parts are small.
 const BYTES: usize = 6_000_000;
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Grants a directory of its own for each that the manifest asks for and the command line does not name.
+/// Grants a temporary directory for each one that the manifest requests and the command line does not name.
 pub(super) fn lend(lent: &Lent, manifest: &Manifest, scratch: &Path) -> anyhow::Result<Lent> {
     let mut lent = lent.clone();
     for asked in &manifest.files {
         if !lent.granted.files.iter().any(|grant| grant.name == asked.name) {
             let path = scratch.join(format!("files-{}", asked.name));
             std::fs::create_dir(&path).with_context(|| path.display().to_string())?;
-            let directory = path.to_str().context("the directory for temporary files has a name that is no text")?;
+            let directory = path.to_str().context("the path of the temporary directory is not UTF-8")?;
             lent.granted.files.push(PluginFilesGrant { name: asked.name.clone(), directory: directory.to_owned() });
         }
     }
     Ok(lent)
 }
 
-/// Has the plugin keep a backup. The error is a sentence.
+/// Takes a backup through the plugin's whole life cycle. The error is a sentence.
 pub(super) fn check(prepared: &Prepared) -> Result<(), String> {
-    // The host says more than the plugin about servers and disks that fail.
+    // The host logs more detail than the plugin about failing servers and disks.
     trace::set_level(Level::Warn);
     let told = |failure: Failure| format!("it can't keep a backup: {failure}");
     let id = format!("{ID}-{:016x}", rand::random::<u64>());
@@ -72,7 +72,7 @@ fn read_all(prepared: &Prepared, id: &str) -> Result<Vec<u8>, Failure> {
     loop {
         let piece = download.read(PIECE_BYTES)?;
         all.extend_from_slice(&piece);
-        // A plugin that never comes to an end is not followed.
+        // The size limit stops a plugin that never ends the download.
         if piece.is_empty() || all.len() > BYTES {
             return Ok(all);
         }

@@ -1,6 +1,6 @@
-//! `load`: brings a component into the cluster as a revision, and waits until the members have prepared it.
+//! `load`: uploads a component to the cluster as a revision, and waits until the members have prepared it.
 //!
-//! Errors that show without compiling the file are reported before anything is uploaded.
+//! Errors that can be found without compiling the file are reported before anything is uploaded.
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Write as _};
@@ -23,7 +23,7 @@ use super::connection::Connection;
 use super::output::{self, hex, member_label};
 use super::{registry, wildcard};
 
-/// Bytes of a message, as many as a member puts into one entry of the log.
+/// The size of an upload message, which is what a member puts into one Raft log entry.
 const MESSAGE_BYTES: usize = 256 << 10;
 const MIB: usize = 1 << 20;
 
@@ -103,7 +103,7 @@ pub(super) async fn load(
 }
 
 impl Configuration {
-    /// The text that the plugin is given. Empty if there is no configuration.
+    /// The JSON that the plugin is given. Empty if there is no configuration.
     pub(super) fn text(&self) -> anyhow::Result<String> {
         let text = match &self.config {
             Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
@@ -123,7 +123,7 @@ impl Configuration {
     }
 }
 
-/// Reads a component. One from a registry comes with the reference to its digest, and a file with an empty text.
+/// Reads a component. Also returns its reference by digest, which is empty for a file.
 async fn fetch(place: &Place) -> anyhow::Result<(Bytes, String)> {
     match place {
         Place::File(path) => Ok((read(path)?, String::new())),
@@ -135,7 +135,7 @@ async fn fetch(place: &Place) -> anyhow::Result<(Bytes, String)> {
     }
 }
 
-/// Puts a component into a registry, after the checks that a member makes before it compiles one.
+/// Pushes a component to a registry, after the checks that a member makes before it compiles one.
 pub(super) async fn push(output: Output, push: &Push) -> anyhow::Result<bool> {
     let Push { component: path, to } = push;
     let told = |problem: String| anyhow!("{}: {problem}", path.display());
@@ -167,7 +167,7 @@ fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
     Ok(signature.into())
 }
 
-/// Reads and checks the file's manifest. Returns it with the prefixes that it asks to read and is not granted.
+/// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
 fn check(component: &[u8], load: &Load, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
     let Load { component: place, name, kv_read, limits, .. } = load;
     let limits = PluginLimits::from(*limits);
@@ -195,7 +195,7 @@ async fn upload(connection: &mut Connection, output: Output, component: Bytes, s
         part(plugin_upload_request::Part::Chunk(component.slice(from..to)))
     });
     let begin = std::iter::once(part(plugin_upload_request::Part::Begin(begin)));
-    // There is no timeout here. The member says when it gives up.
+    // There is no client timeout here. The member reports when it gives up.
     let answer = connection.client.upload(tokio_stream::iter(begin.chain(pieces))).await;
     if shows {
         output::say("");
@@ -212,7 +212,7 @@ async fn upload(connection: &mut Connection, output: Output, component: Bytes, s
     Ok(!answer.was_there)
 }
 
-/// Follows the members until all have answered or the time is over. Returns their last state.
+/// Follows the members until all have acknowledged or the wait is over. Returns their last state.
 async fn follow(
     connection: &mut Connection,
     output: Output,
@@ -229,7 +229,7 @@ async fn follow(
     last.context("the member ended the answer before it said anything")
 }
 
-/// Prints what is new since the message before.
+/// Prints the changes since the previous message.
 fn show_progress(before: Option<&PluginLoadProgress>, now: &PluginLoadProgress) {
     if before.is_none() {
         let was_there = if now.was_there { ", which was there already" } else { "" };

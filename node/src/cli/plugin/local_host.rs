@@ -1,4 +1,4 @@
-//! A host of plugins on the author's machine, for the commands that only ask them.
+//! A plugin host on the author's machine, for `bench` and `replay`.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ impl LocalHost {
         Ok(LocalHost { host, _scratch: scratch })
     }
 
-    /// Prepares the plugin in a file, as an operator would load it who lets it read all that it asks for.
+    /// Prepares the plugin in a file, and lets it read all prefixes that it requests.
     pub(super) fn prepare_file(&self, tried: &Tried) -> anyhow::Result<Prepared> {
         let shown = tried.component.display();
         let component = read(&tried.component)?;

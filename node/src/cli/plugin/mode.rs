@@ -19,7 +19,7 @@ pub(super) async fn set(
 ) -> anyhow::Result<bool> {
     let Change { name, expected_epoch, allow_missing_members } = &set.change;
     let expected_policy_epoch = match (mode, *expected_epoch) {
-        // Changes by others must not keep an operator from switching a plugin off.
+        // Concurrent changes must not keep an operator from switching a plugin off.
         (PluginMode::Off, epoch) | (_, epoch @ Some(_)) => epoch,
         (PluginMode::Shadow | PluginMode::Enforce, None) => Some(epoch(connection).await?),
     };
@@ -63,7 +63,7 @@ pub(super) async fn remove(connection: &mut Connection, output: Output, name: &s
     Ok(true)
 }
 
-/// Two operators may go back at the same time, and the second would bring back what the first has taken out of force.
+/// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has replaced.
 fn check_is_first(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
     let number = |revision: &Option<PluginRevision>| revision.as_ref().map(|revision| revision.number);
     match (number(&plugin.current), number(&plugin.previous)) {

@@ -1,6 +1,6 @@
 //! `new`: writes a project with a small plugin that works, and its tests.
 //!
-//! The plugin is the SDK's example of the kind. So there is only one text of it, and the SDK's own tests run it.
+//! The plugin is the SDK's example of that kind. So its source exists once, and the SDK's own tests run it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,9 +16,9 @@ use super::output;
 const SDK: &str = "kuorum-plugin-sdk";
 /// The name of the SDK's directory in Kuorum's source.
 const SDK_DIRECTORY: &str = "plugin-sdk";
-/// Names that cargo or the project itself has another use for.
+/// Names that cargo or the project itself reserves.
 const TAKEN: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];
-/// Keywords of Rust that would be valid names of plugins. Cargo takes none of them as the name of a package.
+/// Rust keywords that would be valid plugin names. Cargo refuses them as package names.
 const KEYWORDS: &str = "abstract as async await become box break const continue crate do dyn else enum extern false final \
     fn for gen if impl in let loop macro match mod move mut override priv pub ref return self static struct super test trait \
     true try type typeof unsafe unsized use virtual where while yield";
@@ -27,7 +27,7 @@ const KEYWORDS: &str = "abstract as async await become box break const continue 
 struct Template {
     source: &'static str,
     config: &'static str,
-    /// The part of `plugin.toml` behind name, version and description.
+    /// The part of `plugin.toml` after name, version and description.
     manifest: &'static str,
 }
 
@@ -136,7 +136,7 @@ fn refuse_what_is_there(path: &Path) -> anyhow::Result<()> {
     match fs::read_dir(path) {
         Ok(mut entries) => match entries.next() {
             None => Ok(()),
-            Some(_) => bail!("{} is there already, and not empty", path.display()),
+            Some(_) => bail!("{} exists and is not empty", path.display()),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
@@ -153,10 +153,10 @@ fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
     fs::canonicalize(directory).with_context(|| directory.display().to_string())
 }
 
-/// Finds the SDK in the source around the project or around this very program.
+/// Searches the ancestors of the project and of this binary for the SDK.
 fn find_sdk(path: &Path) -> anyhow::Result<PathBuf> {
     let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
-    // A program that does not know where it lies has no source around it.
+    // If the binary's path is unknown, only the project's ancestors are searched.
     let program = std::env::current_exe().unwrap_or_default();
     let around = project.ancestors().skip(1).chain(program.ancestors().skip(1));
     let found = around.map(|directory| directory.join(SDK_DIRECTORY)).find_map(|sdk| check_sdk(&sdk).ok());
@@ -170,7 +170,7 @@ fn files(name: &str, kind: Kind, path: &Path, sdk: &Path) -> anyhow::Result<[(&'
     let description = template.description();
     let manifest =
         format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}", template.manifest);
-    // The one kind that works in a directory.
+    // Only this kind needs a directory.
     let granted = if kind == Kind::BackupTarget { " --files backups=DIR" } else { "" };
     let kind = kind.as_str();
     let readme = format!(
@@ -246,7 +246,7 @@ mod tests {
         }
         fs::create_dir(&path).unwrap();
         fs::write(path.join("x"), "").unwrap();
-        assert!(refusal(&new("a", Kind::Quota, &path)).ends_with("is there already, and not empty"));
+        assert!(refusal(&new("a", Kind::Quota, &path)).ends_with("exists and is not empty"));
         fs::remove_file(path.join("x")).unwrap();
         let wrong = New { sdk: Some(path.clone()), ..new("a", Kind::Quota, &path) };
         assert!(refusal(&wrong).starts_with("--sdk: "));

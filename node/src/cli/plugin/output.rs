@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 
 use super::outside;
 
-/// Columns stand this far apart.
+/// Spaces between columns.
 const GAP: usize = 2;
 
-/// Makes a foreign text fit for a line of a terminal. Control characters become spaces, and bidi controls are escaped.
+/// Makes untrusted text safe for one terminal line. Control characters become spaces, and bidi controls are escaped.
 pub(super) fn fit(text: &str) -> String {
     escaped(&text.replace(char::is_control, " ")).into_owned()
 }
 
-/// Writes a foreign text to standard error, as a line.
+/// Writes untrusted text to standard error, as one line.
 pub(in crate::cli) fn say(text: &str) {
     crate::cli::say(&fit(text));
 }
@@ -31,7 +31,7 @@ pub(in crate::cli) fn line(text: &str) {
     try_line(&fit(text));
 }
 
-/// The first error of writing to standard output. A closed pipe is no error, since its reader has seen enough.
+/// The first error of writing to standard output. A closed pipe is not an error.
 static FAILURE: Mutex<Option<io::Error>> = Mutex::new(None);
 
 /// Returns the error if something could not be written.
@@ -52,7 +52,7 @@ pub(super) fn try_line(text: &str) -> bool {
     is_written
 }
 
-/// Writes an object on one line for programs. Escapes leave its meaning as it is.
+/// Writes JSON on one line. Escaping does not change its meaning.
 pub(in crate::cli) fn json(value: &Value) {
     try_line(&value.to_string());
 }
@@ -106,19 +106,19 @@ pub(super) fn key_text(key: &[u8]) -> String {
     }
 }
 
-/// Prefixes as people read them. The empty one stands for all keys.
+/// Prefixes as text. The empty one stands for all keys.
 pub(super) fn prefixes_text(prefixes: &[Bytes]) -> String {
     let text = |prefix: &Bytes| if prefix.is_empty() { "all keys".to_owned() } else { key_text(prefix) };
     if prefixes.is_empty() { "nothing".to_owned() } else { prefixes.iter().map(text).collect::<Vec<_>>().join(" ") }
 }
 
-/// The name of a member as people read it.
+/// A member's name, or its id if it has no name.
 pub(super) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
     let name = if name.is_empty() { format!("{id:x}") } else { name.to_owned() };
     if is_learner { format!("{name} (learner)") } else { name }
 }
 
-/// A plugin as JSON. `here` is the standing of a revision on the member that answered, if it is known.
+/// A plugin as JSON. `here` is a revision's status on the member that responded, if it is known.
 pub(super) fn plugin(plugin: &Plugin, standings: &[PluginStanding]) -> Value {
     let slot = |slot: &Option<PluginRevision>| {
         let Some(kept) = slot else { return Value::Null };
@@ -142,13 +142,13 @@ fn limits(limits: Option<PluginLimits>) -> Value {
     json!({ "fuel": fuel, "memory_bytes": memory_bytes, "deadline_ms": deadline_ms })
 }
 
-/// A change as programs read it.
+/// A change as JSON.
 fn change(change: &PluginChange) -> Value {
     let PluginChange { change, revision, user, remote, at_ms } = change;
     json!({ "change": change, "revision": revision, "user": user, "remote": remote, "at_ms": at_ms })
 }
 
-/// Who made a change: the user, or the address of a caller without a name.
+/// The author of a change: the user, or the address of an anonymous caller.
 pub(super) fn author(change: &PluginChange) -> &str {
     match change.user.as_str() {
         "" => change.remote.rsplit_once(':').map_or(change.remote.as_str(), |(address, _)| address),

@@ -1,4 +1,4 @@
-//! Grants of servers and directories, as the command line has them and as people read them.
+//! Grants of servers and directories: their flags and their output.
 
 use std::path::PathBuf;
 
@@ -41,7 +41,7 @@ impl GrantFlags {
     }
 }
 
-/// The grants of a plugin that runs on this machine alone. Its directories are named by their paths.
+/// The grants of a plugin that runs locally. Its directories are named by their paths.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Lent {
     pub(super) granted: PluginOutside,
@@ -49,7 +49,7 @@ pub(super) struct Lent {
 }
 
 impl Lent {
-    /// Finds what stands behind the grants.
+    /// Opens the credentials and directories that the grants name.
     pub(super) fn outside(&self) -> anyhow::Result<Outside> {
         let directory = |grant: &PluginFilesGrant| (grant.directory.clone(), PathBuf::from(&grant.directory));
         let directories = self.granted.files.iter().map(directory).collect();

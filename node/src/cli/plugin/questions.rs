@@ -1,4 +1,4 @@
-//! The questions of `test`, from a file of the author's or from the plugin's manifest.
+//! The cases of `test`, from the author's file or derived from the plugin's manifest.
 //!
 //! ```json
 //! { "keys": [{ "key": "/limits/a", "value": "12" }],
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! Names are those of the interface, with `_` for `-`. Missing fields have the SDK's defaults for tests: member 1 of an
-//! idle, empty store of 2 GiB. Keys are text, or `hex:00ff`. `expect` is the beginning of the answer as it is shown.
+//! idle, empty store of 2 GiB. Keys are text, or `hex:00ff`. `expect` is a prefix of the answer as it is shown.
 
 mod quota;
 
@@ -29,7 +29,7 @@ use super::output::key_text;
 
 const QUOTA_BYTES: u64 = 2 << 30;
 const MINUTE_MS: u64 = 60_000;
-/// A value that is longer than what travels with a request.
+/// The length of a value that exceeds what a request hands to a plugin.
 const LONG_VALUE_BYTES: usize = 64 << 10;
 /// The default of etcd's clients.
 const LEASE_TTL_S: i64 = 60;
@@ -64,7 +64,7 @@ fn one() -> i64 {
 pub(super) struct AdmissionCase {
     #[serde(default)]
     name: String,
-    /// The expected beginning of the answer.
+    /// The expected prefix of the answer.
     #[serde(default)]
     pub(super) expect: Option<String>,
     #[serde(default)]
@@ -103,7 +103,7 @@ struct PutCase {
     key: Key,
     #[serde(default)]
     value: String,
-    /// The length of a value that is made up. Replaces `value`.
+    /// The length of a generated value. Replaces `value`.
     #[serde(default)]
     value_bytes: Option<usize>,
     #[serde(default)]
@@ -154,7 +154,7 @@ struct CtxCase {
     member: u64,
     leader: bool,
     policy_epoch: u64,
-    /// Stands in recorded questions. The host sets it anew.
+    /// Present in recorded inputs. The host overwrites it.
     deadline_ms: u32,
 }
 
@@ -330,7 +330,7 @@ impl AdmissionCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the question, which borrows from the case.
+    /// Calls `ask` with the plugin's input, which borrows from the case.
     pub(super) fn with<R>(&self, ask: impl FnOnce(&Question<'_>) -> R) -> R {
         let values: Vec<Bytes> = self.ops.iter().map(OpCase::value).collect();
         let ops: Vec<Op<'_>> = self.ops.iter().zip(&values).map(|(op, value)| op.op(value)).collect();
@@ -369,7 +369,7 @@ impl OpCase {
     }
 }
 
-/// An operation as people read it.
+/// An operation as text.
 pub(super) fn op_text(op: &Op<'_>) -> String {
     match *op {
         Op::Put { key, value, .. } => format!("put {}, {} bytes", key_text(key), value.len()),
@@ -388,7 +388,7 @@ impl CompactionCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the question, which borrows from the case.
+    /// Calls `ask` with the plugin's input, which borrows from the case.
     pub(super) fn with<R>(&self, ask: impl FnOnce(&Input<'_>) -> R) -> R {
         let timeline = self.timeline.iter().map(|&MarkCase { revision, at_ms }| Mark { revision, at_ms });
         let timeline: Vec<Mark> = timeline.collect();
@@ -429,7 +429,7 @@ impl BackupCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the question, which borrows from the case.
+    /// Calls `ask` with the plugin's input, which borrows from the case.
     pub(super) fn with<R>(&self, ask: impl FnOnce(&backups::Input<'_>) -> R) -> R {
         let existing = self.existing.iter().map(|case| backups::Backup {
             id: &case.id,
@@ -448,7 +448,7 @@ impl BackupCase {
         })
     }
 
-    /// Questions about a store without a backup, with a new one, and with one of last week.
+    /// Cases for a store without a backup, with a recent one, and with one of last week.
     fn suggested() -> [BackupCase; 3] {
         let now_ms = CtxCase::default().now_ms;
         let case = |name: &str, age_ms: Option<u64>| {
@@ -483,7 +483,7 @@ impl Questions {
         Keys::of(self.keys.iter().map(|row| (&row.key.0[..], row.value.as_bytes(), row.mod_revision)))
     }
 
-    /// Makes up a few questions of each kind that the plugin answers.
+    /// Generates a few cases for each kind that the plugin implements.
     pub(super) fn suggested(manifest: &Manifest, kinds: &[Kind]) -> Questions {
         let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
         let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_of(*op, rule.prefix.as_ref())));
@@ -497,7 +497,7 @@ impl Questions {
     }
 }
 
-/// Makes up operations of a kind at a key below the prefix.
+/// Generates operations of a kind on a key under the prefix.
 fn suggested_of(kind: OpKind, prefix: Option<&Key>) -> Vec<OpCase> {
     let prefix = prefix.map_or(&[][..], |prefix| &prefix.0);
     let key = || Key([prefix, b"example"].concat());
@@ -507,9 +507,9 @@ fn suggested_of(kind: OpKind, prefix: Option<&Key>) -> Vec<OpCase> {
     };
     match kind {
         OpKind::Put => vec![put(16), put(LONG_VALUE_BYTES)],
-        // Plugins are not asked about the delete of a single key.
+        // Plugins are not called for the delete of a single key.
         OpKind::Delete => {
-            // No key is empty. The first one is a zero byte.
+            // Keys are never empty. The smallest is a zero byte.
             let first = if prefix.is_empty() { &[0][..] } else { prefix };
             vec![OpCase::Delete(DeleteCase { key: Key(first.to_vec()), range_end: Some(Key(prefix_end(prefix))) })]
         }
@@ -518,7 +518,7 @@ fn suggested_of(kind: OpKind, prefix: Option<&Key>) -> Vec<OpCase> {
 }
 
 impl CompactionCase {
-    /// Questions about a store with a hundred thousand revisions in two hours: idle, busy, and nearly full.
+    /// Cases for a store with a hundred thousand revisions in two hours: idle, busy, and nearly full.
     fn suggested() -> [CompactionCase; 3] {
         let now_ms = CtxCase::default().now_ms;
         let revision = 100_000;

@@ -1,5 +1,5 @@
-//! `kuorum quota`: the quota of a running cluster, and how full the cluster is. It speaks to the service that
-//! `kuorum plugin` uses, since a plugin may decide about it.
+//! `kuorum quota`: shows and sets the quota of a running cluster. It calls the plugin service, since a plugin may decide
+//! on the quota.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -69,7 +69,7 @@ pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyho
     }
 }
 
-/// Reads a number of bytes, or of larger units.
+/// Parses a number of bytes, or of binary units.
 fn size(text: &str) -> Result<u64, &'static str> {
     let unit = UNITS.into_iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
     let (digits, shift) = unit.unwrap_or((text, 0));
@@ -141,14 +141,14 @@ fn row_of_prefix(usage: &PrefixUsage, limits: &[PrefixLimit]) -> Vec<String> {
     vec![prefix, keys.to_string(), bytes.to_string(), if limits.is_empty() { "-".to_owned() } else { limits }]
 }
 
-/// A decision as people read it.
+/// A decision as text.
 pub(super) fn decision_text(decision: &QuotaDecision) -> String {
     let QuotaDecision { plugin, revision, reason, limits, .. } = decision;
     let (alarm, limits) = (alarm_text(decision.alarm()), limits.len());
     format!("{plugin}/{revision} decided: alarm {alarm}; {limits} limits; {reason}")
 }
 
-/// A decision for programs.
+/// A decision as JSON.
 pub(super) fn decision_json(decision: &QuotaDecision) -> Value {
     let limit = |PrefixLimit { prefix, max_keys, max_bytes }: &PrefixLimit| json!({ "prefix": key_text(prefix), "max_keys": max_keys, "max_bytes": max_bytes });
     json!({
@@ -169,7 +169,7 @@ fn alarm_text(alarm: QuotaAlarm) -> &'static str {
     }
 }
 
-/// A size in the largest unit of which there is one at least, with one decimal.
+/// A size in the largest unit that fits, with one decimal.
 fn size_text(bytes: u64) -> String {
     match UNITS.into_iter().rev().find(|(_, shift)| bytes >> shift > 0) {
         None => format!("{bytes} B"),
@@ -180,7 +180,7 @@ fn size_text(bytes: u64) -> String {
     }
 }
 
-/// A time in its two largest units.
+/// A duration in its two largest units.
 fn time_text(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {

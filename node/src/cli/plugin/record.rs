@@ -1,7 +1,7 @@
-//! `record`: keeps what plugins are asked on running members, and what they could be asked, in a file for `replay`.
+//! `record`: saves the actual and potential inputs of plugins on running members to a file, for `replay`.
 //!
-//! Each member sends its own records. If one goes away, the others are recorded on, and it is recorded again once it is
-//! back. A member that refuses the user ends the recording.
+//! Each member sends its own records. If one disconnects, the recording goes on with the others, and includes it again once
+//! it is back. A member that refuses the user ends the recording.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -23,15 +23,15 @@ use super::connection::{Connection, is_about_rights};
 use super::output;
 use super::recording::Writer;
 
-/// Bytes that are kept of each value. Plugins are handed no more with a request.
+/// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;
 /// Keys that are read at a time.
 const PAGE_KEYS: i64 = 256;
-/// The pause before a member that went away is called again.
+/// The delay before reconnecting to a member.
 const CALL_AGAIN: Duration = Duration::from_secs(1);
-/// How long records may be on their way from a member that answers. It gathers them for a moment.
+/// How long records may be in flight from a responsive member, which batches them briefly.
 const ON_THEIR_WAY: Duration = Duration::from_millis(300);
-/// How long the end of a recording waits for members that stand still.
+/// How long the end of a recording waits for stalled members.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn record(members: &Members, output: Output, record: &Record) -> anyhow::Result<bool> {
@@ -47,7 +47,7 @@ pub(super) async fn record(members: &Members, output: Output, record: &Record) -
         sources.push(records.boxed_local());
     }
     let mut records = stream::select_all(sources);
-    // The file is made once every member answers, so that a mistake leaves none behind.
+    // The file is created once every member responds, so that a mistake leaves none behind.
     let mut file = Writer::create(&record.out, record.max_bytes)?;
     let mut has_room = copy_keys(members, record, &mut file).await?;
     output::say(&format!("recording {}", members.endpoints.join(", ")));
@@ -68,7 +68,7 @@ pub(super) async fn record(members: &Members, output: Output, record: &Record) -
     Ok(true)
 }
 
-/// Writes records to the file until `end` comes. Returns false if the file is full before that.
+/// Writes records to the file until `end` completes. Returns false if the file is full before that.
 async fn keep(
     records: &mut (impl Stream<Item = anyhow::Result<PluginRecords>> + Unpin),
     file: &mut Writer,
@@ -85,11 +85,11 @@ async fn keep(
     }
 }
 
-/// Waits until each member has answered once more, or is away. One that stood still for a moment has records to send.
+/// Waits until each member has responded once more, or is unreachable. One that stalled briefly still has records to send.
 async fn all_answer(members: &Members) {
     for endpoint in &members.endpoints {
         if let Ok(mut connection) = Connection::to(members, endpoint).await {
-            // Whoever does not answer sends no records either.
+            // A member that does not respond sends no records either.
             connection.check_answers().await.ok();
         }
     }
@@ -110,7 +110,7 @@ struct Source<'a> {
     members: &'a Members,
     endpoint: &'a str,
     request: &'a PluginRecordRequest,
-    /// The stream, and the task that keeps its token alive. `None` while the member is away.
+    /// The stream, and the task that keeps its token alive. `None` while the member is unreachable.
     stream: Option<(Streaming<PluginRecords>, JoinSet<()>)>,
 }
 
@@ -129,7 +129,9 @@ impl Source<'_> {
                         ));
                         continue;
                     }
-                    Ok(None) | Err(_) => output::say(&format!("{} went away, and is called again", self.endpoint)),
+                    Ok(None) | Err(_) => {
+                        output::say(&format!("lost the connection to {}; reconnecting", self.endpoint))
+                    }
                 }
             }
             sleep(CALL_AGAIN).await;
@@ -141,7 +143,7 @@ impl Source<'_> {
     }
 }
 
-/// Copies the keys that plugins may read, as of one revision. Returns false if the file has no room for them.
+/// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
 async fn copy_keys(members: &Members, record: &Record, file: &mut Writer) -> anyhow::Result<bool> {
     if record.kv_read.is_empty() {
         return Ok(true);
@@ -149,7 +151,7 @@ async fn copy_keys(members: &Members, record: &Record, file: &mut Writer) -> any
     let mut store = KvClient::new(Connection::open(members).await?.service).max_decoding_message_size(usize::MAX);
     let mut revision = 0;
     for prefix in &record.kv_read {
-        // No key is empty. The first one is a zero byte.
+        // Keys are never empty. The smallest is a zero byte.
         let mut key = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
         loop {
             let range_end = prefix_end(prefix).into();
@@ -159,7 +161,7 @@ async fn copy_keys(members: &Members, record: &Record, file: &mut Writer) -> any
                 revision = found.header.unwrap_or_default().revision;
             }
             let Some(last) = found.kvs.last() else { break };
-            // The next key is the same with a zero byte behind it.
+            // The next possible key is this one plus a zero byte.
             key = [&last.key[..], &[0]].concat();
             let row = |kv: kuorum_proto::mvccpb::KeyValue| {
                 let key = PluginRecordedKey { key: kv.key, value: kv.value, mod_revision: kv.mod_revision };

@@ -1,7 +1,7 @@
 //! The file of a recording. `proto/proto/kuorum/v1/recording.proto` describes it.
 //!
-//! A file that ends in the middle of a frame was cut off, and is read up to there. One with a wrong checksum is damaged,
-//! and refused.
+//! A file that ends in the middle of a frame is truncated, and is read up to there. One with a wrong checksum is corrupt,
+//! and is refused.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read, Write as _};
@@ -17,7 +17,7 @@ use prost::Message as _;
 
 const NAME: &str = "kuorum recording ";
 const VERSION: &str = "1\n";
-/// Length, sum of the message, sum of both.
+/// The frame header: the length, the CRC of the message, and the CRC of those two.
 const HEAD_BYTES: usize = 12;
 
 /// The contents of a recording, in numbers.
@@ -43,7 +43,7 @@ impl Counts {
     }
 }
 
-/// A recording that is being made.
+/// Writes a recording.
 pub(super) struct Writer {
     path: PathBuf,
     file: File,
@@ -53,9 +53,9 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Makes a new file. One that is there already is left alone.
+    /// Creates the file. Fails if it exists.
     pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<Writer> {
-        // It holds requests with their values, which are not for everybody on this machine.
+        // It holds requests with their values, so other users must not read it.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| path.display().to_string())?;
         let mut writer = Writer { path: path.to_owned(), file, bytes: 0, bytes_max, counts: Counts::default() };
@@ -63,7 +63,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Adds records. Returns false if the file has no room for them.
+    /// Adds records. Returns false if they would exceed the size limit.
     pub(super) fn add(&mut self, records: &PluginRecords) -> anyhow::Result<bool> {
         let frame = frame(records);
         if self.bytes + frame.len() as u64 > self.bytes_max {
@@ -95,11 +95,11 @@ fn frame(records: &PluginRecords) -> Vec<u8> {
     frame
 }
 
-/// A recording that is being read.
+/// Reads a recording.
 pub(super) struct Reader {
     path: PathBuf,
     file: BufReader<File>,
-    /// Where the next frame begins.
+    /// The offset of the next frame.
     at: u64,
     /// Whether the file ended in the middle of a frame.
     pub(super) is_cut: bool,
@@ -121,7 +121,7 @@ impl Reader {
         }
     }
 
-    /// The next records. `None` at the end, or where the file is cut off.
+    /// The next records. `None` at the end, or where the file is truncated.
     pub(super) fn next(&mut self) -> anyhow::Result<Option<PluginRecords>> {
         let head = self.read(HEAD_BYTES)?;
         let Some(numbers) = head.as_chunks::<4>().0.get(..3).filter(|_| head.len() == HEAD_BYTES) else {
@@ -147,7 +147,7 @@ impl Reader {
         }
     }
 
-    /// Reads so many bytes, or as many as there are.
+    /// Reads up to this many bytes.
     fn read(&mut self, bytes: usize) -> anyhow::Result<Vec<u8>> {
         let mut read = Vec::new();
         let file = self.file.by_ref().take(bytes as u64).read_to_end(&mut read);
@@ -156,11 +156,11 @@ impl Reader {
     }
 
     fn damaged<T>(&self) -> anyhow::Result<T> {
-        bail!("{} is damaged at byte {}: a checksum does not fit", self.path.display(), self.at)
+        bail!("{} is corrupt at byte {}: checksum mismatch", self.path.display(), self.at)
     }
 }
 
-/// A recording that was read once, and is whole up to its end.
+/// The summary of a recording whose checksums are verified.
 pub(super) struct Survey {
     pub(super) counts: Counts,
     /// The keys that plugins can read.
@@ -248,7 +248,7 @@ mod tests {
             let expected = match at {
                 _ if at < NAME.len() => "is no recording",
                 _ if at < NAME.len() + VERSION.len() => "of another release",
-                _ => "is damaged at byte ",
+                _ => "is corrupt at byte ",
             };
             assert!(refusal.contains(expected), "{at}: {refusal}");
         }

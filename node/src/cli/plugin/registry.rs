@@ -1,4 +1,4 @@
-//! Components in registries of container images, over the distribution API of the Open Container Initiative.
+//! Pulls and pushes components over the OCI distribution API.
 //!
 //! ```text
 //!   oci://REGISTRY/NAME:TAG --> manifest --> layer of the type application/wasm
@@ -33,10 +33,10 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG: &str = "application/vnd.wasm.config.v0+json";
 const COMPONENT: &str = "application/wasm";
 const ANY_BYTES: &str = "application/octet-stream";
-/// Calls for one request: a login, and some redirects.
+/// The most HTTP calls for one request: a login, and some redirects.
 const CALLS_MAX: usize = 10;
 
-/// The place of a component in a registry.
+/// The location of a component in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
     /// Host, and port if there is one.
@@ -62,7 +62,7 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
-    /// Reads a reference. Returns `None` if the text is none, but the name of a file.
+    /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
     pub(super) fn parse(text: &str) -> Option<Result<Reference, String>> {
         let place = text.strip_prefix(SCHEME)?;
         Some(Reference::read(place).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
@@ -75,7 +75,7 @@ impl Reference {
         let is_tag =
             !tag.is_empty() && tag.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"_.-".contains(&letter));
         let version = match digest {
-            // Beside a digest, a tag is only a note for people.
+            // Next to a digest, the tag is ignored.
             Some(digest) => {
                 let digits = digest.strip_prefix("sha256:")?;
                 let is_digest = digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
@@ -95,7 +95,7 @@ impl Reference {
     }
 
     fn url(&self, what: &str) -> anyhow::Result<Uri> {
-        // Docker's registry has another address than its name.
+        // Docker Hub's API host differs from its name.
         let host = if self.registry == "docker.io" { "registry-1.docker.io" } else { &self.registry };
         let scheme = if http::is_this_machine(host) { "http" } else { "https" };
         format!("{scheme}://{host}/v2/{}/{what}", self.name).parse().with_context(|| self.to_string())
@@ -119,7 +119,7 @@ struct Layer {
     size: u64,
 }
 
-/// Fetches a component. Returns it with a reference that names its digest.
+/// Pulls a component. Returns it with a reference that names its digest.
 pub(super) async fn pull(reference: &Reference) -> anyhow::Result<(Bytes, Reference)> {
     let mut session = Session { reference, authorization: None };
     let (Version::Tag(version) | Version::Digest(version)) = &reference.version;
@@ -137,19 +137,19 @@ pub(super) async fn pull(reference: &Reference) -> anyhow::Result<(Bytes, Refere
     }
     let mut components = described.layers.into_iter().filter(|layer| layer.media_type == COMPONENT);
     let (Some(layer), None) = (components.next(), components.next()) else {
-        bail!("{reference} is no plugin: it has not one layer of the type {COMPONENT}");
+        bail!("{reference} is no plugin: it needs exactly one layer of the type {COMPONENT}");
     };
     if layer.size > COMPONENT_BYTES_MAX {
         bail!("{reference}: the component has {} bytes, and {COMPONENT_BYTES_MAX} are allowed", layer.size);
     }
     let component = session.get(&format!("blobs/{}", layer.digest)).await?;
     if digest_of(&component) != layer.digest {
-        bail!("{reference}: the registry sent a component that has not the digest of its manifest");
+        bail!("{reference}: the registry sent a component that does not match the digest in its manifest");
     }
     Ok((component, Reference { version: Version::Digest(digest), ..reference.clone() }))
 }
 
-/// Puts a component into a registry. Returns the reference that names its digest.
+/// Pushes a component. Returns the reference that names its digest.
 pub(super) async fn push(
     reference: &Reference,
     component: Bytes,
@@ -159,10 +159,10 @@ pub(super) async fn push(
     let Version::Tag(tag) = &reference.version else { bail!("{reference} names a digest: push to a tag") };
     let digest = digest_of(&component);
     let config = json!({
-        // The same file has the same digest, whenever it is pushed.
+        // A fixed date gives the same file the same digest on every push.
         "created": "1970-01-01T00:00:00Z",
         "architecture": "wasm",
-        // The name that stands for components. They need not use WASI.
+        // This value marks a component, even one that does not use WASI.
         "os": "wasip2",
         "layerDigests": [digest],
         "component": { "exports": interfaces.exports, "imports": interfaces.imports },
@@ -196,7 +196,7 @@ fn digest_of(bytes: &[u8]) -> String {
     format!("sha256:{}", hex(&Sha256::digest(bytes)))
 }
 
-/// Calls about one reference, and the login for them.
+/// The calls for one reference, and their credentials.
 struct Session<'a> {
     reference: &'a Reference,
     authorization: Option<HeaderValue>,
@@ -221,7 +221,7 @@ impl Session<'_> {
         self.call(Method::PUT, place, Some((ANY_BYTES, blob))).await.map(drop)
     }
 
-    /// Makes a call. Logs in if the registry wants that, and follows redirects. An upload follows only those that keep
+    /// Makes a call. Logs in if the registry requires it, and follows redirects. An upload follows only those that keep
     /// its method and body.
     async fn call(&mut self, method: Method, url: Uri, content: Option<(&str, Bytes)>) -> anyhow::Result<Answer> {
         let own = self.reference.url("")?;
@@ -229,13 +229,13 @@ impl Session<'_> {
         for _ in 0..CALLS_MAX {
             let mut request =
                 Request::builder().method(&method).uri(&url).header(ACCEPT, format!("{MANIFEST}, {INDEX}, */*"));
-            // The login is for the registry alone, and not for others to which it sends us.
+            // The credentials go to the registry alone, never to the host of a redirect.
             if let Some(authorization) = self.authorization.as_ref().filter(|_| url.authority() == own.authority()) {
                 request = request.header(AUTHORIZATION, authorization);
             }
             let body = match &content {
                 Some((kind, bytes)) => {
-                    // Some registries refuse an empty body that does not say so.
+                    // Some registries refuse an empty body without a Content-Length.
                     request = request.header(CONTENT_TYPE, *kind).header(CONTENT_LENGTH, bytes.len());
                     bytes.clone()
                 }
@@ -253,7 +253,7 @@ impl Session<'_> {
                 _ => return Err(self.refusal(&answer)),
             }
         }
-        bail!("{}: the registry sends from one place to the next", self.reference)
+        bail!("{}: the registry sends too many redirects", self.reference)
     }
 
     fn refusal(&self, answer: &Answer) -> anyhow::Error {
@@ -267,11 +267,11 @@ impl Session<'_> {
     }
 }
 
-/// The place that an answer names, which may be relative to the URL that was asked.
+/// Resolves the `Location` header, which may be relative to the request's URL.
 fn location(answer: &Answer) -> anyhow::Result<Uri> {
     let from = &answer.url;
     let place = answer.headers.get(hyper::header::LOCATION).and_then(|place| place.to_str().ok());
-    let place = place.with_context(|| format!("{from}: the answer does not say where to go on"))?;
+    let place = place.with_context(|| format!("{from}: the response has no Location header"))?;
     let (scheme, host) = from.scheme_str().zip(from.authority()).context("a URL without a host")?;
     let (folder, _) = from.path().rsplit_once('/').unwrap_or_default();
     let whole = match place {

@@ -1,9 +1,9 @@
-//! `replay`: asks a plugin about recorded requests, and shows those that it decides otherwise than they were decided, or
-//! than another plugin does.
+//! `replay`: runs a plugin on recorded requests, and shows those where its verdict differs from the recorded outcome or from
+//! another plugin's.
 //!
-//! Plugins are asked what a member asked or could have asked, with its time and its seed, and in its order. Each member
-//! has an instance of its own, so plugins that count requests count them as there. A node may keep several instances, so
-//! such plugins may still decide a little differently.
+//! Plugins get each member's inputs in order, with the recorded time and seed. Each member has an instance of its own, so
+//! plugins that count requests count as they did there. A real member may keep several instances, so such plugins may
+//! still decide a little differently.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -26,7 +26,7 @@ use super::recording::{self, Reader};
 use super::tail::time_of_day;
 use super::trial::verdict_text;
 
-/// Instances of a plugin. More members than this in one recording share them.
+/// The most instances of a plugin. If a recording has more members, instances are evicted.
 const INSTANCES_MAX: usize = 16;
 
 /// The answer of a plugin. The error says why there is none.
@@ -71,7 +71,7 @@ pub(super) fn replay(output: Output, replay: &Replay) -> anyhow::Result<bool> {
     Ok(comparison.report())
 }
 
-/// The instances of one plugin, by the member whose requests they judge.
+/// The instances of one plugin, by the member whose requests they check.
 struct Instances<'a> {
     prepared: &'a Prepared,
     by_member: BTreeMap<u64, Trial<'a>>,
@@ -82,7 +82,7 @@ impl<'a> Instances<'a> {
         Instances { prepared, by_member: BTreeMap::new() }
     }
 
-    /// Judges a request. One that the plugin's rules do not match passes.
+    /// Runs the admission check. A request that the plugin's rules do not match is allowed.
     fn judge(&mut self, question: &Question<'_>) -> anyhow::Result<Answer<Verdict>> {
         if !question.ops.iter().any(|op| self.prepared.matches(op)) {
             return Ok(Ok(Verdict::Allow));
@@ -96,7 +96,7 @@ impl<'a> Instances<'a> {
             Entry::Vacant(entry) => entry.insert(start(self.prepared)?),
         };
         Ok(trial.admission(question).map(|judged| judged.verdict).map_err(|failure| {
-            // Nobody knows what an instance is like after a trap.
+            // An instance's state is undefined after a trap.
             self.by_member.remove(&member);
             failure.to_string()
         }))
@@ -110,21 +110,21 @@ fn start(prepared: &Prepared) -> anyhow::Result<Trial<'_>> {
 /// Numbers for the summary.
 #[derive(Default)]
 struct Tally {
-    /// Requests, and questions of other kinds.
+    /// Requests, and inputs of other kinds.
     compared: u64,
     differ: u64,
     refused_by_new_alone: u64,
     refused_by_old_alone: u64,
-    /// Requests of which the recording lacks something that a plugin can see.
+    /// Requests whose recorded values are shorter than what a plugin can see.
     cut: u64,
-    /// Requests about which the new plugin had no answer, and which its manifest lets pass then.
+    /// Requests on which the new plugin failed, and which its manifest then allows (fail open).
     passed_unjudged: u64,
 }
 
 struct Comparison<'a> {
     output: Output,
     new: Instances<'a>,
-    /// `None` stands for what became of the requests.
+    /// `None` compares with the recorded outcomes.
     old: Option<Instances<'a>>,
     tally: Tally,
 }
@@ -138,7 +138,7 @@ impl Comparison<'_> {
                 Some(old) => (old.judge(question)?, new),
                 None => {
                     if new.is_err() && fails_open(self.new.prepared.manifest()) {
-                        // The member let such requests pass.
+                        // A member would allow such a request.
                         new = Ok(Verdict::Allow);
                         self.tally.passed_unjudged += 1;
                     }
@@ -175,7 +175,7 @@ impl Comparison<'_> {
         })
     }
 
-    /// Compares the answers to a question of another kind than admission.
+    /// Compares the answers to an input of a kind other than admission.
     fn question(&mut self, question: &PluginRecordedQuestion) -> anyhow::Result<Option<Difference>> {
         let new = self.new.prepared;
         let Some((kind, new_answer)) = answer(new, question)? else { return Ok(None) };
@@ -185,7 +185,7 @@ impl Comparison<'_> {
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
         self.tally.compared += 1;
-        // Two failures are alike, whatever their words.
+        // Two failures are equal, whatever their messages.
         if old_answer == new_answer || (old_answer.is_err() && new_answer.is_err()) {
             return Ok(None);
         }
@@ -205,7 +205,7 @@ impl Comparison<'_> {
         }))
     }
 
-    /// Prints the summary. Returns whether nothing differs, and the new plugin had its answers.
+    /// Prints the summary. Returns whether nothing differs and no request failed open.
     fn report(&self) -> bool {
         let Tally { compared, differ, refused_by_new_alone, refused_by_old_alone, cut, passed_unjudged } = self.tally;
         if passed_unjudged > 0 {
@@ -257,7 +257,7 @@ fn became(outcome: &PluginRecordedOutcome, plugin: &str) -> Option<Answer<Verdic
     }
 }
 
-/// A recording does not tell a warning from a plain yes.
+/// A recording does not distinguish a warning from a plain allow.
 fn without_warning(verdict: Verdict) -> Verdict {
     match verdict {
         Verdict::Warn(_) => Verdict::Allow,
@@ -269,7 +269,7 @@ fn passes(answer: &Answer<Verdict>) -> bool {
     matches!(answer, Ok(Verdict::Allow | Verdict::Warn(_)))
 }
 
-/// Whether two answers decide alike. Their words may differ.
+/// Whether two answers decide alike. Their messages may differ.
 fn are_alike(old: &Answer<Verdict>, new: &Answer<Verdict>) -> bool {
     match (old, new) {
         (Ok(Verdict::Deny { code: old, .. }), Ok(Verdict::Deny { code: new, .. })) => old == new,
@@ -279,7 +279,7 @@ fn are_alike(old: &Answer<Verdict>, new: &Answer<Verdict>) -> bool {
     }
 }
 
-/// Asks a new instance a question of another kind than admission. `None` if the plugin does not answer that kind.
+/// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
 fn answer(prepared: &Prepared, question: &PluginRecordedQuestion) -> anyhow::Result<Option<(Kind, Answer<Value>)>> {
     let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == question.kind) else {
         return Ok(None);
@@ -298,7 +298,7 @@ fn answer(prepared: &Prepared, question: &PluginRecordedQuestion) -> anyhow::Res
             let planned = read::<BackupCase>(question)?.with(|input| trial.backup_schedule(input));
             planned.map(|(plan, _)| json!(plan))
         }
-        // Requests have records of their own, and places for backups are asked nothing that could be compared.
+        // Requests have records of their own, and backup targets have no answers to compare.
         Kind::Admission | Kind::BackupTarget => return Ok(None),
     };
     Ok(Some((kind, answer.map(without_reason).map_err(|failure| failure.to_string()))))
@@ -308,7 +308,7 @@ fn read<Q: DeserializeOwned>(question: &PluginRecordedQuestion) -> anyhow::Resul
     serde_json::from_str(&question.question).context("a question of the recording")
 }
 
-/// The answer that a plugin gave when the question was recorded.
+/// The answer that the plugin gave during the recording.
 fn given(question: &PluginRecordedQuestion) -> Answer<Value> {
     if question.failure.is_empty() {
         serde_json::from_str(&question.answer).map(without_reason).map_err(|error| error.to_string())
@@ -317,7 +317,7 @@ fn given(question: &PluginRecordedQuestion) -> Answer<Value> {
     }
 }
 
-/// Leaves out the plugin's words for people, which decide nothing.
+/// Removes the plugin's reason, which decides nothing.
 fn without_reason(mut answer: Value) -> Value {
     if let Some(fields) = answer.as_object_mut() {
         fields.remove("reason");
@@ -325,7 +325,7 @@ fn without_reason(mut answer: Value) -> Value {
     answer
 }
 
-/// A question with two answers that differ.
+/// An input with two answers that differ.
 struct Difference {
     kind: Kind,
     unix_ms: u64,
@@ -338,7 +338,7 @@ struct Difference {
 }
 
 impl Difference {
-    /// Prints it. Returns whether somebody reads the output.
+    /// Prints the difference. Returns false if standard output is closed.
     fn show(&self, output: Output) -> bool {
         let Difference { kind, unix_ms, member, user, question, old, new } = self;
         if output == Output::Json {

@@ -41,7 +41,7 @@ pub(super) async fn list(connection: &mut Connection, output: Output) -> anyhow:
 }
 
 /// A row of the table. The health is that of the current revision, or else of the candidate, on the member that
-/// answered. It also says how many members could not prepare that revision.
+/// responded. It also says how many members could not prepare that revision.
 fn row(plugin: &Plugin, standings: &[PluginStanding]) -> Vec<String> {
     let with_mode = |revision: &Option<PluginRevision>| {
         let shown = revision.as_ref().map(|revision| format!("{} {}", revision.number, mode_text(revision.mode())));
@@ -153,7 +153,7 @@ fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], sta
     output::table(rows.into_iter().map(|(what, text)| vec![what, text]).collect());
 }
 
-/// The limits in force. If the member does not know them, those that the operator set.
+/// The effective limits. If the member does not know them, those that the operator set.
 fn limits_text(revision: &PluginRevision, standing: Option<&PluginStanding>) -> String {
     let in_force = standing.and_then(|standing| standing.limits);
     let limits = in_force.or(revision.limits).unwrap_or_default();

@@ -8,7 +8,7 @@ use super::arguments::Output;
 use super::connection::{Connection, is_about_rights};
 use super::output::{self, key_text, mode_text};
 
-/// Goes on until the member stops, the user is no longer root, or nobody reads the output.
+/// Runs until the member stops, the user is no longer root, or standard output is closed.
 pub(super) async fn tail(connection: &mut Connection, output: Output, name: &str) -> anyhow::Result<bool> {
     let request = PluginTailRequest { name: name.to_owned() };
     let mut lines = connection.call(async |client| client.tail(request.clone()).await).await?;

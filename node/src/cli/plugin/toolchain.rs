@@ -1,8 +1,7 @@
 //! The compiler for wasm32-unknown-unknown on this machine.
 //!
-//! The author's own toolchain is used if it has the target. Otherwise Debian's `rustc-web` can do it. That has a
-//! compiler for the target and the source of the standard library, but not the library itself. So the library is built
-//! once, and kept.
+//! The author's own toolchain is used if it has the target. The fallback is Debian's `rustc-web`. It can compile for the
+//! target and has the source of the standard library, but not the compiled library. So the library is built once, and cached.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -21,14 +20,14 @@ const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
 const DEBIAN_LINKER: &str = "/usr/bin/wasm-ld";
 /// The directory of a target's libraries below a compiler's sysroot.
 const LIBRARIES: &str = "lib/rustlib/wasm32-unknown-unknown/lib";
-/// Bytes of the hashes in the names of kept libraries.
+/// Bytes of the hashes in the names of cached sysroots.
 const NAME_HASH_BYTES: usize = 8;
-/// The number of the way in which the library is built. When it changes, the library is built anew.
+/// The version of the library's build recipe. Changing it forces a rebuild.
 const LIBRARY_BUILD: &str = "2";
 /// The separator of the compiler's flags.
 const FLAG_END: &str = "\x1f";
 
-/// Variables that would make cargo compile in another way, or for another target.
+/// Variables that would change cargo's compiler flags, wrapper or target.
 const FOREIGN_VARIABLES: [&str; 9] = [
     "RUSTFLAGS",
     "CARGO_ENCODED_RUSTFLAGS",
@@ -49,7 +48,7 @@ pub(super) enum Toolchain {
     },
 }
 
-/// Makes a `cargo` command for this directory, without the variables of the author's shell that concern other builds.
+/// Creates a `cargo` command for this directory, without the author's variables for other builds.
 pub(super) fn cargo(directory: &Path) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")));
     command.current_dir(directory).stdin(Stdio::null());
@@ -74,7 +73,7 @@ impl Toolchain {
         )
     }
 
-    /// Lets a `cargo` command compile the project with this toolchain.
+    /// Configures a `cargo` command to compile the project with this toolchain.
     pub(super) fn set(&self, cargo: &mut Command, project: &Path) {
         let mut flags = Flags::default();
         match self {
@@ -91,7 +90,7 @@ impl Toolchain {
     }
 }
 
-/// Flags for the compiler, beside those that cargo gives it.
+/// Flags for rustc, in addition to those that cargo passes.
 #[derive(Default)]
 struct Flags(OsString);
 
@@ -103,8 +102,8 @@ impl Flags {
         self.0.push(flag);
     }
 
-    /// Renames a directory of this machine in the paths that the module keeps for its panics. So a plugin does not tell
-    /// who built it, and its hash does not depend on the place.
+    /// Remaps a local directory in the paths that the module keeps for its panics. So a plugin does not reveal who built it,
+    /// and its hash does not depend on the build directory.
     fn rename(&mut self, directory: &Path, name: &str) {
         let mut renamed = directory.as_os_str().to_owned();
         renamed.push("=");
@@ -113,14 +112,14 @@ impl Flags {
         self.push(renamed);
     }
 
-    /// Renames the author's directories. The last one that fits a path counts.
+    /// Remaps the author's directories. The last match for a path wins.
     fn rename_places(&mut self, project: &Path) {
         if let Some(home) = cargo_home() {
             self.rename(&home, "cargo");
         }
         let mut metadata = cargo(project);
         metadata.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]).stderr(Stdio::null());
-        // If cargo can't tell, the build will say why.
+        // If this fails, the build reports why.
         let metadata =
             output_of(metadata).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
         if let Some(root) = metadata["workspace_root"].as_str() {
@@ -138,8 +137,8 @@ impl Flags {
         }
     }
 
-    /// Sets the flags in a variable that goes before all other sources of flags, also before an author's cargo files.
-    /// It does not apply to programs that run during the build.
+    /// Sets the flags in the variable that overrides all other sources of flags, including the author's cargo configuration.
+    /// It does not apply to build scripts and procedural macros.
     fn set(&self, cargo: &mut Command) {
         cargo.env("CARGO_ENCODED_RUSTFLAGS", &self.0);
     }
@@ -163,7 +162,7 @@ fn has_target(project: &Path) -> bool {
     entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("libstd-"))
 }
 
-/// Runs a program. Returns its output if it succeeded.
+/// Runs a command. Returns its output if it succeeded.
 fn output_of(mut command: Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;
     String::from_utf8(output.stdout).ok()
@@ -197,13 +196,13 @@ fn find_or_build_sysroot() -> anyhow::Result<PathBuf> {
     let building = cache.join(format!(".building-{}", std::process::id()));
     let built = build_library(&building).and_then(|sysroot| {
         let place = cache.join(format!("{compiler}-{}", library_hash(&sysroot)?));
-        // Another process may have come first. It has built the same.
+        // Another process may have won the race. Its result is the same.
         match fs::rename(&sysroot, &place) {
             Err(_) if place.is_dir() => Ok(place),
             renamed => renamed.with_context(|| place.display().to_string()).map(|()| place),
         }
     });
-    // The rest is of no use. If it stays, the next build uses another name.
+    // If the build directory stays, it does no harm: the next build uses another name.
     fs::remove_dir_all(&building).ok();
     built.context("Rust's standard library for wasm32-unknown-unknown")
 }
@@ -214,7 +213,7 @@ fn cache_dir() -> anyhow::Result<PathBuf> {
     Ok(caches.join("kuorum").join("wasm-std"))
 }
 
-/// Lets cargo build the library for an empty crate. Returns a sysroot with the result.
+/// Builds the standard library through an empty crate. Returns a sysroot with the result.
 fn build_library(directory: &Path) -> anyhow::Result<PathBuf> {
     output::say(&format!("building Rust's standard library for {TARGET}, once: about a minute"));
     let source = directory.join("src");
@@ -225,7 +224,7 @@ fn build_library(directory: &Path) -> anyhow::Result<PathBuf> {
     fs::write(source.join("lib.rs"), "#![no_std]\n")?;
     let target = directory.join("target");
     let mut flags = Flags::default();
-    // Without the bitcode, no plugin could be optimized as a whole.
+    // Plugins need the bitcode for LTO.
     flags.push("-Cembed-bitcode=yes");
     flags.rename_places(directory);
     let mut cargo = cargo(directory);

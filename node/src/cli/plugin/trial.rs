@@ -1,9 +1,8 @@
-//! `test`: asks a component what a node would ask it, in the host that nodes have.
+//! `test`: calls a component as a member would, in the same plugin host.
 //!
-//! Each question is asked in two new instances and in one that has answered all of them before. A node keeps instances
-//! of admission warm and drops them when it likes, and each member has its own. So if answers differ, a client's answer
-//! is a matter of luck. Some plugins remember on purpose, for example to limit a rate. Their authors have to write
-//! tests of their own.
+//! Each input goes to two new instances and to one that has already seen all inputs. A member keeps admission instances warm
+//! and drops them at any time, and each member has its own. So if the answers differ, a client's result is nondeterministic.
+//! Some plugins keep state on purpose, for example to limit a rate. Their authors have to write tests of their own.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -32,7 +31,7 @@ use super::load::read;
 use super::output::{self, key_text};
 use super::questions::{AdmissionCase, BackupCase, CompactionCase, Questions, QuotaCase};
 
-/// Letters of a verdict in a table.
+/// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
 
 /// An answer as it is shown and compared, and its cost.
@@ -42,7 +41,7 @@ struct Answer {
     spent: Spent,
 }
 
-/// One question with its three answers.
+/// One test case with its three answers.
 struct Asked {
     kind: Kind,
     title: String,
@@ -66,7 +65,7 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
     };
     let config = setup.config.text()?;
     let scratch = Scratch::new()?;
-    // The node's lines about compiling are not for authors.
+    // Hides the host's log lines about compiling.
     trace::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
     let lent = keeping::lend(&lent, &manifest, &scratch.0)?;
     let host = Host::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
@@ -82,7 +81,7 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
     Ok(report(output, &manifest, &kinds, &asked, kept))
 }
 
-/// Copies the newest backup that a plugin keeps into a directory.
+/// Copies the newest backup that a plugin stores into a directory.
 pub(super) fn fetch(output: Output, from: &Test, to: &Path) -> anyhow::Result<bool> {
     let ids =
         Keeper::open(&from.component, &from.setup)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, to)?;
@@ -93,7 +92,7 @@ pub(super) fn fetch(output: Output, from: &Test, to: &Path) -> anyhow::Result<bo
     Ok(true)
 }
 
-/// The plugin, as an operator would load it who grants all that it asks for.
+/// The plugin to prepare, with read access to all prefixes that it requests.
 pub(super) fn source(
     manifest: &Manifest,
     component: Bytes,
@@ -121,7 +120,7 @@ fn refuse_config(problems: &[FieldProblem]) -> bool {
     false
 }
 
-/// A directory for compiled code or backups, gone afterwards.
+/// A temporary directory for compiled code or backups. It is removed on drop.
 pub(in crate::cli) struct Scratch(pub(in crate::cli) std::path::PathBuf);
 
 impl Scratch {
@@ -131,9 +130,9 @@ impl Scratch {
 
     pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<Scratch> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-        // The name is new even where each container's process has the same number.
+        // The name is random, because processes in different containers can have the same PID.
         let path = dir.join(format!("kuorum-{:016x}", rand::random::<u64>()));
-        // Nobody else may put code there, because it would be run.
+        // Other users must not be able to put code there, because it would be run.
         fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| path.display().to_string())?;
         Ok(Scratch(path))
     }
@@ -146,7 +145,7 @@ impl Drop for Scratch {
     }
 }
 
-/// A question of any kind.
+/// A test case of any kind.
 enum Case<'a> {
     Admission(&'a AdmissionCase),
     Compaction(&'a CompactionCase),
@@ -222,7 +221,7 @@ impl Answer {
     }
 }
 
-/// Asks all questions. The error means that an instance could not be made.
+/// Runs all cases. The error means that an instance could not be created.
 fn ask_all(prepared: &Prepared, questions: &Questions) -> Result<Vec<Asked>, Failure> {
     let admission = questions.admission.iter().map(Case::Admission);
     let plans = questions.compaction.iter().map(Case::Compaction);
@@ -238,7 +237,7 @@ fn ask_all(prepared: &Prepared, questions: &Questions) -> Result<Vec<Asked>, Fai
     let mut warm = prepared.trial()?;
     let mut ask_warm = |case: &Case<'_>| {
         let answer = case.ask(&mut warm);
-        // Nobody knows what an instance is like after a trap, and a node drops it.
+        // An instance's state is undefined after a trap, and a member drops it.
         if answer.failed {
             warm = prepared.trial()?;
         }
@@ -358,7 +357,7 @@ pub(super) fn micros(elapsed: Duration) -> f64 {
     (elapsed.as_secs_f64() * 1e7).round() / 10.0
 }
 
-/// Prints the questions and answers. Returns whether all is well.
+/// Prints the cases and their answers. Returns whether the test passed.
 fn report(
     output: Output,
     manifest: &Manifest,

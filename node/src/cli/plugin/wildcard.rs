@@ -1,4 +1,4 @@
-//! Warnings of prefixes such as `/config/*`. A `*` is a character like any other, so such a prefix matches next to nothing.
+//! Warns about prefixes such as `/config/*`. A `*` is a literal character, so such a prefix matches next to nothing.
 
 use kuorum_plugin_host::Manifest;
 use serde_json::Value;
@@ -22,7 +22,7 @@ pub(super) fn check_manifest(manifest: &Manifest) {
     prefixes.for_each(|prefix| check("the manifest", &prefix.0));
 }
 
-/// Looks at the strings that are named a prefix, or look like `/a/*`.
+/// Checks the strings whose field name contains "prefix", or that look like `/a/*`.
 pub(super) fn check_config(name: &str, config: &Value) {
     match config {
         Value::Object(fields) => fields.iter().for_each(|(name, value)| check_config(name, value)),

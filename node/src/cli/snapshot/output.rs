@@ -1,4 +1,4 @@
-//! The output of the commands, in the forms of etcdutl.
+//! The output of the snapshot commands, in etcdutl's formats.
 
 use kuorum_base::clock::date;
 use kuorum_maintenance::snapshot::{Contents, Restored};
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::Format;
 
-/// One figure: its heading in a table, its name among fields, and how it is shown.
+/// One column: its heading in `table`, its name in `fields`, and its value.
 struct Figure {
     heading: &'static str,
     field: &'static str,
@@ -76,7 +76,7 @@ fn shown(figures: &[Figure], format: Format) -> String {
     }
 }
 
-/// A table of one row, with centred headings and figures to the right.
+/// A table of one row, with centred headings and right-aligned values.
 fn table(figures: &[Figure]) -> String {
     let widths = figures.iter().map(|figure| figure.heading.len().max(figure.text.len()));
     let columns: Vec<(&Figure, usize)> = figures.iter().zip(widths).collect();

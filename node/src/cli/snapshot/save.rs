@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_AFTER: Duration = Duration::from_secs(10);
 const HASH_BYTES: usize = 32;
 
-/// Saves a snapshot. Returns the message in etcdctl's words. The file appears only when it is whole.
+/// Saves a snapshot. Returns etcdctl's message. The file appears only when it is complete.
 pub(super) fn save(endpoint: &str, access: &Access, file: &Path) -> anyhow::Result<String> {
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
@@ -32,7 +32,7 @@ pub(super) fn save(endpoint: &str, access: &Access, file: &Path) -> anyhow::Resu
     if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) {
         bail!("{}: another save writes there", part.display());
     }
-    // Until the file has its name.
+    // Holds the lock until the file is renamed.
     let _locked = out.try_clone().with_context(unwritable)?;
     out.set_len(0).with_context(unwritable)?;
     let version = crate::cli::block_on(receive(endpoint, access, out)).and_then(|version| {
@@ -45,7 +45,7 @@ pub(super) fn save(endpoint: &str, access: &Access, file: &Path) -> anyhow::Resu
     Ok(format!("Snapshot saved at {}\nServer version {}\n", file.display(), version?))
 }
 
-/// Writes what the member sends, and checks it against the hash at its end. Returns the version of the format.
+/// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.
 async fn receive(endpoint: &str, access: &Access, mut out: File) -> anyhow::Result<String> {
     let settings = |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_AFTER);
     let channel = access.connect(endpoint, settings).await?;
@@ -67,7 +67,7 @@ async fn receive(endpoint: &str, access: &Access, mut out: File) -> anyhow::Resu
         }
     }
     if !ended {
-        bail!("what {endpoint} sent does not fit the hash at its end: try again");
+        bail!("the snapshot from {endpoint} does not match the hash at its end: try again");
     }
     out.sync_all().context("the file can't be written")?;
     Ok(version)

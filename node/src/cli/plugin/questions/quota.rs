@@ -1,4 +1,4 @@
-//! Questions about the quota.
+//! Test cases for quota plugins.
 
 use kuorum_plugin_host::quota::{Alarm, Input, MemberUsage, PrefixUsage};
 use kuorum_plugin_host::{Key, Manifest};
@@ -87,7 +87,7 @@ impl QuotaCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the question, which borrows from the case.
+    /// Calls `ask` with the plugin's input, which borrows from the case.
     pub(in crate::cli::plugin) fn with<R>(&self, ask: impl FnOnce(&Input<'_>) -> R) -> R {
         let members = self.members.iter().map(|case| MemberUsage {
             member: case.member,
@@ -116,7 +116,7 @@ impl QuotaCase {
         })
     }
 
-    /// Questions about a cluster of three members: nearly empty, filling up within the hour, and nearly full.
+    /// Cases for a cluster of three members: nearly empty, filling up within the hour, and nearly full.
     pub(super) fn suggested(manifest: &Manifest) -> [QuotaCase; 3] {
         let case = |name: &str, percent: u64, growth_bytes_per_s: i64| {
             let db_bytes = QUOTA_BYTES / 100 * percent;

@@ -1,4 +1,4 @@
-//! HTTP requests to registries, each on a connection of its own. Everything but this machine is spoken to over TLS.
+//! HTTP requests to registries, each on a connection of its own. All hosts but loopback require TLS.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,21 +18,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// The time for one request and its answer. The largest component comes in that time over a slow line.
+/// The timeout of one request and its response. It suffices for the largest component over a slow link.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(300);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
 /// Firewalls in front of some registries refuse requests without a `User-Agent`.
 const PROGRAM: &str = concat!("kuorum/", env!("CARGO_PKG_VERSION"));
 
 pub(super) struct Answer {
-    /// The URL that was asked.
+    /// The URL of the request.
     pub(super) url: Uri,
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
 }
 
-/// Whether a host, which may have a port, is this machine.
+/// Whether a host, which may have a port, is localhost or a loopback address.
 pub(super) fn is_this_machine(host: &str) -> bool {
     let name = host.parse::<hyper::http::uri::Authority>().map(|host| bare(host.host()).to_owned());
     name.is_ok_and(|name| name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback()))
@@ -43,7 +43,7 @@ fn bare(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Sends a request and reads the answer. The error names the host.
+/// Sends a request and reads the response. The error names the host.
 pub(super) async fn send(request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
     let host = request.uri().authority().context("a URL without a host")?.to_string();
     let answer = tokio::time::timeout(ANSWERED_WITHIN, exchange(request)).await;
@@ -55,7 +55,7 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> anyhow::Result<Answer> {
     let (scheme, authority) = url.scheme_str().zip(url.authority()).context("a URL without a host")?;
     let is_secure = scheme == "https";
     if !is_secure && !is_this_machine(authority.as_str()) {
-        bail!("it is not spoken to without TLS");
+        bail!("TLS is required for hosts other than loopback");
     }
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
@@ -79,7 +79,7 @@ async fn exchange_on(
     url: Uri,
 ) -> anyhow::Result<Answer> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;
-    // It ends with the answer, which tells its errors.
+    // The task ends with the response, which reports its errors.
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
     let bytes_max = usize::try_from(COMPONENT_BYTES_MAX).unwrap_or(usize::MAX);

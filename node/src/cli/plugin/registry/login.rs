@@ -1,4 +1,4 @@
-//! Logins to registries, as `docker login` keeps them. Without one a registry is asked for a token for anybody.
+//! Registry credentials, as `docker login` stores them. Without any, an anonymous token is requested.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -18,33 +18,33 @@ use serde::Deserialize;
 use super::http;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
-/// The key of Docker's own registry in the file of logins.
+/// The key of Docker Hub in `config.json`.
 const DOCKER: &str = "https://index.docker.io/v1/";
 
-/// The file `config.json` of Docker, as far as it concerns logins.
+/// The credential settings of Docker's `config.json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Logins {
     auths: Option<HashMap<String, Kept>>,
-    /// The program that keeps all other logins.
+    /// The credential helper for all other registries.
     creds_store: Option<String>,
-    /// Programs that keep the logins of single registries.
+    /// The credential helpers for single registries.
     cred_helpers: Option<HashMap<String, String>>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Kept {
-    /// `NAME:PASSWORD` in base64. Empty if a program keeps it.
+    /// `NAME:PASSWORD` in base64. Empty if a credential helper stores it.
     auth: String,
     /// Some tools write these two instead of `auth`.
     username: String,
     password: String,
-    /// Stands in the place of a password.
+    /// Replaces the password.
     identitytoken: String,
 }
 
-/// The answer of a program that keeps logins.
+/// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Told {
@@ -52,7 +52,7 @@ struct Told {
     secret: String,
 }
 
-/// Answers a registry that wants a login. Returns the header for the next calls.
+/// Answers a registry's authentication challenge. Returns the `Authorization` header for the next calls.
 pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> anyhow::Result<HeaderValue> {
     let login = find(registry)?.map(|login| format!("Basic {}", STANDARD.encode(login)));
     for wanted in refused.get_all(WWW_AUTHENTICATE).iter().filter_map(|wanted| wanted.to_str().ok()) {
@@ -69,7 +69,7 @@ pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> anyhow::Resul
     bail!("{registry} wants a login of a kind that is not known here")
 }
 
-/// Fetches a token from the place that the registry names.
+/// Fetches a bearer token from the realm that the challenge names.
 async fn token(fields: &str, login: Option<&str>) -> anyhow::Result<String> {
     let field = |name: &str| {
         let (_, rest) = fields.split_once(&format!("{name}=\""))?;
@@ -95,7 +95,7 @@ async fn token(fields: &str, login: Option<&str>) -> anyhow::Result<String> {
     token.map(str::to_owned).with_context(|| format!("{url} gives no token"))
 }
 
-/// A value as it stands in the query of a URL.
+/// Percent-encodes a query value.
 fn escaped(value: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
@@ -104,7 +104,7 @@ fn escaped(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
-/// The login for a registry as `NAME:PASSWORD`. `None` if there is none.
+/// The credentials for a registry, as `NAME:PASSWORD`. `None` if there are none.
 fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
@@ -123,11 +123,11 @@ impl Logins {
     fn of(&self, registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let key = if registry == "docker.io" { DOCKER } else { registry };
         let helper = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
-        // An empty name stands for this file.
+        // An empty helper name means that this file has the credentials.
         if let Some(program) = helper.or(self.creds_store.as_ref()).filter(|program| !program.is_empty()) {
             return ask(program, key);
         }
-        // Old versions of Docker wrote whole URLs.
+        // Old versions of Docker use whole URLs as keys.
         let is_meant = |(place, _): &(&String, &Kept)| {
             let host = place.split_once("://").map_or(place.as_str(), |(_, rest)| rest).split('/').next();
             *place == key || host == Some(registry)
@@ -139,7 +139,7 @@ impl Logins {
         }
         match kept.auth.as_str() {
             "" => Ok(Some(format!("{}:{}", kept.username, kept.password).into_bytes())),
-            auth => STANDARD.decode(auth).map(Some).context("a login is no base64"),
+            auth => STANDARD.decode(auth).map(Some).context("an auth entry is not base64"),
         }
     }
 }
@@ -150,7 +150,7 @@ impl Kept {
     }
 }
 
-/// Asks a program for a login. It fails if it has none.
+/// Gets credentials from a credential helper. The helper exits with an error if it has none.
 fn ask(program: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let program = format!("docker-credential-{program}");
     let mut command = Command::new(&program);

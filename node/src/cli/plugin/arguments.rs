@@ -36,33 +36,33 @@ pub(super) enum Output {
 #[derive(Subcommand, Debug)]
 pub(super) enum PluginCommand {
     /// Create a project with a small working plugin.
-    New(New),
+    New(NewArgs),
     /// Compile a project for wasm32-unknown-unknown, and make a component of it.
-    Build(Build),
+    Build(BuildArgs),
     /// Push a component to an OCI registry, with the credentials of `docker login`.
-    Push(Push),
+    Push(PushArgs),
     /// Check that a component starts and answers deterministically.
     ///
     /// Each input goes to two new instances and to a reused one. The test fails if their answers differ. The plugin gets a
     /// temporary directory for each one that it requests and --files does not name.
-    Test(Test),
+    Test(TestArgs),
     /// Copy the newest backup and its bases from a backup-target plugin into a directory.
     #[command(mut_arg("questions", |flag| flag.hide(true)))]
     Fetch {
         #[command(flatten)]
-        from: Test,
+        from: TestArgs,
         /// The directory to copy to. `kuorum snapshot restore --from DIR` reads it.
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
     },
     /// Measure the time, fuel and memory of a call, in new instances and in a reused one.
-    Bench(Bench),
+    Bench(BenchArgs),
     /// Run a component on the requests of a recording, and show those that it decides differently.
     ///
     /// The exit code is 0 if no verdict differs, 1 if some do, and 2 after an error.
-    Replay(Replay),
+    Replay(ReplayArgs),
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
-    Load(OnCluster<Load>),
+    Load(OnCluster<LoadArgs>),
     /// List all plugins.
     List(ClusterFlags),
     /// Show one plugin, its revisions, and which members have prepared them.
@@ -94,11 +94,11 @@ pub(super) enum PluginCommand {
     ///
     /// Records the requests that admission plugins see or could see, and the inputs of other plugins, on all members that
     /// --endpoints names.
-    Record(OnCluster<Record>),
+    Record(OnCluster<RecordArgs>),
 }
 
 #[derive(Args, Debug)]
-pub(super) struct New {
+pub(super) struct NewArgs {
     /// The name of the plugin.
     pub(super) name: String,
     /// The kind of plugin.
@@ -113,7 +113,7 @@ pub(super) struct New {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Build {
+pub(super) struct BuildArgs {
     /// The directory of the project.
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub(super) path: PathBuf,
@@ -126,7 +126,7 @@ pub(super) struct Build {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Push {
+pub(super) struct PushArgs {
     /// The component.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
@@ -136,7 +136,7 @@ pub(super) struct Push {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Test {
+pub(super) struct TestArgs {
     /// The component.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
@@ -211,7 +211,7 @@ pub(super) struct Tried {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Bench {
+pub(super) struct BenchArgs {
     #[command(flatten)]
     pub(super) tried: Tried,
     /// Use the requests of this recording (default: inputs derived from the manifest).
@@ -220,7 +220,7 @@ pub(super) struct Bench {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Replay {
+pub(super) struct ReplayArgs {
     /// The recording.
     #[arg(value_name = "FILE")]
     pub(super) recording: PathBuf,
@@ -242,7 +242,7 @@ pub(super) struct Replay {
     limits: LimitFlags,
 }
 
-impl Replay {
+impl ReplayArgs {
     /// The new plugin and the old one. Without an old one, the recorded outcomes are compared.
     pub(super) fn plugins(&self) -> (Tried, Option<Tried>) {
         let new = Tried { component: self.new.clone(), config: self.config.clone(), limits: self.limits };
@@ -304,9 +304,9 @@ impl ClusterFlags {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Load {
+pub(super) struct LoadArgs {
     /// A file, or oci://REGISTRY/NAME:TAG. Members need no access to the registry.
-    #[arg(value_parser = place)]
+    #[arg(value_parser = location)]
     pub(super) component: Place,
     /// Refuse the component if its manifest has another name.
     #[arg(long)]
@@ -372,7 +372,7 @@ pub(super) struct Change {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Record {
+pub(super) struct RecordArgs {
     /// The file to write.
     #[arg(long, value_name = "FILE")]
     pub(super) out: PathBuf,
@@ -402,7 +402,7 @@ fn reference(text: &str) -> Result<Reference, String> {
     Reference::parse(text).unwrap_or_else(|| Err("it is not oci://REGISTRY/NAME:TAG".to_owned()))
 }
 
-fn place(text: &str) -> Result<Place, String> {
+fn location(text: &str) -> Result<Place, String> {
     Ok(Reference::parse(text).transpose()?.map_or_else(|| Place::File(text.into()), Place::Registry))
 }
 

@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::PluginRecordedRequest;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use serde_json::{Value, json};
 
-use super::arguments::{Bench, Output};
+use super::arguments::{BenchArgs, Output};
 use super::local_host::LocalHost;
 use super::output;
 use super::questions::{AdmissionCase, CompactionCase, Questions};
@@ -26,7 +26,7 @@ const SECONDS_MAX: f64 = 2.0;
 /// The most requests that are taken from a recording.
 const REQUESTS_MAX: usize = 10_000;
 
-pub(super) fn bench(output: Output, bench: &Bench) -> anyhow::Result<bool> {
+pub(super) fn bench(output: Output, bench: &BenchArgs) -> anyhow::Result<bool> {
     let stored = match &bench.recording {
         Some(path) => recording::survey(path)?.keys,
         None => Keys::default(),

@@ -15,7 +15,7 @@ use kuorum_plugin_host::{self as plugin_host, Kind};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{Build, Output};
+use super::arguments::{BuildArgs, Output};
 use super::load::read;
 use super::output::{self, hex};
 use super::toolchain::{self, TARGET, Toolchain};
@@ -33,7 +33,7 @@ const PROFILE: [(&str, &str); 6] = [
     ("CARGO_PROFILE_RELEASE_STRIP", "debuginfo"),
 ];
 
-pub(super) fn build(output: Output, build: &Build) -> anyhow::Result<bool> {
+pub(super) fn build(output: Output, build: &BuildArgs) -> anyhow::Result<bool> {
     let project = &build.path;
     let toml = project.join(MANIFEST);
     let text = kuorum_base::files::text::read(&toml)
@@ -122,7 +122,7 @@ fn module_of(messages: &str) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn refusal(build: &Build) -> String {
+    fn refusal(build: &BuildArgs) -> String {
         let refusal = format!("{:#}", super::build(Output::Table, build).unwrap_err());
         assert!(!refusal.contains('\n'), "{refusal}");
         refusal
@@ -142,7 +142,7 @@ mod tests {
     fn what_a_project_lacks_is_told() {
         let project = tempfile::tempdir().unwrap();
         let path = |name: &str| project.path().join(name);
-        let mut build = Build { path: project.path().to_owned(), out: None, module: None };
+        let mut build = BuildArgs { path: project.path().to_owned(), out: None, module: None };
         assert!(refusal(&build).contains("plugin.toml: a plugin's project has one"));
         fs::write(path(MANIFEST), "name = \"a\"\nversion = 1\n").unwrap();
         assert!(refusal(&build).contains("plugin.toml: line 2: invalid type"), "{}", refusal(&build));

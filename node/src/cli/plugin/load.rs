@@ -18,7 +18,7 @@ use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, 
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{Configuration, Load, Output, Place, Push};
+use super::arguments::{Configuration, LoadArgs, Output, Place, PushArgs};
 use super::connection::Connection;
 use super::output::{self, hex, member_label};
 use super::{registry, wildcard};
@@ -30,7 +30,7 @@ const MIB: usize = 1 << 20;
 pub(super) async fn load(
     connection: &mut Connection,
     output: Output,
-    load: &Load,
+    load: &LoadArgs,
     granted: PluginOutside,
 ) -> anyhow::Result<bool> {
     let (component, source) = fetch(&load.component).await?;
@@ -136,8 +136,8 @@ async fn fetch(place: &Place) -> anyhow::Result<(Bytes, String)> {
 }
 
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
-pub(super) async fn push(output: Output, push: &Push) -> anyhow::Result<bool> {
-    let Push { component: path, to } = push;
+pub(super) async fn push(output: Output, push: &PushArgs) -> anyhow::Result<bool> {
+    let PushArgs { component: path, to } = push;
     let told = |problem: String| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
     let (manifest, _) = describe_component(&component).map_err(told)?;
@@ -168,8 +168,8 @@ fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
 }
 
 /// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
-fn check(component: &[u8], load: &Load, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
-    let Load { component: place, name, kv_read, limits, .. } = load;
+fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
+    let LoadArgs { component: place, name, kv_read, limits, .. } = load;
     let limits = PluginLimits::from(*limits);
     let told = |problem: String| anyhow!("{place}: {problem}");
     let manifest = Manifest::of_file(component).map_err(told)?;

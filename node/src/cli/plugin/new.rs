@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use kuorum_plugin_host::{Kind, check_name};
 use serde_json::json;
 
-use super::arguments::{New, Output};
+use super::arguments::{NewArgs, Output};
 use super::build::MANIFEST;
 use super::output;
 
@@ -101,8 +101,8 @@ impl Template {
     }
 }
 
-pub(super) fn create(output: Output, new: &New) -> anyhow::Result<bool> {
-    let New { name, kind, path, sdk } = new;
+pub(super) fn create(output: Output, new: &NewArgs) -> anyhow::Result<bool> {
+    let NewArgs { name, kind, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
     if TAKEN.contains(&name.as_str()) || KEYWORDS.split_whitespace().any(|keyword| keyword == name) {
@@ -209,9 +209,9 @@ fn package(name: &str, description: &str, path: &Path, sdk: &Path) -> anyhow::Re
 mod tests {
     use super::*;
 
-    fn new(name: &str, kind: Kind, path: &Path) -> New {
+    fn new(name: &str, kind: Kind, path: &Path) -> NewArgs {
         let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugin-sdk");
-        New { name: name.to_owned(), kind, path: Some(path.to_owned()), sdk: Some(sdk) }
+        NewArgs { name: name.to_owned(), kind, path: Some(path.to_owned()), sdk: Some(sdk) }
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
     fn a_bad_name_and_what_is_there_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("p");
-        let refusal = |new: &New| create(Output::Json, new).unwrap_err().to_string();
+        let refusal = |new: &NewArgs| create(Output::Json, new).unwrap_err().to_string();
         for name in ["A", "", "a_b", "../a", "-a"] {
             assert!(refusal(&new(name, Kind::Quota, &path)).contains("must be a lower-case letter"), "{name}");
         }
@@ -248,7 +248,7 @@ mod tests {
         fs::write(path.join("x"), "").unwrap();
         assert!(refusal(&new("a", Kind::Quota, &path)).ends_with("exists and is not empty"));
         fs::remove_file(path.join("x")).unwrap();
-        let wrong = New { sdk: Some(path.clone()), ..new("a", Kind::Quota, &path) };
+        let wrong = NewArgs { sdk: Some(path.clone()), ..new("a", Kind::Quota, &path) };
         assert!(refusal(&wrong).starts_with("--sdk: "));
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "nothing is written of what is refused");
         create(Output::Json, &new("a", Kind::Quota, &path)).unwrap();

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use super::arguments::{Members, Output, Record};
+use super::arguments::{Members, Output, RecordArgs};
 use super::connection::{Connection, is_about_rights};
 use super::output;
 use super::recording::Writer;
@@ -34,7 +34,7 @@ const ON_THEIR_WAY: Duration = Duration::from_millis(300);
 /// How long the end of a recording waits for stalled members.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-pub(super) async fn record(members: &Members, output: Output, record: &Record) -> anyhow::Result<bool> {
+pub(super) async fn record(members: &Members, output: Output, record: &RecordArgs) -> anyhow::Result<bool> {
     let request = PluginRecordRequest {
         prefixes: record.prefixes.clone(),
         value_bytes_max: if record.redact { 0 } else { VALUE_BYTES_MAX },
@@ -144,7 +144,7 @@ impl Source<'_> {
 }
 
 /// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
-async fn copy_keys(members: &Members, record: &Record, file: &mut Writer) -> anyhow::Result<bool> {
+async fn copy_keys(members: &Members, record: &RecordArgs, file: &mut Writer) -> anyhow::Result<bool> {
     if record.kv_read.is_empty() {
         return Ok(true);
     }
@@ -179,7 +179,7 @@ async fn copy_keys(members: &Members, record: &Record, file: &mut Writer) -> any
     Ok(true)
 }
 
-fn report(output: Output, record: &Record, file: &Writer, has_room: bool) {
+fn report(output: Output, record: &RecordArgs, file: &Writer, has_room: bool) {
     let (counts, path) = (&file.counts, record.out.display());
     match output {
         Output::Json => output::json(&json!({

@@ -18,7 +18,7 @@ use kuorum_proto::kuorum::v1::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::arguments::{Output, Replay};
+use super::arguments::{Output, ReplayArgs};
 use super::local_host::LocalHost;
 use super::output;
 use super::questions::{BackupCase, CompactionCase, QuotaCase, op_text};
@@ -32,7 +32,7 @@ const INSTANCES_MAX: usize = 16;
 /// The answer of a plugin. The error says why there is none.
 type Answer<T> = Result<T, String>;
 
-pub(super) fn replay(output: Output, replay: &Replay) -> anyhow::Result<bool> {
+pub(super) fn replay(output: Output, replay: &ReplayArgs) -> anyhow::Result<bool> {
     let survey = recording::survey(&replay.recording)?;
     if survey.is_cut {
         let path = replay.recording.display();

@@ -24,7 +24,7 @@ use kuorum_plugin_host::{
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use serde_json::{Value, json};
 
-use super::arguments::{Output, Test};
+use super::arguments::{Output, TestArgs};
 use super::keeper::Keeper;
 use super::keeping;
 use super::load::read;
@@ -50,7 +50,7 @@ struct Asked {
     warm: Answer,
 }
 
-pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
+pub(super) fn test(output: Output, test: &TestArgs) -> anyhow::Result<bool> {
     let (setup, lent) = (&test.setup, test.setup.lent()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
@@ -82,7 +82,7 @@ pub(super) fn test(output: Output, test: &Test) -> anyhow::Result<bool> {
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
-pub(super) fn fetch(output: Output, from: &Test, to: &Path) -> anyhow::Result<bool> {
+pub(super) fn fetch(output: Output, from: &TestArgs, to: &Path) -> anyhow::Result<bool> {
     let ids =
         Keeper::open(&from.component, &from.setup)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, to)?;
     match output {

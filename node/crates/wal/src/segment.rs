@@ -1,8 +1,18 @@
-//! Segment files. Names them and reads one record after the other.
+//! Segment files: their names, their layout, and a scanner that reads their records.
 //!
-//! The name of a segment has its sequence number and the index of the first entry that it may hold
-//! (`%016x-%016x.wal`, etcd's form). The scanner holds a window of the file, never the whole file. It checks form and
-//! crc, and `recovery` judges the content.
+//! A segment's name has its sequence number and the index of the first entry that it may hold (`%016x-%016x.wal`, as in etcd).
+//! The file is preallocated. Its header is a crc, a metadata and a hard state record, and the appended records follow.
+//!
+//! ```text
+//! 0000000000000000-0000000000000000.wal   crc(0) metadata mark(0) | crc entry entry state | crc entry ...
+//! 0000000000000001-00000000000004d2.wal   crc    metadata state   | crc entry ... 0 0 0 0 (preallocated)
+//! ```
+//!
+//! Invariants: one crc chain runs through all records of all segments. Only zeros follow the last record. A segment gets its name
+//! after its header is synced. An append that follows a sync begins with a crc record, so that recovery can tell which records
+//! were durable (see `tail`).
+//!
+//! The scanner buffers a window of the file, never all of it. It checks framing and crc, and `recovery` checks the content.
 
 use std::sync::Arc;
 
@@ -13,6 +23,8 @@ use super::disk::DiskFile;
 use super::error::LogError;
 use super::record::{self, FRAME_ALIGN, RecordKind, Shape};
 
+/// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
+pub const TMP_NAME: &str = "0.tmp";
 /// Bytes read from a segment at once. This is large for a record and small for a segment. A longer record widens the
 /// window while it is read.
 const WINDOW_BYTES: usize = 1 << 20;

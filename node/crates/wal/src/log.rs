@@ -1,0 +1,458 @@
+//! The writer of the WAL: appends and syncs records, rotates segments and releases old ones. `segment` describes the format.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::record::Encoder;
+use super::recovery::{self, Passed, Recent, Recovered};
+use super::segment::{SegmentName, TMP_NAME};
+use super::{
+    Disk, DiskFile, EntryKind, HardState, Index, LogEntry, LogError, Metadata, Position, Reader, SnapshotMark,
+};
+
+/// The default segment size. etcd's segments have 64 MB too.
+const SEGMENT_BYTES: u64 = 64 << 20;
+/// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
+/// so long to write that their sync gains little.
+const FILLED_AHEAD_BYTES: u64 = 192 << 10;
+const FILLED_FOR_BYTES_MAX: usize = 64 << 10;
+/// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
+const KEPT_BYTES_MAX: u64 = 8 << 30;
+/// Segments that one release removes at most. Each takes a sync of the directory, and appends wait for that.
+const RELEASED_MAX: usize = 32;
+/// Capacity that the buffer keeps between appends. A larger append frees its memory afterwards.
+const BUFFER_BYTES_KEPT: usize = 4 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub struct LogOptions {
+    /// The WAL starts a new segment when the last one has reached this size.
+    pub segment_bytes: u64,
+    /// etcd's `--unsafe-no-fsync`. A power cut may then lose acknowledged writes.
+    pub unsafe_no_fsync: bool,
+}
+
+impl Default for LogOptions {
+    fn default() -> Self {
+        Self { segment_bytes: SEGMENT_BYTES, unsafe_no_fsync: false }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct AppendStats {
+    pub bytes: u64,
+    /// One position for each entry of the call.
+    pub positions: Vec<Position>,
+    /// 0 when the call did not sync.
+    pub sync_seconds: f64,
+}
+
+/// The state of the bytes at and after the end of the WAL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TailState {
+    Synced,
+    Unsynced,
+    /// A write failed midway, and its bytes are not truncated yet.
+    Dirty,
+    /// A sync failed, so the state on disk is unknown.
+    Unknown,
+}
+
+pub struct Log {
+    disk: Arc<dyn Disk>,
+    options: LogOptions,
+    metadata: Metadata,
+    names: BTreeMap<u64, SegmentName>,
+    reader: Reader,
+    file: Arc<dyn DiskFile>,
+    /// The offset of the next record in the last segment.
+    pub(super) end: u64,
+    /// The file is zero-filled up to this offset.
+    filled: u64,
+    /// The crc that the next record continues.
+    chain: u32,
+    tail: TailState,
+    hard_state: HardState,
+    last_index: Index,
+    mark_index: Index,
+    /// The segment that holds the newest mark. Recovery needs it.
+    mark_sequence: u64,
+    /// Entries up to this index are released. Their segments may still exist.
+    released: Index,
+    encoder: Encoder,
+}
+
+impl Log {
+    /// Whether the directory holds a WAL, even a corrupt one.
+    pub fn exists(disk: &dyn Disk) -> Result<bool, LogError> {
+        let names = disk.list().map_err(|source| LogError::io("list", ".", 0, source))?;
+        Ok(names.iter().any(|name| SegmentName::parse(name).is_some()))
+    }
+
+    /// Creates a WAL, which is durable on return. Fails if the directory already holds one.
+    pub fn create(disk: Arc<dyn Disk>, metadata: Metadata, options: LogOptions) -> Result<Self, LogError> {
+        let names = disk.list().map_err(|source| LogError::io("list", ".", 0, source))?;
+        if let Some(name) = names.iter().find(|name| SegmentName::parse(name).is_some()) {
+            return Err(LogError::Exists { file: name.clone() });
+        }
+        let mut encoder = Encoder::default();
+        encoder.start(0);
+        encoder.crc();
+        encoder.metadata(&metadata);
+        encoder.snapshot(&SnapshotMark::default());
+        let name = SegmentName { sequence: 0, first_index: Index::new(0) };
+        let file = make_segment(&*disk, &options, &name, &encoder.buffer)?;
+        let log = Self {
+            end: encoder.buffer.len() as u64,
+            filled: 0,
+            chain: encoder.chain,
+            reader: Reader::new(BTreeMap::from([(0, (name.first_index, Arc::clone(&file)))])),
+            names: BTreeMap::from([(0, name)]),
+            tail: TailState::Synced,
+            hard_state: HardState::default(),
+            last_index: Index::new(0),
+            mark_index: Index::new(0),
+            mark_sequence: 0,
+            released: Index::new(0),
+            disk,
+            options,
+            metadata,
+            file,
+            encoder,
+        };
+        Ok(log)
+    }
+
+    /// Reads the content of a WAL without changing anything.
+    pub fn read(disk: &dyn Disk) -> Result<Recovered, LogError> {
+        recovery::recover(disk, None).map(|resume| resume.recovered)
+    }
+
+    /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
+    /// `bytes_max`.
+    pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
+        Log::read_passing(disk, applied, bytes_max, &mut |_| {})
+    }
+
+    /// Like [`Log::read_behind`], and calls `visit` with everything that the result leaves out.
+    pub fn read_passing(
+        disk: &dyn Disk,
+        applied: Index,
+        bytes_max: u64,
+        visit: &mut dyn FnMut(Passed<'_>),
+    ) -> Result<Recovered, LogError> {
+        recovery::recover(disk, Some(Recent { applied, bytes_max, visit })).map(|resume| resume.recovered)
+    }
+
+    /// Opens the WAL for appending. Truncates a torn tail. Refuses a corrupt WAL, and then changes nothing.
+    pub fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<(Self, Recovered), LogError> {
+        let resume = recovery::recover(&*disk, None)?;
+        let (_, (name, file)) = resume.segments.last_key_value().ok_or(LogError::Missing)?;
+        let file = Arc::clone(file);
+        let torn = resume.recovered.torn_tail.as_ref();
+        recovery::clean_tail(&*file, &name.to_string(), resume.synced, resume.end, torn)?;
+        let is_reserved = reserve(&*file, &options, resume.end)?;
+        let mut names = BTreeMap::new();
+        let mut files = BTreeMap::new();
+        for (sequence, (name, file)) in resume.segments {
+            files.insert(sequence, (name.first_index, file));
+            names.insert(sequence, name);
+        }
+        let log = Self {
+            disk,
+            options,
+            metadata: resume.recovered.metadata,
+            names,
+            reader: Reader::new(files),
+            file,
+            end: resume.end,
+            // On a full disk, the remaining space is for records and not for zero-filling.
+            filled: if is_reserved { 0 } else { u64::MAX },
+            chain: resume.chain,
+            tail: TailState::Synced,
+            hard_state: resume.recovered.hard_state,
+            last_index: resume.last_index,
+            mark_index: resume.recovered.snapshot.index,
+            mark_sequence: resume.mark_sequence,
+            released: Index::new(0),
+            encoder: Encoder::default(),
+        };
+        Ok((log, resume.recovered))
+    }
+
+    /// Appends the entries and then the hard state in one write. Syncs if `sync` is set.
+    ///
+    /// The first entry replaces the entry of the same index and all later ones. After a failed write (`is_no_space`) the WAL
+    /// is unchanged, and the caller may retry. After a failed sync the state on disk is unknown, so every later call returns
+    /// `Stopped`.
+    pub fn append(
+        &mut self,
+        entries: &[LogEntry],
+        hard_state: Option<&HardState>,
+        sync: bool,
+    ) -> Result<AppendStats, LogError> {
+        self.make_ready()?;
+        self.start_batch();
+        let sequence = self.sequence();
+        let mut positions = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let (start, chain) = (self.encoder.buffer.len(), self.encoder.chain);
+            self.encoder.entry(entry);
+            positions.push(Position::of(sequence, self.end + start as u64, chain, self.encoder.buffer.len() - start));
+        }
+        if let Some(state) = hard_state {
+            self.encoder.state(state);
+        }
+        let bytes = self.write_batch()?;
+        if let Some(state) = hard_state {
+            self.hard_state = *state;
+        }
+        self.last_index = entries.last().map_or(self.last_index, |entry| entry.index);
+        let sync_seconds = if sync { self.sync()? } else { 0.0 };
+        Ok(AppendStats { bytes, positions, sync_seconds })
+    }
+
+    /// Makes all appended records durable. Returns the seconds that it took.
+    pub fn sync(&mut self) -> Result<f64, LogError> {
+        if self.options.unsafe_no_fsync || self.tail == TailState::Synced {
+            return Ok(0.0);
+        }
+        match self.file.sync() {
+            Ok(took) => {
+                self.tail = TailState::Synced;
+                Ok(took.as_secs_f64())
+            }
+            Err(source) => {
+                self.tail = TailState::Unknown;
+                Err(LogError::io("sync", &self.name(), self.end, source))
+            }
+        }
+    }
+
+    /// Records that the state machine holds everything up to the mark. The caller must have made that durable first.
+    ///
+    /// A hard state goes with the mark and confirms it. Recovery trusts only marks at or below the commit index,
+    /// and the commit index on disk may lag behind.
+    pub fn mark_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), LogError> {
+        assert!(mark.index >= self.mark_index, "snapshot mark {} after {}", mark.index, self.mark_index);
+        self.make_ready()?;
+        self.start_batch();
+        self.encoder.snapshot(mark);
+        let mut state = self.hard_state;
+        if state.commit < mark.index {
+            state.commit = mark.index;
+            if state.term < mark.term {
+                (state.term, state.vote) = (mark.term, 0);
+            }
+            self.encoder.state(&state);
+        }
+        self.write_batch()?;
+        self.hard_state = state;
+        self.mark_index = mark.index;
+        self.mark_sequence = self.sequence();
+        self.last_index = self.last_index.max(mark.index);
+        self.sync().map(|_| ())
+    }
+
+    /// Restarts the Raft log after `mark`, when a Raft snapshot has replaced the store. The old entries do not lead up to the
+    /// entries after the mark. Durable on return.
+    pub fn restart_at(&mut self, mark: &SnapshotMark, hard_state: Option<&HardState>) -> Result<(), LogError> {
+        let uncommitted = self.hard_state.commit.max(self.mark_index).next();
+        if self.last_index >= uncommitted {
+            // An entry at the first uncommitted index truncates the Raft log from there. A crash before the mark leaves it
+            // in the WAL. The caller then repeats the call with the same mark before it uses the WAL.
+            let cut = LogEntry { term: mark.term, index: uncommitted, kind: EntryKind::Normal, data: Bytes::new() };
+            self.append(&[cut], None, false)?;
+        }
+        if let Some(state) = hard_state {
+            // The mark sets the commit index.
+            self.hard_state = HardState { commit: self.hard_state.commit, ..*state };
+        }
+        self.mark_snapshot(mark)
+    }
+
+    /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the last segment
+    /// and the segment of the newest mark. Removes a few dozen at most, and the next call continues. Retains the entries that
+    /// [`Reader::keep_behind`] asks for, unless the WAL is too long.
+    pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
+        assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
+        let kept = self.reader.kept().filter(|kept| *kept < index && !self.is_too_long());
+        self.released = self.released.max(kept.unwrap_or(index));
+        let needed = self.released.next();
+        let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
+            (*sequence <= self.mark_sequence && name.first_index <= needed).then_some(*sequence)
+        };
+        let first_kept = self.names.iter().filter_map(keeps_needed).next_back().unwrap_or(0);
+        let released = self.names.range(..first_kept).take(RELEASED_MAX);
+        let released: Vec<SegmentName> = released.map(|(_, name)| name.clone()).collect();
+        for segment in &released {
+            // Removes the oldest segment first and syncs each removal, so that a crash leaves no gap in the sequence.
+            let name = segment.to_string();
+            self.disk.remove(&name).map_err(|source| LogError::io("remove", &name, 0, source))?;
+            self.names.remove(&segment.sequence);
+            let file = self.reader.segments.write().remove(&segment.sequence);
+            self.sync_directory(&name)?;
+            if let Some((_, file)) = file {
+                file.let_go();
+            }
+        }
+        Ok(released.len())
+    }
+
+    /// Whether the WAL is larger than [`KEPT_BYTES_MAX`], or than the spare space on its disk.
+    pub fn is_too_long(&self) -> bool {
+        let bytes = self.names.len() as u64 * self.options.segment_bytes;
+        bytes > KEPT_BYTES_MAX.min(self.disk.left_bytes())
+    }
+
+    pub fn reader(&self) -> Reader {
+        self.reader.clone()
+    }
+
+    pub fn last_index(&self) -> Index {
+        self.last_index
+    }
+
+    /// Truncates the rest of a failed write, and starts a new segment if the last one is full. Both must succeed before a write.
+    fn make_ready(&mut self) -> Result<(), LogError> {
+        match self.tail {
+            TailState::Unknown => return Err(LogError::Stopped),
+            TailState::Dirty => self.take_back()?,
+            TailState::Synced | TailState::Unsynced => {}
+        }
+        if self.end >= self.options.segment_bytes { self.cut() } else { Ok(()) }
+    }
+
+    fn start_batch(&mut self) {
+        if self.encoder.buffer.capacity() > BUFFER_BYTES_KEPT {
+            self.encoder.buffer = Vec::new();
+        }
+        self.encoder.start(self.chain);
+        if self.tail == TailState::Synced && !self.options.unsafe_no_fsync {
+            // The sync marker says that everything before it is durable. See `tail`.
+            self.encoder.crc();
+        }
+    }
+
+    fn write_batch(&mut self) -> Result<u64, LogError> {
+        self.fill_ahead();
+        if let Err(source) = self.file.write_at(&self.encoder.buffer, self.end) {
+            let error = LogError::io("write", &self.name(), self.end, source);
+            self.tail = TailState::Dirty;
+            if self.take_back().is_err() {
+                // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
+            }
+            return Err(error);
+        }
+        let bytes = self.encoder.buffer.len() as u64;
+        self.end += bytes;
+        self.chain = self.encoder.chain;
+        self.tail = TailState::Unsynced;
+        Ok(bytes)
+    }
+
+    /// Zero-fills the file ahead of the next records, unless that range is already filled.
+    fn fill_ahead(&mut self) {
+        let end = self.end + self.encoder.buffer.len() as u64;
+        let filled = (end + FILLED_AHEAD_BYTES).min(self.options.segment_bytes);
+        if self.encoder.buffer.len() > FILLED_FOR_BYTES_MAX || end <= self.filled || filled <= end {
+            return;
+        }
+        // A failure only makes syncs slower.
+        self.file.fill(end..filled).ok();
+        self.filled = filled;
+    }
+
+    /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend the file.
+    fn take_back(&mut self) -> Result<(), LogError> {
+        self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &self.name(), self.end, source))?;
+        // The disk may be full. The remaining space is for records and not for zero-filling.
+        self.filled = u64::MAX;
+        // It is not known here whether the earlier bytes were synced, so the next append writes no sync marker. Recovery is more
+        // lenient without one, except that it refuses a hole in the first append of a segment.
+        self.tail = TailState::Unsynced;
+        Ok(())
+    }
+
+    /// Rotates to the next segment, in etcd's order: truncates and syncs the old segment, writes the new one's header, and then
+    /// renames it.
+    fn cut(&mut self) -> Result<(), LogError> {
+        let name = self.name();
+        self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &name, self.end, source))?;
+        self.tail = TailState::Unsynced;
+        self.sync()?;
+        self.encoder.start(self.chain);
+        self.encoder.crc();
+        self.encoder.metadata(&self.metadata);
+        if self.hard_state != HardState::default() {
+            self.encoder.state(&self.hard_state);
+        }
+        let next = SegmentName { sequence: self.sequence() + 1, first_index: self.last_index.next() };
+        let file = make_segment(&*self.disk, &self.options, &next, &self.encoder.buffer)?;
+        self.reader.segments.write().insert(next.sequence, (next.first_index, Arc::clone(&file)));
+        self.names.insert(next.sequence, next);
+        self.file = file;
+        self.end = self.encoder.buffer.len() as u64;
+        self.filled = 0;
+        self.chain = self.encoder.chain;
+        self.tail = TailState::Synced;
+        Ok(())
+    }
+
+    fn sequence(&self) -> u64 {
+        *self.names.last_key_value().expect("a WAL has a segment").0
+    }
+
+    fn name(&self) -> String {
+        self.names.last_key_value().expect("a WAL has a segment").1.to_string()
+    }
+
+    fn sync_directory(&self, name: &str) -> Result<(), LogError> {
+        if self.options.unsafe_no_fsync {
+            return Ok(());
+        }
+        self.disk.sync_dir().map_err(|source| LogError::io("sync directory", name, 0, source))
+    }
+}
+
+/// Writes the header of a segment under a temporary name. Renames the file once the header is durable.
+fn make_segment(
+    disk: &dyn Disk,
+    options: &LogOptions,
+    name: &SegmentName,
+    head: &[u8],
+) -> Result<Arc<dyn DiskFile>, LogError> {
+    let file = disk.create(TMP_NAME).map_err(|source| LogError::io("create", TMP_NAME, 0, source))?;
+    let filled = file.preallocate(options.segment_bytes).map_err(|source| ("preallocate", source));
+    let written = filled.and_then(|()| file.write_at(head, 0).map_err(|source| ("write", source)));
+    if let Err((op, source)) = written {
+        // Frees the space. If that fails too, the next segment overwrites the file.
+        return match disk.remove(TMP_NAME) {
+            Ok(()) | Err(_) => Err(LogError::io(op, TMP_NAME, 0, source)),
+        };
+    }
+    if !options.unsafe_no_fsync {
+        file.sync().map_err(|source| LogError::io("sync", TMP_NAME, 0, source))?;
+    }
+    let name = name.to_string();
+    disk.rename(TMP_NAME, &name).map_err(|source| LogError::io("rename", &name, 0, source))?;
+    if !options.unsafe_no_fsync {
+        disk.sync_dir().map_err(|source| LogError::io("sync directory", &name, 0, source))?;
+    }
+    Ok(file)
+}
+
+/// Preallocates the rest of a segment that recovery has truncated. Returns false on a full disk, which the next append reports.
+fn reserve(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Result<bool, LogError> {
+    if end >= options.segment_bytes {
+        return Ok(true);
+    }
+    match file
+        .preallocate(options.segment_bytes)
+        .map_err(|source| LogError::io("preallocate", "the last segment", end, source))
+    {
+        Err(error) if !error.is_no_space() => Err(error),
+        outcome => Ok(outcome.is_ok()),
+    }
+}

@@ -1,16 +1,16 @@
-//! The store's rows on disk: spaces, batches, views. The only module that names fjall.
+//! The storage interface: keyspaces of records, atomic batches and views. Only this module and its children name fjall.
 //!
-//! Rows are bytes here; `mvcc::row` says what they mean, and hands in the rule by which a compaction of the engine
-//! drops versions that nobody can read any more. A batch is atomic and not synced: the Raft log is what makes a write
-//! durable, and [`Storage::persist`] is called from time to time so that little of the log has to be replayed.
+//! Records are opaque bytes here. `mvcc::row` encodes them, and `mvcc::filter` says which versions an LSM compaction may drop.
+//! A batch is not synced, since the WAL makes a write durable. Periodic calls of [`Storage::persist`] keep WAL replay short.
 //!
-//! Traps of the engine that are minded here (fjall 3.1): a failed write poisons the database, after which every commit
-//! fails and the process has to stop; tables are merged only after flushes, so a compaction is nudged by rotating;
-//! FIFO compaction, key-value separation and `clear()` are not used.
+//! The types here dispatch to one of two engines: `fjall_engine`, or the simulation's `memory`. They wrap enums and not trait
+//! objects. A release build has only fjall's variant, so the dispatch costs nothing. The other modules but `error` serve fjall.
 
 mod closing;
 mod damage;
+mod error;
 mod filters;
+mod fjall_engine;
 mod flusher;
 mod foreign;
 mod helper;
@@ -24,50 +24,23 @@ mod shortening;
 mod tables;
 mod write_back;
 
-use std::fmt;
-use std::fs::{self, File};
-use std::io;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+use std::{fs, io};
 
-use kuorum_base::clock::Stopwatch;
-use kuorum_base::files::{self, Shares};
-
-use self::helper::Helper;
-use self::memtables::Memtables;
-use self::merging::Merging;
-use self::rewriting::Rewriting;
-use self::tables::Tables;
-use self::write_back::WriteBack;
 use bytes::Bytes;
-use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
-use fjall::{CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable as _, Snapshot};
-use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
 
-/// Memory for blocks read from disk. Each scan of a large store fills it. The system keeps them too, compressed.
+pub use self::error::StorageError;
+use self::fjall_engine::{FjallBatch, FjallEngine, FjallView};
+
+/// The size of the block cache. Each scan of a large store fills it. The page cache holds the blocks too, compressed.
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
-/// Journal on disk before the engine flushes what is in it. The least that it allows: a start reads all journals.
-const JOURNAL_BYTES_MAX: u64 = 64 << 20;
-/// The engine's own threads. One: of two, the engine keeps the first for flushes by having it pass each compaction on to itself,
-/// over and over, which cost a put a tenth of its CPU. Most of the work is done by [`flusher`] and [`merging`].
-const WORKER_THREADS: usize = 1;
-
-/// Where the engine keeps its keyspaces, how it names the four (its own and the three below), and where each has its
-/// tables.
-const KEYSPACES_DIR: &str = "keyspaces";
-const KEYSPACE_DIRS: [&str; 4] = ["0", "1", "2", "3"];
-const TABLES_DIR: &str = "tables";
-
-/// The longest key that a row can have. The engine panics over a longer one, be it only asked for.
+/// The longest record key. fjall panics on a longer one, even in a lookup.
 const ROW_KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// How long to look for a gap between two commits, and the pause between two looks.
-const GAP_PATIENCE: Duration = Duration::from_secs(2);
-const GAP_PAUSE: Duration = Duration::from_micros(50);
 
-/// The spaces of the store.
+/// The keyspaces of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Space {
     /// Versions of keys, in key order, newest first.
@@ -82,132 +55,56 @@ impl Space {
     pub const ALL: [Space; 3] = [Space::Kv, Space::Rev, Space::Sys];
 }
 
-/// Decides which versions a compaction of the engine may drop. Made anew for each compaction and shown the rows of one
-/// run of tables in key order.
+/// One record: key and value.
+pub type Row = (Bytes, Bytes);
+type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// Decides which records an LSM compaction drops. Each compaction gets a new filter, which sees its records in key order.
 pub trait RowFilter: Send {
-    /// Whether the row is to be dropped.
+    /// Whether to drop the record.
     fn drops(&mut self, key: &[u8], value: &[u8]) -> bool;
 }
 
-/// Makes a [`RowFilter`] for the space [`Space::Kv`].
-// A seam, since the engine calls into the rules of `mvcc`, which stands above this module.
+/// Makes a [`RowFilter`] for [`Space::Kv`]. It is a callback, since the rule belongs to `mvcc`, the layer above.
 pub type MakeRowFilter = Arc<dyn Fn() -> Box<dyn RowFilter> + Send + Sync + std::panic::RefUnwindSafe>;
 
-/// A failure of the store. Fatal for a write; a read may be tried again.
-#[derive(Debug)]
-pub enum StorageError {
-    Open {
-        path: PathBuf,
-        source: Box<fjall::Error>,
-    },
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
-    Engine {
-        what: &'static str,
-        source: Box<fjall::Error>,
-    },
-    /// Something in the store's directory that the engine did not put there, and that it would die of or take for its
-    /// own.
-    Foreign {
-        path: PathBuf,
-    },
-    /// The tables can't be written anew beside the old ones.
-    NoRoom {
-        needed_bytes: u64,
-        free_bytes: u64,
-    },
-    /// A file of the store that is not as it was written.
-    Rotten {
-        path: PathBuf,
-        offset: u64,
-        what: &'static str,
-    },
-    /// Rows in memory that do not reach the disk in all the time given.
-    FlushHangs,
-    /// A row that does not say what its place demands.
-    Damaged {
-        what: &'static str,
-    },
+#[derive(Clone)]
+enum Engine {
+    Fjall(Arc<FjallEngine>),
+    #[cfg(any(test, feature = "testing"))]
+    Memory(memory::Memory),
 }
 
-impl fmt::Display for StorageError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StorageError::Open { path, source } => match source.as_ref() {
-                fjall::Error::Locked => write!(f, "{}: the store is open in another process", path.display()),
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    write!(f, "{}: the store can't be opened ({error})", path.display())
-                }
-                error => write!(f, "{}: the store is damaged ({error:?})", path.display()),
-            },
-            StorageError::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            StorageError::Foreign { path } => {
-                write!(f, "{}: not a part of the store; move it to another place", path.display())
-            }
-            StorageError::Engine { what, source } => match source.as_ref() {
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    write!(f, "{what}: {error}")
-                }
-                error => write!(f, "{what}: {error:?}"),
-            },
-            StorageError::NoRoom { needed_bytes, free_bytes } => write!(
-                f,
-                "this takes up to {} MiB on the store's disk, and {} MiB are free; make room first",
-                needed_bytes >> 20,
-                free_bytes >> 20
-            ),
-            StorageError::Rotten { path, offset, what } => {
-                write!(f, "{}: the store is damaged at offset {offset}: {what}", path.display())
-            }
-            StorageError::FlushHangs => write!(
-                f,
-                "rows in memory have not reached the disk for {} s; look at the disk, or restart this member",
-                rewriting::FLUSH_WAIT_MAX.as_secs()
-            ),
-            StorageError::Damaged { what } => write!(f, "the store is damaged: {what}"),
-        }
-    }
+enum EngineBatch {
+    Fjall(FjallBatch),
+    #[cfg(any(test, feature = "testing"))]
+    Memory(memory::MemoryBatch),
 }
 
-impl std::error::Error for StorageError {}
-
-impl StorageError {
-    /// Whether the disk can't read what was written. It may pass.
-    pub fn is_unreadable(&self) -> bool {
-        match self {
-            StorageError::Io { source, .. } => files::is_unreadable(source),
-            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    files::is_unreadable(error)
-                }
-                _ => false,
-            },
-            _ => false,
-        }
-    }
-
-    /// Whether what is on disk is not what was written, so that trying again does not help.
-    pub fn is_damage(&self) -> bool {
-        match self {
-            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
-                fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
-                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
-                    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
-                }
-                _ => true,
-            },
-            StorageError::Rotten { .. } | StorageError::Damaged { .. } => true,
-            StorageError::Io { .. }
-            | StorageError::Foreign { .. }
-            | StorageError::NoRoom { .. }
-            | StorageError::FlushHangs => false,
-        }
-    }
+enum EngineView {
+    Fjall(FjallView),
+    #[cfg(any(test, feature = "testing"))]
+    Memory(memory::MemoryView),
 }
 
-/// Whether there is a directory with something in it.
+enum EngineScan<I> {
+    Fjall(I),
+    #[cfg(any(test, feature = "testing"))]
+    Memory(memory::MemoryScan),
+}
+
+/// Evaluates `$call` on either variant of one of the enums above. With `$from => $to`, wraps the result in that variant of `$to`.
+macro_rules! dispatch {
+    ($from:ident $(=> $to:ident)?, $value:expr, |$inner:ident| $call:expr) => {
+        match $value {
+            $from::Fjall($inner) => $($to::Fjall)? ($call),
+            #[cfg(any(test, feature = "testing"))]
+            $from::Memory($inner) => $($to::Memory)? ($call),
+        }
+    };
+}
+
+/// Whether the directory exists and is not empty.
 pub fn has_entries(path: &Path) -> io::Result<bool> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some()),
@@ -216,523 +113,158 @@ pub fn has_entries(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// The options of all spaces. The engine keeps those that a store was made with.
-fn options() -> KeyspaceCreateOptions {
-    KeyspaceCreateOptions::default()
-        .manual_journal_persist(true)
-        .max_memtable_size(u64::MAX)
-        .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
-        // Otherwise a compaction keeps a block of rows in memory for each entry of a table's index, until the table
-        // is whole. The entry has the block's last key, which the engine does not copy.
-        .index_block_partitioning_policy(PartitioningPolicy::all(true))
-        // Otherwise the filter of a table is one block of megabytes. Reads load it whole, and a compaction builds its last
-        // one under the lock that every write passes.
-        .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
-}
-
-fn engine(what: &'static str) -> impl FnOnce(fjall::Error) -> StorageError {
-    move |source| StorageError::Engine { what, source: Box::new(source) }
-}
-
 /// The open store. Cheap to clone.
 #[derive(Clone)]
 pub struct Storage(Engine);
 
-/// The keeper of the rows. A closed choice and not a trait: a release build has one, and no call through it.
-#[derive(Clone)]
-enum Engine {
-    Fjall(Arc<Inner>),
-    #[cfg(any(test, feature = "testing"))]
-    Memory(memory::Memory),
-}
-
-struct Inner {
-    // First, since they have to end before the engine does.
-    _flusher: Helper,
-    merging: Merging,
-    path: PathBuf,
-    database: Database,
-    kv: Keyspace,
-    rev: Keyspace,
-    sys: Keyspace,
-    /// Commits begun and ended, so that one that hangs can be named.
-    begun: AtomicU64,
-    ended: AtomicU64,
-    memtables: Arc<Memtables>,
-    tables: Tables,
-    _write_back: WriteBack,
-    /// Whether a read met damage since this was asked last.
-    is_suspect: AtomicBool,
-    rewriting: Arc<Rewriting>,
-}
-
 impl Storage {
-    /// Opens the store in a directory of its own, or makes it.
-    ///
-    /// # Errors
-    /// What hinders it, with the path and what to do.
+    /// Opens or creates the store in a directory of its own.
     pub fn open(path: &Path, make_filter: MakeRowFilter) -> Result<Storage, StorageError> {
-        if !has_entries(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })? {
-            Storage::make(path, &make_filter)?;
-        }
-        foreign::refuse(path)?;
-        let inner = tables::free_later(path, || {
-            damage::check_before_open(path)?;
-            Storage::open_made(path, make_filter, BLOCK_CACHE_BYTES)
-        })?;
-        Ok(Storage(Engine::Fjall(inner)))
+        Ok(Storage(Engine::Fjall(FjallEngine::open(path, make_filter)?)))
     }
 
-    /// Makes a store in a directory of its own from rows that come in the order of [`Space::ALL`] and, within a space, of
-    /// their keys. Durable when this returns; what a failure leaves behind is of no use.
-    ///
-    /// # Errors
-    /// What the source or the disk reports, and `Damaged` when rows are out of order.
+    /// Creates a store from records that are sorted by [`Space::ALL`] and then by key. Durable on return.
+    /// Returns `Damaged` for unsorted records. After any error, the directory is unusable.
     pub fn fill(
         path: &Path,
         make_filter: MakeRowFilter,
         block_cache_bytes: u64,
         next: &mut dyn FnMut() -> Result<Option<(Space, Row)>, StorageError>,
     ) -> Result<Storage, StorageError> {
-        let inner = Storage::open_made(path, make_filter, block_cache_bytes)?;
-        let mut row = next()?;
-        for space in Space::ALL {
-            let mut ingestion = inner.space(space).start_ingestion().map_err(engine("rows can't be taken in"))?;
-            let mut last: Option<Bytes> = None;
-            while let Some((_, (key, value))) = row.take_if(|(of, _)| *of == space) {
-                if last.as_ref().is_some_and(|last| *last >= key) {
-                    return Err(StorageError::Damaged { what: "rows are out of order" });
-                }
-                ingestion
-                    .write(fjall::Slice::from(key.clone()), fjall::Slice::from(value))
-                    .map_err(engine("rows can't be taken in"))?;
-                last = Some(key);
-                row = next()?;
-            }
-            ingestion.finish().map_err(engine("rows can't be taken in"))?;
-        }
-        if row.is_some() {
-            return Err(StorageError::Damaged { what: "rows are out of order" });
-        }
-        let storage = Storage(Engine::Fjall(inner));
-        storage.persist()?;
-        Ok(storage)
-    }
-
-    /// Makes the store under another name first: the engine does not open again what a crash left half made.
-    fn make(path: &Path, make_filter: &MakeRowFilter) -> Result<(), StorageError> {
-        let failed = |source| StorageError::Io { path: path.to_owned(), source };
-        let half = path.with_extension("new");
-        if has_entries(&half).map_err(failed)? {
-            fs::remove_dir_all(&half).map_err(failed)?;
-        }
-        Storage(Engine::Fjall(Storage::open_made(&half, Arc::clone(make_filter), BLOCK_CACHE_BYTES)?)).persist()?;
-        fs::rename(&half, path).map_err(failed)?;
-        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all()).map_err(failed)
-    }
-
-    fn open_made(path: &Path, make_filter: MakeRowFilter, block_cache_bytes: u64) -> Result<Arc<Inner>, StorageError> {
-        let failed = |source| StorageError::Open { path: path.to_owned(), source: Box::new(source) };
-        let (_write_back, rewriting) = (WriteBack::start(path), Arc::<Rewriting>::default());
-        let filters = filters::by_space(make_filter, _write_back.pace(), Arc::clone(&rewriting));
-        let database = Database::builder(path)
-            .cache_size(block_cache_bytes)
-            .max_cached_files(Some(Shares::of_this_process().tables))
-            .max_journaling_size(JOURNAL_BYTES_MAX)
-            .journal_compression(CompressionType::None)
-            .manual_journal_persist(true)
-            .worker_threads(WORKER_THREADS)
-            .with_compaction_filter_factories(Arc::new(filters))
-            .open()
-            .map_err(failed)?;
-        helper::yield_to_requests();
-        // Rows of `rev` are never looked up one by one.
-        let unfiltered = || {
-            options()
-                .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0))))
-        };
-        let kv = database.keyspace("kv", || options().compaction_strategy(merging::late())).map_err(failed)?;
-        let rev = database.keyspace("rev", unfiltered).map_err(failed)?;
-        let sys = database.keyspace("sys", options).map_err(failed)?;
-        let (begun, ended) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (memtables, tables) = (Arc::<Memtables>::default(), Tables::default());
-        let no_thread = |source| StorageError::Io { path: path.to_owned(), source };
-        let merging = Merging::start(database.clone(), kv.clone()).map_err(no_thread)?;
-        let flusher = flusher::start(flusher::Parts {
-            database: database.clone(),
-            spaces: [&kv, &rev, &sys].map(Keyspace::clone),
-            memtables: Arc::clone(&memtables),
-            rewriting: Arc::clone(&rewriting),
-            pace: _write_back.pace(),
-            worker_merges: merging.is_left_to_worker(),
-        });
-        let _flusher = flusher.map_err(no_thread)?;
-        let path = path.to_owned();
-        let is_suspect = AtomicBool::new(false);
-        Ok(Arc::new(Inner {
-            _flusher,
-            merging,
-            path,
-            database,
-            kv,
-            rev,
-            sys,
-            begun,
-            ended,
-            memtables,
-            tables,
-            rewriting,
-            _write_back,
-            is_suspect,
-        }))
-    }
-
-    /// The store of a simulated member.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn in_memory(rows: &memory::Memory, make_filter: MakeRowFilter) -> Storage {
-        rows.open(make_filter);
-        Storage(Engine::Memory(rows.clone()))
+        let engine = FjallEngine::start(path, make_filter, block_cache_bytes)?;
+        engine.ingest(next)?;
+        Ok(Storage(Engine::Fjall(engine)))
     }
 
     pub fn batch(&self) -> Batch {
-        match &self.0 {
-            Engine::Fjall(inner) => Batch(Rows::Fjall(Arc::clone(inner), inner.database.batch())),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => Batch(Rows::Memory(memory.clone(), memory::Batch::default())),
-        }
+        Batch(dispatch!(Engine => EngineBatch, &self.0, |engine| engine.batch()))
     }
 
-    /// A view of all spaces as of the last commit. To be dropped soon: it keeps old tables alive.
+    /// A view of all keyspaces as of the last commit. Drop it soon, since it keeps old tables alive.
     pub fn view(&self) -> View {
-        match &self.0 {
-            Engine::Fjall(inner) => View(Seen::Fjall(Arc::clone(inner), inner.database.snapshot())),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => View(Seen::Memory(memory.view())),
-        }
+        View(dispatch!(Engine => EngineView, &self.0, |engine| engine.view()))
     }
 
-    /// The same, of whole commits. The engine may show a part of one that is being written, if it changes its tables at that
-    /// moment. Waits for a gap between two commits.
-    pub(crate) fn settled_view(&self) -> View {
-        let inner = match &self.0 {
-            Engine::Fjall(inner) => inner,
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(_) => return self.view(),
-        };
-        let waiting = Stopwatch::start();
-        loop {
-            let ended = inner.ended.load(Ordering::Acquire);
-            let is_quiet = || inner.begun.load(Ordering::Acquire) == ended;
-            if is_quiet() {
-                let view = self.view();
-                if is_quiet() {
-                    return view;
-                }
-            }
-            if waiting.elapsed() > GAP_PATIENCE {
-                // The disk hangs, and so does that commit: it changes nothing now.
-                return self.view();
-            }
-            std::thread::sleep(GAP_PAUSE);
-        }
+    /// Like [`Storage::view`], but never shows a part of a running commit. Waits for a gap between two commits.
+    pub(crate) fn view_between_commits(&self) -> View {
+        self.fjall().map_or_else(|| self.view(), |engine| View(EngineView::Fjall(engine.view_between_commits())))
     }
 
-    /// The newest row under this key.
-    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    /// The newest value under this key.
+    pub fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > ROW_KEY_BYTES_MAX {
             return Ok(None);
         }
-        match &self.0 {
-            Engine::Fjall(inner) => {
-                let row = inner.space(space).get(key).map_err(|error| inner.unreadable(error))?;
-                Ok(row.map(Bytes::from))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => Ok(memory.get(space, key)),
-        }
+        dispatch!(Engine, &self.0, |engine| engine.get(keyspace, key))
     }
 
     /// Makes every commit so far durable.
     pub fn persist(&self) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => {
-                inner.merging.check()?;
-                inner.database.persist(PersistMode::SyncAll).map_err(engine("the store can't be synced"))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => memory.persist(),
-        }
+        dispatch!(Engine, &self.0, |engine| engine.persist())
     }
 
-    /// Refuses work for which the disk has no room. The engine takes no write any more once one fails for want of it.
-    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => inner.check_room(needed_bytes),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(_) => Ok(()),
-        }
+    /// Triggers LSM compactions by a flush. Flushes all keyspaces, since any unflushed record keeps its journal alive.
+    pub(crate) fn start_flush(&self) -> Result<(), StorageError> {
+        dispatch!(Engine, &self.0, |engine| engine.start_flush())
     }
 
-    /// Flushes what is in memory to tables, so that the engine looks for something to compact; all spaces, since a journal
-    /// goes only when every one of its rows is in a table.
-    pub(crate) fn nudge(&self) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => inner.nudge(),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => memory.nudge(),
-        }
+    /// Runs a major compaction, which leaves at most `live_bytes` of records. Reads and writes go on meanwhile.
+    pub fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
+        dispatch!(Engine, &self.0, |engine| engine.rewrite(live_bytes))
     }
 
-    /// Rewrites all tables without what is dropped in them, which leaves so many bytes of rows at most. Reads and writes go on
-    /// meanwhile.
-    pub fn rewrite(&self, left_bytes: u64) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => inner.rewrite(left_bytes),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => memory.rewrite(),
-        }
-    }
-
-    /// Drops the tables of `rev` all of whose rows lie in the range, as a whole; others stay as they are.
+    /// Drops the tables of `rev` that lie wholly below this key. Other tables are unchanged.
     pub(crate) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => inner
-                .rev
-                .tree
-                .drop_range::<&[u8], _>((Bound::Unbounded, Bound::Excluded(below)))
-                .map_err(|error| engine("old tables can't be dropped")(fjall::Error::Storage(error))),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => memory.drop_rev_tables(below),
-        }
+        dispatch!(Engine, &self.0, |engine| engine.drop_rev_tables(below))
     }
 
-    /// Bytes that the spaces take: of tables on disk, and of rows in memory that will be in tables. The journal holds
-    /// those rows a second time and many that are gone; it has bounds of its own, and nobody can make it smaller.
+    /// The bytes of all tables and memtables. The journal does not count: it has its own limit, and users can't shrink it.
     pub fn allocated_bytes(&self) -> u64 {
-        match &self.0 {
-            Engine::Fjall(inner) => {
-                // Tables first: rows that become one meanwhile are missed until the next look, not counted twice.
-                let tables: u64 = inner.spaces().into_iter().map(Keyspace::disk_space).sum();
-                tables + inner.memtables.unflushed_bytes(inner.trees())
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(memory) => memory.allocated_bytes(),
-        }
+        dispatch!(Engine, &self.0, |engine| engine.allocated_bytes())
     }
 
-    /// Reads all tables, and calls `pause` with the bytes read since the last call.
-    ///
-    /// # Errors
-    /// `Rotten` when one is not as it was written.
+    /// Fails if the disk has less free space than this. fjall takes no more writes once one has met a full disk.
+    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        self.fjall().map_or(Ok(()), |engine| engine.check_room(needed_bytes))
+    }
+
+    /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `Rotten` for a corrupt table.
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        match &self.0 {
-            Engine::Fjall(inner) => {
-                let mut check = |table: &Table| damage::check_table(&table.path, table.checksum().into_u128(), pause);
-                inner.trees().try_for_each(|tree| tables::read_each(tree, &mut check))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(_) => Ok(()),
-        }
+        self.fjall().map_or(Ok(()), |engine| engine.check_tables(pause))
     }
 
-    /// Whether a read met damage since this was asked last.
+    /// Whether a read met corruption since the last call.
     pub fn take_suspicion(&self) -> bool {
-        match &self.0 {
-            Engine::Fjall(inner) => inner.is_suspect.swap(false, Ordering::Relaxed),
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(_) => false,
-        }
+        self.fjall().is_some_and(|engine| engine.saw_corruption.swap(false, Ordering::Relaxed))
     }
 
-    /// The number of the commit under way, if there is one.
+    /// The number of the running commit, if there is one.
     pub fn commit_under_way(&self) -> Option<u64> {
+        self.fjall()?.running_commit()
+    }
+
+    /// Frees flushed memtables and replaced tables. Returns the number of memtables. Called ten times a second.
+    pub fn free_memtables(&self) -> usize {
+        self.fjall().map_or(0, |engine| engine.free_memtables())
+    }
+
+    /// The engine for operations that concern only a real disk. `None` in the simulation.
+    fn fjall(&self) -> Option<&Arc<FjallEngine>> {
         match &self.0 {
-            Engine::Fjall(inner) => {
-                let begun = inner.begun.load(Ordering::Acquire);
-                (inner.ended.load(Ordering::Acquire) != begun).then_some(begun)
-            }
+            Engine::Fjall(engine) => Some(engine),
             #[cfg(any(test, feature = "testing"))]
             Engine::Memory(_) => None,
         }
     }
-
-    /// Frees rows that were written to tables and tables that were written anew, and says how many memtables that were. From
-    /// a thread that has time, ten times a second.
-    pub fn free_memtables(&self) -> usize {
-        match &self.0 {
-            Engine::Fjall(inner) => {
-                // Writes are refused before the disk is full, and tables that nobody needs must not bring that about.
-                let is_short = files::room::left_bytes(&inner.path) < files::room::kept_bytes();
-                inner.tables.look(inner.trees(), is_short);
-                inner.memtables.free()
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Engine::Memory(_) => 0,
-        }
-    }
 }
 
-impl Inner {
-    fn nudge(&self) -> Result<(), StorageError> {
-        // With many closed memtables the engine makes writers wait, and these are flushed anyway.
-        for space in self.spaces().into_iter().filter(|space| flusher::may_close(space)) {
-            self.close(space).map_err(engine("rows in memory can't be flushed"))?;
-        }
-        Ok(())
-    }
-
-    /// A read has failed.
-    fn unreadable(&self, error: fjall::Error) -> StorageError {
-        let error = engine("a row can't be read")(error);
-        if error.is_damage() {
-            self.is_suspect.store(true, Ordering::Relaxed);
-        }
-        error
-    }
-
-    fn commit(&self, rows: fjall::OwnedWriteBatch) -> Result<(), StorageError> {
-        self.merging.check()?;
-        self.wait_for_rewrite();
-        self.begun.fetch_add(1, Ordering::AcqRel);
-        let result = rows.commit();
-        self.memtables.note(self.trees());
-        self.ended.fetch_add(1, Ordering::AcqRel);
-        result.map_err(engine("a batch can't be written"))
-    }
-
-    fn spaces(&self) -> [&Keyspace; 3] {
-        [&self.kv, &self.rev, &self.sys]
-    }
-
-    fn trees(&self) -> impl Iterator<Item = &AnyTree> + Clone {
-        self.spaces().into_iter().map(|space| &space.tree)
-    }
-
-    fn space(&self, space: Space) -> &Keyspace {
-        match space {
-            Space::Kv => &self.kv,
-            Space::Rev => &self.rev,
-            Space::Sys => &self.sys,
-        }
-    }
-}
-
-/// Rows to be written together or not at all.
-pub struct Batch(Rows);
-
-enum Rows {
-    Fjall(Arc<Inner>, fjall::OwnedWriteBatch),
-    #[cfg(any(test, feature = "testing"))]
-    Memory(memory::Memory, memory::Batch),
-}
+/// Records that are written atomically.
+pub struct Batch(EngineBatch);
 
 impl Batch {
-    pub fn put(&mut self, space: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        match &mut self.0 {
-            Rows::Fjall(inner, rows) => {
-                rows.insert(inner.space(space), fjall::Slice::from(key.into()), fjall::Slice::from(value.into()));
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Rows::Memory(_, rows) => rows.put(space, key.into(), Some(value.into())),
-        }
+    pub fn put(&mut self, keyspace: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        dispatch!(EngineBatch, &mut self.0, |batch| batch.put(keyspace, key.into(), value.into()));
     }
 
-    pub fn remove(&mut self, space: Space, key: impl Into<Bytes>) {
-        match &mut self.0 {
-            Rows::Fjall(inner, rows) => rows.remove(inner.space(space), fjall::Slice::from(key.into())),
-            #[cfg(any(test, feature = "testing"))]
-            Rows::Memory(_, rows) => rows.put(space, key.into(), None),
-        }
+    pub fn remove(&mut self, keyspace: Space, key: impl Into<Bytes>) {
+        dispatch!(EngineBatch, &mut self.0, |batch| batch.remove(keyspace, key.into()));
     }
 
-    /// Writes the rows. From a plain thread: the engine makes the writer wait when it can't keep up.
-    ///
-    /// # Errors
-    /// Fatal: whether the rows are in the store is not known.
+    /// Writes the records. Blocks when the engine can't keep up, so async code must not call it.
+    /// An error is fatal: it is unknown whether the records are in the store.
     pub fn commit(self) -> Result<(), StorageError> {
-        match self.0 {
-            Rows::Fjall(inner, rows) => inner.commit(rows),
-            #[cfg(any(test, feature = "testing"))]
-            Rows::Memory(memory, rows) => memory.commit(rows),
-        }
+        dispatch!(EngineBatch, self.0, |batch| batch.commit())
     }
 }
 
-/// All spaces as of one commit.
-pub struct View(Seen);
-
-enum Seen {
-    Fjall(Arc<Inner>, Snapshot),
-    #[cfg(any(test, feature = "testing"))]
-    Memory(memory::View),
-}
-
-/// One row: key and value.
-pub type Row = (Bytes, Bytes);
-
-/// The rows of a scan, by either engine.
-enum Scan<I> {
-    Fjall(I),
-    #[cfg(any(test, feature = "testing"))]
-    Memory(memory::Scan),
-}
+/// All keyspaces as of one commit.
+pub struct View(EngineView);
 
 impl View {
-    pub fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > ROW_KEY_BYTES_MAX {
             return Ok(None);
         }
-        match &self.0 {
-            Seen::Fjall(inner, snapshot) => {
-                let row = snapshot.get(inner.space(space), key).map_err(|error| inner.unreadable(error))?;
-                Ok(row.map(Bytes::from))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Seen::Memory(view) => Ok(view.get(space, key)),
-        }
+        dispatch!(EngineView, &self.0, |view| view.get(keyspace, key))
     }
 
-    /// All rows of a space, in key order. They outlive the view, and hold on only to what is stored now: a view holds on to all
-    /// that is written later, too.
-    pub fn all(&self, space: Space) -> Box<dyn Iterator<Item = Result<Row, StorageError>> + Send> {
-        match &self.0 {
-            Seen::Fjall(inner, snapshot) => {
-                let (read_from, tree) = (Arc::clone(inner), &inner.space(space).tree);
-                Box::new(tree.range::<&[u8], _>(.., snapshot.seqno(), None).map(move |guard| {
-                    let row = guard.into_inner().map_err(fjall::Error::Storage);
-                    let (key, value) = row.map_err(|error| read_from.unreadable(error))?;
-                    Ok((Bytes::from(key), Bytes::from(value)))
-                }))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Seen::Memory(view) => Box::new(view.scan(space, (Bound::Unbounded, Bound::Unbounded)).map(Ok)),
-        }
+    /// All records of a keyspace, in key order. The iterator outlives the view. Unlike the view, it pins no later writes.
+    pub fn all(&self, keyspace: Space) -> Box<dyn Iterator<Item = Result<Row, StorageError>> + Send> {
+        dispatch!(EngineView, &self.0, |view| Box::new(view.all(keyspace)))
     }
 
-    /// The rows between the bounds, in key order. Bounds may be longer than any row's key.
+    /// The records between the bounds, in key order. Bounds may be longer than any record key.
     pub fn scan(
         &self,
-        space: Space,
-        bounds: (Bound<&[u8]>, Bound<&[u8]>),
+        keyspace: Space,
+        bounds: KeyBounds<'_>,
     ) -> impl DoubleEndedIterator<Item = Result<Row, StorageError>> + use<> {
-        let bounds = cut(bounds);
-        match &self.0 {
-            Seen::Fjall(inner, snapshot) => {
-                let read_from = Arc::clone(inner);
-                Scan::Fjall(snapshot.range::<&[u8], _>(inner.space(space), bounds).map(move |guard| {
-                    let (key, value) = guard.into_inner().map_err(|error| read_from.unreadable(error))?;
-                    Ok((Bytes::from(key), Bytes::from(value)))
-                }))
-            }
-            #[cfg(any(test, feature = "testing"))]
-            Seen::Memory(view) => Scan::Memory(view.scan(space, bounds)),
-        }
+        dispatch!(EngineView => EngineScan, &self.0, |view| view.scan(keyspace, shorten_bounds(bounds)))
     }
 }
 
-/// The same rows, by bounds as long as a row's key at most: one that begins with a longer bound's first bytes and is no
-/// longer than they are is below that bound.
-fn cut<'a>((low, high): (Bound<&'a [u8]>, Bound<&'a [u8]>)) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+/// Equivalent bounds of at most [`ROW_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long one.
+fn shorten_bounds<'a>((low, high): KeyBounds<'a>) -> KeyBounds<'a> {
     let cut = |bound: Bound<&'a [u8]>| match bound {
         Bound::Included(key) | Bound::Excluded(key) => {
             key.get(..ROW_KEY_BYTES_MAX + 1).map(|key| &key[..key.len() - 1])
@@ -742,31 +274,25 @@ fn cut<'a>((low, high): (Bound<&'a [u8]>, Bound<&'a [u8]>)) -> (Bound<&'a [u8]>,
     (cut(low).map_or(low, Bound::Excluded), cut(high).map_or(high, Bound::Included))
 }
 
-impl<I: Iterator<Item = Result<Row, StorageError>>> Iterator for Scan<I> {
+impl<I: Iterator<Item = Result<Row, StorageError>>> Iterator for EngineScan<I> {
     type Item = Result<Row, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        match self {
-            Scan::Fjall(rows) => rows.next(),
-            #[cfg(any(test, feature = "testing"))]
-            Scan::Memory(rows) => rows.next().map(Ok),
-        }
+        dispatch!(EngineScan, self, |scan| scan.next())
     }
 }
 
-impl<I: DoubleEndedIterator<Item = Result<Row, StorageError>>> DoubleEndedIterator for Scan<I> {
+impl<I: DoubleEndedIterator<Item = Result<Row, StorageError>>> DoubleEndedIterator for EngineScan<I> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        match self {
-            Scan::Fjall(rows) => rows.next_back(),
-            #[cfg(any(test, feature = "testing"))]
-            Scan::Memory(rows) => rows.next_back().map(Ok),
-        }
+        dispatch!(EngineScan, self, |scan| scan.next_back())
     }
 }
 
 #[cfg(test)]
 pub mod tests {
     use std::ops::RangeBounds;
+
+    use lsm_tree::AbstractTree as _;
 
     use super::*;
     use crate::mvcc::filter::Floor;
@@ -798,7 +324,7 @@ pub mod tests {
         assert_eq!(storage.free_memtables(), 0);
         storage.rewrite(u64::MAX).unwrap();
         commit("b");
-        // The engine lets go of what it has flushed at its next turn.
+        // fjall drops a flushed memtable at its next flush.
         storage.rewrite(u64::MAX).unwrap();
         assert!(storage.free_memtables() >= 2);
         assert_eq!(storage.free_memtables(), 0);
@@ -822,8 +348,8 @@ pub mod tests {
         let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
         let tree = &inner.rev.tree;
         tree.rotate_memtable().unwrap();
-        assert_eq!(grown(), 4, "closed");
-        // The engine takes its own count down only after this.
+        assert_eq!(grown(), 4, "sealed");
+        // fjall lowers its own count only after this call.
         tree.flush(&tree.get_flush_lock(), 0).unwrap();
         assert_eq!(grown(), 4, "in a table");
     }
@@ -880,7 +406,7 @@ pub mod tests {
             let path = store.join(foreign);
             fs::create_dir(&path).unwrap();
             let error = Storage::open(&store, Floor::new().filters()).err().unwrap().to_string();
-            assert_eq!(error, format!("{}: not a part of the store; move it to another place", path.display()));
+            assert_eq!(error, format!("{}: not a part of the store; move it elsewhere", path.display()));
             fs::remove_dir(&path).unwrap();
         }
         fs::write(store.join("x.jnl"), "").unwrap();

@@ -106,7 +106,7 @@ impl Store {
         self.persist()?;
         self.0.floor.raise(to.0);
         self.0.storage.drop_rev_tables(&row::rev_key(below))?;
-        self.0.storage.nudge()?;
+        self.0.storage.start_flush()?;
         Ok(done)
     }
 

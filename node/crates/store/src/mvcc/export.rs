@@ -30,7 +30,7 @@ pub struct Export {
 impl Store {
     /// Exports the records as of the last commit.
     pub fn export(&self) -> Result<Export, StorageError> {
-        let view = self.0.storage.settled_view();
+        let view = self.0.storage.view_between_commits();
         let spaces = Space::ALL.into_iter().map(|space| (space, view.all(space))).collect();
         let state = match view.get(Space::Sys, STATE_ROW)? {
             Some(row) => State::decode(&row).ok_or(StorageError::Damaged { what: "the state record" })?,

@@ -295,7 +295,7 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
             assert_eq!(in_use, bytes_in_use(model, subject), "bytes in use, compacted to {}", model.compacted);
         }
         88..90 => subject.store().defragment().unwrap(),
-        90..92 => subject.store().0.storage.nudge().unwrap(),
+        90..92 => subject.store().0.storage.start_flush().unwrap(),
         92..94 => subject.store().dump_index().unwrap(),
         94..97 => {
             let at = random.random_range(model.compacted.max(1)..=model.revision);

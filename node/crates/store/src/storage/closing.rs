@@ -7,7 +7,7 @@
 use fjall::{Database, Keyspace, PersistMode};
 use lsm_tree::AbstractTree as _;
 
-use super::Inner;
+use super::fjall_engine::FjallEngine;
 
 /// Seals the memtable, unless it is empty. Returns whether it did.
 pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<bool> {
@@ -17,7 +17,7 @@ pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<
     Ok(is_closed)
 }
 
-impl Inner {
+impl FjallEngine {
     /// Seals the memtable of a keyspace. Returns whether it did.
     pub(super) fn close(&self, space: &Keyspace) -> fjall::Result<bool> {
         if *space == self.sys { close_state(&self.database, space) } else { space.rotate_memtable() }
@@ -71,7 +71,7 @@ mod tests {
         }
         commit("2");
         std::thread::scope(|threads| {
-            threads.spawn(|| storage.nudge().unwrap());
+            threads.spawn(|| storage.start_flush().unwrap());
             // Long enough to seal the memtable, unless something blocks that.
             std::thread::sleep(Duration::from_millis(200));
             tree.flush(&lock, 0).unwrap();

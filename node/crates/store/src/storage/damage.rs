@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
+use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR};
 use super::journal::{self, Flushed, Rest, Unflushed};
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError, shortening};
+use super::{StorageError, shortening};
 
 /// The directory of the keyspace `sys`, which holds the applied index.
 const SYS_DIR: &str = KEYSPACE_DIRS[3];

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR, StorageError, TABLES_DIR};
+use super::StorageError;
+use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// Refuses foreign entries among the journals, the keyspace directories and their tables. On opening, fjall would panic on them,
 /// report corruption, or delete them. Other files are ignored.

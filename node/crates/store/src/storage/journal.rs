@@ -17,7 +17,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::KEYSPACE_DIRS;
+use super::fjall_engine::KEYSPACE_DIRS;
 
 const BATCH: u8 = 1;
 const ROW: u8 = 2;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{MakeRowFilter, Row, Space, StorageError};
+use super::{Engine, KeyBounds, MakeRowFilter, Row, Space, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
 const TABLE_ROWS: usize = 16;
@@ -19,6 +19,8 @@ const TABLE_ROWS: usize = 16;
 const FULL_COMPACTION_EVERY: u64 = 3;
 
 type Map = BTreeMap<Bytes, Bytes>;
+/// The writes of one batch. A value of `None` removes the record.
+type Writes = Vec<(Space, Bytes, Option<Bytes>)>;
 
 /// The records of one member's store. They outlive the simulated process. Cheap to clone.
 // A lock, since the store and the simulation that cuts its power both hold the state.
@@ -31,32 +33,37 @@ struct State {
     live: [Arc<Map>; 3],
     durable: [Map; 3],
     /// Batches since the last persist.
-    journal: Vec<Batch>,
+    journal: Vec<Writes>,
     make_filter: Option<MakeRowFilter>,
     flushes: u64,
 }
 
-/// Records to write atomically. A value of `None` removes the record.
-#[derive(Clone, Default)]
-pub(super) struct Batch(Vec<(Space, Bytes, Option<Bytes>)>);
+pub(super) struct MemoryBatch(Memory, Writes);
 
 /// All keyspaces as of one commit.
-pub(super) struct View([Arc<Map>; 3]);
+pub(super) struct MemoryView([Arc<Map>; 3]);
 
 /// An iterator over a view. Each step is a lookup.
-pub(super) struct Scan {
+pub(super) struct MemoryScan {
     rows: Arc<Map>,
     low: Bound<Bytes>,
     high: Bound<Bytes>,
+}
+
+impl Storage {
+    /// Opens the store of a simulated member. Each simulated process brings its own filter.
+    pub fn in_memory(memory: &Memory, make_filter: MakeRowFilter) -> Storage {
+        memory.0.lock().make_filter = Some(make_filter);
+        Storage(Engine::Memory(memory.clone()))
+    }
 }
 
 impl Memory {
     /// Simulates a power cut. Of the batches since the last persist, only the first `batches_kept` survive.
     pub fn crash(&self, batches_kept: usize) {
         let state = &mut *self.0.lock();
-        for batch in state.journal.drain(..).take(batches_kept) {
-            batch.write(&mut |space, key, value| set(&mut state.durable[space as usize], key, value));
-        }
+        state.journal.truncate(batches_kept);
+        state.persist();
         state.live = state.durable.clone().map(Arc::new);
         state.make_filter = None;
     }
@@ -66,26 +73,17 @@ impl Memory {
         self.0.lock().journal.len()
     }
 
-    /// The next process starts with its own filter.
-    pub(super) fn open(&self, make_filter: MakeRowFilter) {
-        self.0.lock().make_filter = Some(make_filter);
+    pub(super) fn batch(&self) -> MemoryBatch {
+        MemoryBatch(self.clone(), Writes::new())
     }
 
-    pub(super) fn get(&self, space: Space, key: &[u8]) -> Option<Bytes> {
-        self.0.lock().live[space as usize].get(key).cloned()
-    }
-
-    pub(super) fn view(&self) -> View {
-        View(self.0.lock().live.clone())
+    pub(super) fn view(&self) -> MemoryView {
+        MemoryView(self.0.lock().live.clone())
     }
 
     // This engine never fails. The results only match fjall's signatures.
-
-    pub(super) fn commit(&self, batch: Batch) -> Result<(), StorageError> {
-        let state = &mut *self.0.lock();
-        batch.clone().write(&mut |space, key, value| set(Arc::make_mut(&mut state.live[space as usize]), key, value));
-        state.journal.push(batch);
-        Ok(())
+    pub(super) fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.view().get(keyspace, key)
     }
 
     pub(super) fn persist(&self) -> Result<(), StorageError> {
@@ -94,7 +92,7 @@ impl Memory {
     }
 
     /// Simulates a flush and an LSM compaction of some tables.
-    pub(super) fn nudge(&self) -> Result<(), StorageError> {
+    pub(super) fn start_flush(&self) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
         state.flushes += 1;
         let turn = state.flushes;
@@ -103,7 +101,7 @@ impl Memory {
         Ok(())
     }
 
-    pub(super) fn rewrite(&self) -> Result<(), StorageError> {
+    pub(super) fn rewrite(&self, _live_bytes: u64) -> Result<(), StorageError> {
         self.0.lock().compact(&|_| true);
         Ok(())
     }
@@ -130,8 +128,8 @@ impl Memory {
 
 impl State {
     fn persist(&mut self) {
-        for batch in std::mem::take(&mut self.journal) {
-            batch.write(&mut |space, key, value| set(&mut self.durable[space as usize], key, value));
+        for (keyspace, key, value) in self.journal.drain(..).flatten() {
+            set(&mut self.durable[keyspace as usize], key, value);
         }
     }
 
@@ -153,20 +151,28 @@ impl State {
         Arc::make_mut(&mut self.live[space as usize]).remove(key);
         self.durable[space as usize].remove(key);
         for batch in &mut self.journal {
-            batch.0.retain(|(in_space, written, _)| *in_space != space || written != key);
+            batch.retain(|(in_space, written, _)| *in_space != space || written != key);
         }
     }
 }
 
-impl Batch {
-    pub(super) fn put(&mut self, space: Space, key: Bytes, value: Option<Bytes>) {
-        self.0.push((space, key, value));
+impl MemoryBatch {
+    pub(super) fn put(&mut self, keyspace: Space, key: Bytes, value: Bytes) {
+        self.1.push((keyspace, key, Some(value)));
     }
 
-    fn write(self, set: &mut dyn FnMut(Space, Bytes, Option<Bytes>)) {
-        for (space, key, value) in self.0 {
-            set(space, key, value);
+    pub(super) fn remove(&mut self, keyspace: Space, key: Bytes) {
+        self.1.push((keyspace, key, None));
+    }
+
+    pub(super) fn commit(self) -> Result<(), StorageError> {
+        let MemoryBatch(memory, writes) = self;
+        let state = &mut *memory.0.lock();
+        for (keyspace, key, value) in writes.iter().cloned() {
+            set(Arc::make_mut(&mut state.live[keyspace as usize]), key, value);
         }
+        state.journal.push(writes);
+        Ok(())
     }
 }
 
@@ -177,18 +183,22 @@ fn set(space: &mut Map, key: Bytes, value: Option<Bytes>) {
     }
 }
 
-impl View {
-    pub(super) fn get(&self, space: Space, key: &[u8]) -> Option<Bytes> {
-        self.0[space as usize].get(key).cloned()
+impl MemoryView {
+    pub(super) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.0[space as usize].get(key).cloned())
     }
 
-    pub(super) fn scan(&self, space: Space, (low, high): (Bound<&[u8]>, Bound<&[u8]>)) -> Scan {
+    pub(super) fn all(&self, keyspace: Space) -> MemoryScan {
+        self.scan(keyspace, (Bound::Unbounded, Bound::Unbounded))
+    }
+
+    pub(super) fn scan(&self, space: Space, (low, high): KeyBounds<'_>) -> MemoryScan {
         let rows = Arc::clone(&self.0[space as usize]);
-        Scan { rows, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice) }
+        MemoryScan { rows, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice) }
     }
 }
 
-impl Scan {
+impl MemoryScan {
     /// The rest of the scan. `None` when the bounds have crossed, where `BTreeMap::range` would panic.
     fn rest(&self) -> Option<std::collections::btree_map::Range<'_, Bytes, Bytes>> {
         let key = |bound: &Bound<Bytes>| match bound {
@@ -205,21 +215,21 @@ impl Scan {
     }
 }
 
-impl Iterator for Scan {
-    type Item = Row;
+impl Iterator for MemoryScan {
+    type Item = Result<Row, StorageError>;
 
-    fn next(&mut self) -> Option<Row> {
+    fn next(&mut self) -> Option<Self::Item> {
         let (key, value) = self.rest()?.next().map(|(key, value)| (key.clone(), value.clone()))?;
         self.low = Bound::Excluded(key.clone());
-        Some((key, value))
+        Some(Ok((key, value)))
     }
 }
 
-impl DoubleEndedIterator for Scan {
-    fn next_back(&mut self) -> Option<Row> {
+impl DoubleEndedIterator for MemoryScan {
+    fn next_back(&mut self) -> Option<Self::Item> {
         let (key, value) = self.rest()?.next_back().map(|(key, value)| (key.clone(), value.clone()))?;
         self.high = Bound::Excluded(key.clone());
-        Some((key, value))
+        Some(Ok((key, value)))
     }
 }
 
@@ -227,7 +237,6 @@ impl DoubleEndedIterator for Scan {
 mod tests {
     use super::*;
     use crate::mvcc::filter::Floor;
-    use crate::storage::Storage;
 
     fn put(storage: &Storage, key: &'static str) {
         let mut batch = storage.batch();

@@ -18,8 +18,9 @@ use lsm_tree::AbstractTree as _;
 use lsm_tree::compaction::CompactionStrategy as _;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::error::{StorageError, engine_error};
+use super::flusher;
 use super::helper::Helper;
-use super::{StorageError, engine, flusher};
 
 /// How often the thread checks for new tables.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,7 +80,7 @@ impl Merging {
     /// Fails once a merge has failed, as fjall does for its worker's merges. Only a restart removes the leftover files.
     pub(super) fn check(&self) -> Result<(), StorageError> {
         if self.shared.has_failed.load(Ordering::Relaxed) {
-            Err(engine(FAILED)(fjall::Error::Poisoned))
+            Err(engine_error(FAILED)(fjall::Error::Poisoned))
         } else {
             Ok(())
         }
@@ -114,7 +115,7 @@ impl Shared {
         if !self.has_failed.load(Ordering::Relaxed)
             && let Err(error) = self.space.tree.compact(Arc::new(Leveled::default()), unread)
         {
-            error!("the store takes no more writes", error = engine(FAILED)(error.into()).to_string());
+            error!("the store takes no more writes", error = engine_error(FAILED)(error.into()).to_string());
             self.has_failed.store(true, Ordering::Relaxed);
         }
     }

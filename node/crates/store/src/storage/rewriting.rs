@@ -16,7 +16,9 @@ use kuorum_base::warn;
 use lsm_tree::{AbstractTree as _, AnyTree};
 use parking_lot::{Condvar, Mutex};
 
-use super::{Inner, StorageError, engine, flusher, tables};
+use super::error::{StorageError, engine_error};
+use super::fjall_engine::FjallEngine;
+use super::{flusher, tables};
 
 /// The timeout of a flush, and its poll interval.
 pub(super) const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -99,16 +101,16 @@ impl Rewriting {
     }
 }
 
-impl Inner {
+impl FjallEngine {
     pub(super) fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
         let free_bytes = room::free_bytes(&self.path);
         if free_bytes < needed_bytes { Err(StorageError::NoRoom { needed_bytes, free_bytes }) } else { Ok(()) }
     }
 
-    pub(super) fn rewrite(&self, left_bytes: u64) -> Result<(), StorageError> {
+    pub(super) fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
         let all_bytes: u64 = self.spaces().into_iter().map(Keyspace::disk_space).sum();
         // The caller counts the version records, but not the change records in `rev`.
-        let needed_bytes = left_bytes.saturating_add(self.rev.disk_space()).min(all_bytes);
+        let needed_bytes = live_bytes.saturating_add(self.rev.disk_space()).min(all_bytes);
         // Leaves the reserve for writes free, unless the disk is already below it.
         let kept_bytes = if self.check_room(room::kept_bytes()).is_ok() { room::kept_bytes() } else { 0 };
         self.check_room(needed_bytes + needed_bytes / NEW_ROWS_DIVISOR + kept_bytes)?;
@@ -121,7 +123,7 @@ impl Inner {
             self.rewriting.set(Some(self.plan(space)));
             let rewritten = space.major_compact();
             self.rewriting.set(None);
-            rewritten.map_err(engine("tables can't be rewritten"))?;
+            rewritten.map_err(engine_error("tables can't be rewritten"))?;
         }
         // fjall keeps the journal and the old tables until a flush finds that nobody reads them. Removing a key that does not
         // exist forces one more flush, without changing a record.
@@ -170,7 +172,7 @@ impl Inner {
     fn flush(&self, space: &Keyspace) -> Result<(), StorageError> {
         let mut looks = FLUSH_WAIT_MAX.as_millis() / FLUSH_POLL.as_millis();
         (0..looks).take_while(|_| !flusher::may_close(space)).for_each(|_| std::thread::sleep(FLUSH_POLL));
-        let is_closed = self.close(space).map_err(engine("memtables can't be flushed"))?;
+        let is_closed = self.close(space).map_err(engine_error("memtables can't be flushed"))?;
         while space.tree.sealed_memtable_count() > 0 {
             // The worker may reach a memtable sealed just now only much later. So the timeout counts only for earlier ones.
             if !is_closed {

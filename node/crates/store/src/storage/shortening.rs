@@ -10,8 +10,8 @@ use std::sync::Arc;
 use kuorum_base::files::removal;
 use lsm_tree::{AbstractTree as _, Config, SequenceNumberCounter};
 
+use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR};
 use super::journal::{Flushed, Unflushed};
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR};
 
 /// The temporary name of the new journal.
 const HALF: &str = "journal.new";

@@ -14,7 +14,7 @@ use kuorum_base::files::{Shares, removal, room};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
-use super::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
+use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
 const END_BYTES: u64 = 32 << 10;

@@ -1,0 +1,125 @@
+//! Errors of the store, with messages for operators.
+
+use std::path::PathBuf;
+use std::{fmt, io};
+
+use kuorum_base::files;
+
+use super::rewriting;
+
+/// A failure of the store. It is fatal for a write. A read may be retried.
+#[derive(Debug)]
+pub enum StorageError {
+    Open {
+        path: PathBuf,
+        source: Box<fjall::Error>,
+    },
+    Io {
+        path: PathBuf,
+        source: io::Error,
+    },
+    Engine {
+        what: &'static str,
+        source: Box<fjall::Error>,
+    },
+    /// A foreign entry in the store's directory, which fjall would panic on or treat as its own.
+    Foreign {
+        path: PathBuf,
+    },
+    /// The disk has too little free space for a compaction, a defragmentation or a checkpoint.
+    NoRoom {
+        needed_bytes: u64,
+        free_bytes: u64,
+    },
+    /// A file of the store is corrupt.
+    Rotten {
+        path: PathBuf,
+        offset: u64,
+        what: &'static str,
+    },
+    /// A flush of the memtables timed out.
+    FlushHangs,
+    /// A record is malformed, missing or out of order.
+    Damaged {
+        what: &'static str,
+    },
+}
+
+impl fmt::Display for StorageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StorageError::Open { path, source } => match source.as_ref() {
+                fjall::Error::Locked => write!(f, "{}: the store is open in another process", path.display()),
+                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
+                    write!(f, "{}: the store can't be opened ({error})", path.display())
+                }
+                error => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
+            },
+            StorageError::Io { path, source } => write!(f, "{}: {source}", path.display()),
+            StorageError::Foreign { path } => {
+                write!(f, "{}: not a part of the store; move it elsewhere", path.display())
+            }
+            StorageError::Engine { what, source } => match source.as_ref() {
+                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
+                    write!(f, "{what}: {error}")
+                }
+                error => write!(f, "{what}: {error:?}"),
+            },
+            StorageError::NoRoom { needed_bytes, free_bytes } => write!(
+                f,
+                "this takes up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
+                needed_bytes >> 20,
+                free_bytes >> 20
+            ),
+            StorageError::Rotten { path, offset, what } => {
+                write!(f, "{}: the store is corrupt at offset {offset}: {what}", path.display())
+            }
+            StorageError::FlushHangs => write!(
+                f,
+                "memtables have not been flushed for {} s; check the disk, or restart this member",
+                rewriting::FLUSH_WAIT_MAX.as_secs()
+            ),
+            StorageError::Damaged { what } => write!(f, "the store is corrupt: {what}"),
+        }
+    }
+}
+
+impl std::error::Error for StorageError {}
+
+impl StorageError {
+    /// Whether the disk failed to read. The error may be transient.
+    pub fn is_unreadable(&self) -> bool {
+        match self {
+            StorageError::Io { source, .. } => files::is_unreadable(source),
+            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
+                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
+                    files::is_unreadable(error)
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// Whether the store is corrupt, so that a retry does not help.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
+                fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
+                fjall::Error::Io(error) | fjall::Error::Storage(lsm_tree::Error::Io(error)) => {
+                    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+                }
+                _ => true,
+            },
+            StorageError::Rotten { .. } | StorageError::Damaged { .. } => true,
+            StorageError::Io { .. }
+            | StorageError::Foreign { .. }
+            | StorageError::NoRoom { .. }
+            | StorageError::FlushHangs => false,
+        }
+    }
+}
+
+pub(super) fn engine_error(what: &'static str) -> impl FnOnce(fjall::Error) -> StorageError {
+    move |source| StorageError::Engine { what, source: Box::new(source) }
+}

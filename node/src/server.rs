@@ -76,11 +76,11 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     security.keep().map_err(anyhow::Error::msg)?;
     let data_dir = data.number;
     start_metrics(config, &data);
-    let base = Base::new(config, &data, (of_peers.clone(), logins), started);
+    let base = Base::new(config, &data, (of_peers, logins), started);
     let base = base.map_err(|error| damage::noted(config, error))?;
     let member = Running::start(config, &base, data, plugins)?;
     let front = front::start(config, &base, &member.node, front::Parts { listeners, audit, data_dir })?;
-    damage::watch_for(config, &member.node, of_peers)?;
+    damage::watch_for(config, &member.node)?;
     if let Some(signal) = signals.wait(&member.departed) {
         info!("received signal; shutting down", signal = signal);
         raft::hand_over(&member.node);

@@ -43,6 +43,7 @@ pub(super) struct Base {
     pub(super) state: State,
     pub(super) space: Space,
     pub(super) links: Links,
+    pub(super) peer_credentials: Credentials,
     pub(super) roster: Roster,
     pub(super) stand_in: StandIn,
     /// Where backups take the entries that were applied.
@@ -102,7 +103,8 @@ impl Base {
             started,
             member_dir,
             facts: Arc::new(Facts::new(data.identity.cluster_id, data.identity.member_id)),
-            links: Links::new(config, data, credentials)?,
+            links: Links::new(config, data, credentials.clone())?,
+            peer_credentials: credentials,
             state,
             space,
             roster,

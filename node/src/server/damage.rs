@@ -15,8 +15,7 @@ use anyhow::Context as _;
 use kuorum_api::service::{Node, others_are_quorum};
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
-use kuorum_maintenance::maintenance::{corruption, scrub};
-use kuorum_net::tls::Credentials;
+use kuorum_maintenance::maintenance::scrub;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
@@ -24,7 +23,7 @@ use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
 use super::front::patience;
-use super::hashes::{self, OtherMembers};
+use super::hashes;
 use super::predecessor::{self, Place};
 use super::raft::hand_over;
 use super::rebuild::{self, NOTE};
@@ -139,19 +138,8 @@ pub(super) fn noted(config: &Config, error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-/// Starts to compare this member's data with the others', and to read its tables, for as long as the process lives.
-pub(super) fn watch_for(config: &Config, node: &Arc<Node>, credentials: Credentials) -> std::io::Result<()> {
-    let (member, cluster) = (node.facts.member_id, node.facts.cluster_id);
-    corruption::start(corruption::Parts {
-        store: node.store.clone(),
-        consensus: node.consensus.clone(),
-        alarms: node.alarms.clone(),
-        gate: node.gate.clone(),
-        member,
-        others: Box::new(OtherMembers::new(node.members.clone(), member, cluster, credentials)),
-        compactions_every: config.gates.compact_hash_check.then_some(config.upkeep.compact_hash_check_interval),
-        all_every: config.upkeep.corrupt_check_interval,
-    })?;
+/// Starts the scrub thread, with the handler for corrupt tables.
+pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
     let (node, data_dir, store) = (Arc::clone(node), config.member.data_dir.clone(), node.store.clone());
     let found = move |error: &StorageError, damaged: &Store| {
         let is_replaced = || node.store.get() != *damaged;

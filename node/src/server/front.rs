@@ -57,7 +57,6 @@ pub(super) fn node(
         gate: space.gate.clone(),
         peers: links.peers.clone(),
         questions: links.questions.clone(),
-        errands: service::errands::Errands::new(),
         plugins: state.plugins.clone(),
         backups: base.backups.clone(),
         roster: base.roster.clone(),

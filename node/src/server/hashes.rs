@@ -41,11 +41,8 @@ impl OtherMembers {
 }
 
 impl Others for OtherMembers {
-    fn ask(&self, revision: Revision) -> Vec<(MemberId, Told)> {
+    async fn ask(&self, revision: Revision) -> Vec<(MemberId, Told)> {
         let others: Vec<Member> = self.members.list().into_iter().filter(|member| member.id != self.own).collect();
-        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
-            return others.into_iter().map(|member| (member.id, Told::Nothing)).collect();
-        };
         let ask = async |member: Member| {
             let answer = tokio::time::timeout(self.patience, self.ask_one(&member, revision)).await;
             let told = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
@@ -59,7 +56,7 @@ impl Others for OtherMembers {
             });
             (member.id, told)
         };
-        runtime.block_on(futures::future::join_all(others.into_iter().map(ask)))
+        futures::future::join_all(others.into_iter().map(ask)).await
     }
 }
 
@@ -125,7 +122,8 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
     let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let others = OtherMembers::new(data.members.clone(), own, data.identity.cluster_id, credentials);
     let others = OtherMembers { patience, ..others };
-    let mut all = others.ask(revision);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut all = runtime.block_on(others.ask(revision));
     all.push((own, told));
     // The words are etcd's.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);

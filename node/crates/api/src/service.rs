@@ -20,8 +20,8 @@ pub(crate) mod caller;
 pub mod cluster;
 pub mod election;
 pub(crate) mod encoded;
-pub mod errands;
-mod full_disk;
+mod errands;
+pub(crate) mod full_disk;
 pub mod health;
 mod judged;
 pub mod jwt;
@@ -91,7 +91,6 @@ pub struct Node {
     pub gate: Gate,
     pub peers: Peers,
     pub questions: leader::Questions,
-    pub errands: errands::Errands,
     pub plugins: Registry,
     pub backups: kuorum_maintenance::backup::Handle,
     /// The plugins that are loaded on this member.

@@ -1,19 +1,17 @@
-//! Upkeep: what a member does by itself, beside serving requests.
-//!
-//! Each thread has one concern:
+//! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
 //! ```text
-//!   clock         leases that ran out, compactions that are due, room on the disk, a commit that hangs
-//!   disk          long work on the store: carries out compactions, defragments
-//!   keeping       makes the store durable, and saves the key index for the next start
-//!   preparation   makes plugins ready that were loaded
-//!   planning      asks plugins what to compact and whom to defragment (see `asking`)
-//!   quota         asks plugins how full the cluster is (see `asking`)
-//!   corruption    compares the data of the members
-//!   scrub         looks for damage in the tables of this member
+//!   clock         thread: lease expiry, scheduled compactions, free disk space, stuck commits
+//!   disk          thread: physical compaction and defragmentation
+//!   keeping       thread: syncs the store and checkpoints the key index
+//!   preparation   thread: compiles and starts loaded plugins
+//!   scrub         thread: verifies the checksums of this member's tables
+//!   planning      scheduled job: calls compaction plugins and executes their plans
+//!   quota         scheduled job: calls quota plugins and proposes their decisions
+//!   corruption    scheduled job: compares the members' hashes
 //! ```
 //!
-//! No thread changes the replicated state itself. Each proposes an entry of the log instead.
+//! No job changes replicated state directly. Each proposes a Raft entry instead.
 
 mod asking;
 pub mod clock;
@@ -23,6 +21,7 @@ mod keeping;
 pub mod planning;
 pub mod preparation;
 pub mod quota;
+pub mod scheduler;
 pub mod scrub;
 
 use std::sync::Arc;
@@ -42,7 +41,7 @@ pub enum Job {
     Defragment(oneshot::Sender<Result<(), Refusal>>, Defragmenting),
 }
 
-/// Counts a defragmentation that waits or is under way, even after its client has gone.
+/// Counts a queued or running defragmentation, even after its client has disconnected.
 pub struct Defragmenting(Arc<AtomicUsize>);
 
 impl Defragmenting {
@@ -58,18 +57,18 @@ impl Drop for Defragmenting {
     }
 }
 
-/// The way from request handlers to the upkeep. Cheap to clone.
+/// The handle through which request handlers reach the disk thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Upkeep {
     jobs: Sender<Job>,
-    /// The revision up to which compactions have been carried out on disk.
+    /// The revision up to which the store is physically compacted.
     compacted: watch::Receiver<i64>,
-    /// How many defragmentations wait or are under way.
+    /// The number of queued or running defragmentations.
     defragmenting: Arc<AtomicUsize>,
 }
 
 impl Upkeep {
-    /// Makes both ends: one for the handlers, and for the disk thread its jobs and the place to report compactions.
+    /// Returns the handle and the disk thread's ends: its job queue, and the sender that reports finished compactions.
     pub fn with_queue() -> (Upkeep, Receiver<Job>, watch::Sender<i64>) {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
         let (tell, compacted) = watch::channel(0);
@@ -79,7 +78,7 @@ impl Upkeep {
     /// Defragments the store while it serves.
     ///
     /// # Errors
-    /// `TooManyRequests` when [`JOBS_MAX`] wait already, `Stopped` when the node stops, and failures of the store.
+    /// `TooManyRequests` if [`JOBS_MAX`] jobs are queued, `Stopped` during shutdown, and storage errors.
     pub async fn defragment(&self) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
         let job = Job::Defragment(done, Defragmenting::begin(&self.defragmenting));
@@ -87,17 +86,17 @@ impl Upkeep {
         answer.await.map_err(|_| Refusal::Stopped)?
     }
 
-    /// Whether a defragmentation waits or is under way.
+    /// Whether a defragmentation is queued or running.
     pub fn is_defragmenting(&self) -> bool {
         self.defragmenting.load(Ordering::Relaxed) > 0
     }
 
-    /// The revision up to which compactions have been carried out on disk.
+    /// The revision up to which the store is physically compacted.
     pub(crate) fn compacted_to(&self) -> Revision {
         Revision(*self.compacted.borrow())
     }
 
-    /// Resolves once the compaction to this revision, or a later one, is carried out on disk.
+    /// Resolves once the store is physically compacted to this revision or a later one.
     pub async fn compaction_done(&self, revision: Revision) -> Result<(), Refusal> {
         let mut compacted = self.compacted.clone();
         match compacted.wait_for(|done| *done >= revision.0).await {

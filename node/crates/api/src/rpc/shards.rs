@@ -220,7 +220,7 @@ impl Shard {
             tokio::spawn(fold_samples());
             let node = Arc::clone(&self.front.node);
             tokio::spawn(node.questions.clone().answer_all(Arc::clone(&node)));
-            tokio::spawn(node.errands.clone().run_all(node));
+            tokio::spawn(service::full_disk::watch(node));
         }
         let pages = connection::Pages::new(&self.front);
         let stopping = becomes_true(self.front.stopping.clone());

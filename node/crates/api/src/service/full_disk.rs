@@ -35,7 +35,7 @@ pub(super) async fn unless_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>
 }
 
 /// Monitors this member's disk and quota until the node stops.
-pub(super) async fn watch(node: Arc<Node>) {
+pub(crate) async fn watch(node: Arc<Node>) {
     let (mut silent, mut handed_over) = (0, None::<(Stopwatch, Duration)>);
     let mut puts = 0;
     loop {

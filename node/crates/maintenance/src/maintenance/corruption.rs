@@ -1,37 +1,34 @@
-//! The corruption thread: the leader compares the data of all members, and raises the alarm CORRUPT for those that differ.
+//! The corruption check: the leader compares the members' hashes, and raises the CORRUPT alarm for those that differ.
 //!
 //! Members that have applied the same entries have the same hash at each revision (HashKV). There are two checks:
 //!
-//! - Each compaction leaves a hash of the rows that it went over. The leader compares these hashes often, which is cheap.
-//! - The leader compares hashes of whole stores from time to time, if a flag asks for it.
+//! - Each compaction records a hash of the records that it scanned. The leader compares these often, which is cheap.
+//! - The leader compares hashes of whole stores periodically, if a flag enables that.
 //!
-//! Where most members agree, the others are wrong. Without a majority nobody knows who is wrong, and the alarm names
-//! member 0, as in etcd. The alarm stops every write. So it is raised only after two hashes of the whole store, one after
-//! the other, have shown the same difference.
+//! If a quorum agrees, the other members are corrupt. Without a quorum the corrupt member is unknown, and the alarm names
+//! member 0, as in etcd. The alarm stops all writes, so it needs two consecutive full hashes that show the same difference.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{never, select, tick};
-use kuorum_base::clock::rest;
 use kuorum_base::{error, info, warn};
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
-use kuorum_raft::consensus::Handle;
-use kuorum_state::admission::Gate;
-use kuorum_state::alarm::Alarms;
 use kuorum_state::cluster::MemberId;
+use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CurrentStore, ReadError};
 
-/// The member id of an alarm when nobody knows which member is wrong.
+use super::scheduler::{JobContext, blocking};
+
+/// The member id in an alarm when the corrupt member is unknown.
 const NOBODY: MemberId = MemberId(0);
-/// How long a leader with wrong data waits for another member to lead.
+/// How long a corrupt leader waits for its leadership transfer.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A member's answer to a question about its data.
+/// A member's answer to a hash request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Told {
-    /// The hash, and the compacted revision that it goes with.
+    /// The hash, and the compacted revision at which it was computed.
     Hash { hash: u32, compacted: i64 },
     /// The member can't read its own data.
     Damaged(String),
@@ -44,13 +41,13 @@ pub enum Told {
 pub enum Finding {
     /// All hashes are equal. `all` says whether every member could be compared.
     Agree { all: bool },
-    /// These are wrong, sorted.
+    /// The corrupt members, sorted.
     Wrong(Vec<MemberId>),
-    /// Some members differ, and there is no majority.
+    /// Some members differ, and no quorum agrees.
     Unclear,
 }
 
-/// Finds out who is wrong among all members of a cluster.
+/// Determines which members are corrupt, given the answers of all members.
 pub fn judge(told: &[(MemberId, Told)]) -> Finding {
     let quorum = told.len() / 2 + 1;
     let mut wrong: Vec<MemberId> = Vec::new();
@@ -77,8 +74,8 @@ pub fn judge(told: &[(MemberId, Told)]) -> Finding {
     if wrong.is_empty() { Finding::Agree { all } } else { Finding::Wrong(wrong) }
 }
 
-/// Leaves out members that can't read their own data. None of it was served, so nobody has to stop for it. Such a member ends
-/// by itself once it has read all of its tables.
+/// Ignores members that can't read their own data. They served none of it, so writes need not stop. Such a member exits on
+/// its own once it has scrubbed its tables.
 fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> {
     for (member, told) in &mut told {
         if let Told::Damaged(damage) = told {
@@ -89,66 +86,61 @@ fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> 
     told
 }
 
-/// Asks the other members.
-// A seam: over the network they are asked by `server`, in tests by nobody.
-pub trait Others: Send {
-    /// Asks every other member for the hash of its data up to a revision.
-    fn ask(&self, revision: Revision) -> Vec<(MemberId, Told)>;
+/// The source of the other members' hashes. The server implements it over the peer URLs.
+pub trait Others {
+    /// Requests the hash up to a revision from every other member.
+    fn ask(&self, revision: Revision) -> impl Future<Output = Vec<(MemberId, Told)>>;
 }
 
-/// Everything the thread works with.
-pub struct Parts {
-    pub store: CurrentStore,
-    pub consensus: Handle,
-    pub alarms: Alarms,
-    pub gate: Gate,
-    pub member: MemberId,
-    pub others: Box<dyn Others>,
-    /// How often the hashes that compactions left are compared; `None` for never (etcd: --compact-hash-check-time).
-    pub compactions_every: Option<Duration>,
-    /// How often everything is compared; `None` for never (etcd: --corrupt-check-time).
-    pub all_every: Option<Duration>,
+/// How often each check runs. `None` disables it.
+pub struct CheckIntervals {
+    /// The comparison of compaction hashes (etcd: --compact-hash-check-time).
+    pub compactions: Option<Duration>,
+    /// The comparison of whole stores (etcd: --corrupt-check-time).
+    pub full: Option<Duration>,
 }
 
-/// Starts the thread, which runs for as long as the process does.
-pub fn start(parts: Parts) -> std::io::Result<()> {
-    let comparison = Comparison { parts, checked: Revision(0) };
-    std::thread::Builder::new().name("compare".into()).spawn(move || comparison.run()).map(|_| ())
+/// Runs both checks until the future is dropped.
+pub async fn run(context: Arc<JobContext>, others: impl Others, intervals: CheckIntervals) {
+    let mut comparison = Comparison { context, others, checked: Revision(0) };
+    let timer = |interval: Option<Duration>| Box::pin(tokio::time::sleep(interval.unwrap_or(Duration::MAX)));
+    let (mut compactions, mut full) = (timer(intervals.compactions), timer(intervals.full));
+    loop {
+        tokio::select! {
+            () = &mut compactions => {
+                compactions = timer(intervals.compactions);
+                if comparison.leads() { comparison.compare_compactions().await }
+            }
+            () = &mut full => {
+                full = timer(intervals.full);
+                if comparison.leads() { comparison.compare_all().await }
+            }
+        }
+    }
 }
 
-struct Comparison {
-    parts: Parts,
+struct Comparison<O> {
+    context: Arc<JobContext>,
+    others: O,
     /// The newest compaction whose hash all members agreed on.
     checked: Revision,
 }
 
-impl Comparison {
-    fn run(mut self) -> ! {
-        rest::be_nice(rest::NICENESS);
-        let ticks = |every: Option<Duration>| every.map_or_else(never, tick);
-        let (compactions, all) = (ticks(self.parts.compactions_every), ticks(self.parts.all_every));
-        loop {
-            select! {
-                recv(compactions) -> _ => if self.leads() { self.compare_compactions() },
-                recv(all) -> _ => if self.leads() { self.compare_all() },
-            }
-        }
-    }
-
+impl<O: Others> Comparison<O> {
     fn leads(&self) -> bool {
-        self.parts.consensus.status().is_settled
+        self.context.consensus.status().is_settled
     }
 
-    /// Compares the hashes of compactions, newest first, until all members know one.
-    fn compare_compactions(&mut self) {
-        let mut hashes = self.parts.store.get().compaction_hashes();
+    /// Compares compaction hashes, newest first, until it finds one that all members have.
+    async fn compare_compactions(&mut self) {
+        let mut hashes = self.context.store.get().compaction_hashes();
         hashes.retain(|hash| hash.hash_revision > self.checked.0);
         let mut compared = 0;
         for own in hashes.into_iter().rev() {
             compared += 1;
             let revision = Revision(own.hash_revision);
-            let mut told = self.parts.others.ask(revision);
-            told.push((self.parts.member, Told::Hash { hash: own.hash, compacted: own.compact_revision }));
+            let mut told = self.others.ask(revision).await;
+            told.push((self.context.member, Told::Hash { hash: own.hash, compacted: own.compact_revision }));
             let told = without_unreadable(told);
             match judge(&told) {
                 Finding::Agree { all: true } => {
@@ -163,7 +155,7 @@ impl Comparison {
                         verdict = format!("{finding:?}"),
                         told = format!("{told:?}")
                     );
-                    self.compare_all();
+                    self.compare_all().await;
                     break;
                 }
             }
@@ -173,14 +165,14 @@ impl Comparison {
         }
     }
 
-    /// Compares everything, and raises the alarm for what two looks find alike.
-    fn compare_all(&self) {
-        let first = self.look();
+    /// Compares whole stores, and raises the alarm if two comparisons in a row find the same difference.
+    async fn compare_all(&self) {
+        let first = self.look().await;
         if let Finding::Agree { all } = first {
             info!("finished peer corruption check", "all-members-compared" = all);
             return;
         }
-        let second = self.look();
+        let second = self.look().await;
         if first != second {
             warn!(
                 "two looks at the members' data differ; nobody is accused",
@@ -191,28 +183,30 @@ impl Comparison {
         }
         let wrong = if let Finding::Wrong(members) = second { members } else { vec![NOBODY] };
         wrong.iter().for_each(|member| self.accuse(*member));
-        if wrong.contains(&self.parts.member)
-            && let Err(refusal) = self.parts.consensus.transfer_and_wait(None, HAND_OVER_PATIENCE)
+        let consensus = self.context.consensus.clone();
+        if wrong.contains(&self.context.member)
+            && let Err(refusal) =
+                blocking(move || consensus.transfer_and_wait(None, HAND_OVER_PATIENCE).map(drop)).await
         {
             warn!("this member's data is wrong, and it still leads", error = refusal.to_string());
         }
     }
 
-    fn look(&self) -> Finding {
-        let store = self.parts.store.get();
+    async fn look(&self) -> Finding {
+        let store = self.context.store.get();
         let revision = store.revision();
-        // Asked as the others are: where a compaction left a hash for this revision, it is the answer of all.
-        let own = match store.hash(revision.0) {
+        // The same call as on the other members: if a compaction recorded a hash for this revision, all return that one.
+        let own = match blocking(move || store.hash(revision.0)).await {
             Ok(hash) => Told::Hash { hash: hash.hash, compacted: hash.compact_revision },
             Err(error) => told_of(&error),
         };
-        let mut told = self.parts.others.ask(revision);
-        told.push((self.parts.member, own));
+        let mut told = self.others.ask(revision).await;
+        told.push((self.context.member, own));
         judge(&without_unreadable(told))
     }
 
     fn accuse(&self, member: MemberId) {
-        if self.parts.alarms.names_corrupt(member.0) {
+        if self.context.alarms.names_corrupt(member.0) {
             return;
         }
         if member == NOBODY {
@@ -228,16 +222,17 @@ impl Comparison {
             member_id: member.0,
             alarm: AlarmType::Corrupt.into(),
         };
-        let term = self.parts.consensus.status().term;
-        // Refused or lost: the next look finds the same.
-        let raised = self.parts.gate.alarm(request).and_then(|alarm| self.parts.consensus.propose_in_term(alarm, term));
+        let term = self.context.consensus.status().term;
+        // If the proposal is refused or lost, the next check finds the same difference.
+        let raised =
+            self.context.gate.alarm(request).and_then(|alarm| self.context.consensus.propose_in_term(alarm, term));
         if let Err(refusal) = raised {
             warn!("the alarm is not raised yet", error = refusal.to_string());
         }
     }
 }
 
-/// The answer of a member that can't take its own hash.
+/// The answer of a member that can't compute its own hash.
 pub fn told_of(error: &ReadError) -> Told {
     match error {
         ReadError::Storage(error) if error.is_damage() => Told::Damaged(error.to_string()),
@@ -271,7 +266,7 @@ mod tests {
     fn without_a_majority_nobody_is_named() {
         assert_eq!(finding(&[hash(1), hash(2)]), Finding::Unclear);
         assert_eq!(finding(&[hash(1), hash(2), hash(3)]), Finding::Unclear);
-        // One of three does not answer: two against each other.
+        // One of three does not answer, and the other two disagree.
         assert_eq!(finding(&[hash(1), hash(2), Told::Nothing]), Finding::Unclear);
     }
 

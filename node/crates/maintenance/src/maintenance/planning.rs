@@ -1,88 +1,56 @@
-//! The plan thread: asks the plugins of compaction what to compact and which members to defragment, and carries that
-//! out. [`super::asking`] says which plugins are asked, and when.
+//! The compaction planning job: calls the compaction plugins for what to compact and which members to defragment, and
+//! executes the plan. [`super::asking`] determines which plugins are called, and when.
 //!
-//! A plan is held within the rails (`policy::plan`). A compaction is a proposal in the leader's term, so a leader that was
-//! deposed meanwhile compacts nothing. While the enforced plugin has no answer, the native schedule stands in.
+//! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed leader
+//! compacts nothing. While the enforced plugin gives no answer, the native schedule is the fallback.
 
 use std::collections::BTreeMap;
-use std::thread::JoinHandle;
-use std::time::Instant;
+use std::sync::Arc;
 
-use crossbeam_channel::Receiver;
-use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_plugin_host::{Ctx, Failure, Input, Kind, LastRun, Mark, MemberSpace, Plan, Planned, Prepared};
+use kuorum_plugin_host::{Failure, Input, Kind, LastRun, Mark, MemberSpace, Plan, Planned, Prepared};
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
-use kuorum_raft::consensus::Handle;
-use kuorum_state::admission::Gate;
-use kuorum_state::cluster::{MemberId, Members};
+use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::plan::{self, Rails, StandIn, Within};
-use kuorum_state::policy::plugins::Registry;
 use kuorum_state::policy::timeline;
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_wal::Term;
 
-use super::Upkeep;
-use super::asking::{self, Said, Subject};
-use crate::roster::{Asked, Roster, Weight};
+use super::asking::{self, PeriodicCall, Said, Subject};
+use super::scheduler::JobContext;
+use crate::roster::{Asked, Weight};
 
-/// A member is not defragmented if less than one part in so many of its store is free.
+/// A member is defragmented only if at least 1/N of its store is free.
 const FREE_PART_MIN: u64 = 20;
 
-/// Requests of the leader to the members, itself among them.
-pub trait Neighbours: Send {
-    /// Asks members how full and how busy they are. Those that don't answer in time are left out.
-    fn spaces(&self, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)>;
+/// The leader's RPCs to the members, itself included.
+pub trait MemberRpcs: 'static {
+    /// Queries the members' sizes and load. Members that do not answer in time are omitted.
+    fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> impl Future<Output = Vec<(MemberId, SpaceResponse)>>;
 
-    /// Lets a member defragment its store. Waits for that within a bound.
-    fn defragment(&self, member: MemberId) -> Result<(), Refusal>;
+    /// Defragments a member's store, and waits for the result up to a timeout.
+    fn defragment(&self, member: MemberId) -> impl Future<Output = Result<(), Refusal>>;
 }
 
-pub struct Parts {
-    pub store: CurrentStore,
-    pub consensus: Handle,
-    pub gate: Gate,
-    pub member: MemberId,
-    pub members: Members,
-    pub registry: Registry,
-    pub roster: Roster,
-    pub upkeep: Upkeep,
-    pub neighbours: Box<dyn Neighbours>,
-    pub stand_in: StandIn,
-    /// The start of monotonic time in this process.
-    pub started: Instant,
-    /// Closed when the node stops.
-    pub stop: Receiver<()>,
+/// Runs the job until the future is dropped.
+pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, stand_in: StandIn) {
+    let said = Said::default();
+    let planning = Planning { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, said };
+    asking::run(context, stand_in, planning).await;
 }
 
-/// Starts the thread. It ends when the stop channel closes, after the call under way.
-pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
-    let asking = asking::Parts {
-        store: parts.store.clone(),
-        consensus: parts.consensus.clone(),
-        member: parts.member,
-        registry: parts.registry.clone(),
-        roster: parts.roster.clone(),
-        stand_in: parts.stand_in.clone(),
-        started: parts.started,
-        stop: parts.stop.clone(),
-    };
-    let planning = Planning { parts, surroundings: None, last: None, defragments_from_ms: 0, said: Said::default() };
-    asking::start("plan", asking, planning)
-}
-
-struct Planning {
-    parts: Parts,
-    /// Collected once in a look, before the first plugin is asked.
-    surroundings: Option<Surroundings>,
+struct Planning<R> {
+    context: Arc<JobContext>,
+    rpcs: Arc<R>,
     /// The last compaction of this term.
     last: Option<Last>,
-    /// No member is defragmented before this time, since the last ones took long.
+    /// No member is defragmented before this time. The delay grows with the duration of the last round.
     defragments_from_ms: u64,
-    /// Plans that compact nothing, and members that are not defragmented, as last logged.
+    /// The last logged plans that compact nothing, and the last logged members that were skipped.
     said: Said,
 }
 
@@ -93,42 +61,80 @@ struct Last {
     is_done: bool,
 }
 
-/// The parts of a question that are the same for all plugins that are due.
+/// The input that all compaction plugins of one poll share.
 struct Surroundings {
     marks: Vec<TimelineMark>,
     timeline: Vec<Mark>,
     members: Vec<MemberSpace>,
     slowest_watcher: Option<i64>,
     p99_write_us: u32,
+    last: Option<LastRun>,
 }
 
-impl Subject for Planning {
+impl<R: MemberRpcs> Subject for Planning<R> {
     const KIND: Kind = Kind::Compaction;
+    type Stats = Surroundings;
     type Answer = Planned;
 
     fn begin(&mut self, is_new_term: bool) {
-        self.surroundings = None;
         if is_new_term {
             (self.last, self.said) = (None, Said::default());
         }
         self.follow_last_run();
     }
 
-    fn ask(&mut self, asked: &Asked, prepared: &Prepared, ctx: Ctx) -> Result<Planned, Failure> {
-        let surroundings = self.surroundings.take().unwrap_or_else(|| self.look_around());
-        let planned = self.ask_within(asked, prepared, ctx, &surroundings);
-        self.surroundings = Some(surroundings);
-        planned
+    async fn collect_stats(&self) -> Surroundings {
+        let members: Vec<MemberId> = self.context.members.list().into_iter().map(|member| member.id).collect();
+        let spaces: BTreeMap<MemberId, SpaceResponse> = self.rpcs.spaces(members.clone()).await.into_iter().collect();
+        let marks = self.context.registry.timeline().marks();
+        let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
+        let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
+        let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
+        let members = members.into_iter().map(|member| self.space_of(member, spaces.get(&member))).collect();
+        let last = self.last.as_ref().map(|last| last.run);
+        Surroundings { marks, timeline, members, slowest_watcher, p99_write_us, last }
     }
 
-    fn follow(&mut self, asked: &Asked, prepared: &Prepared, planned: &Planned, ctx: &Ctx) -> u32 {
-        let Planned { plan, spent } = planned;
-        let store = self.parts.store.get();
-        let within = self.rails(&store, ctx).hold(plan.compact_to.map(Revision));
+    fn call(context: &JobContext, call: &PeriodicCall<Surroundings>) -> Result<Planned, Failure> {
+        let PeriodicCall { asked, prepared, ctx, stats } = call;
+        let store = context.store.get();
+        let sizes = store.sizes().and(context.registry.pieces_bytes());
+        let recent = &metrics::get().recent;
+        let (_, quota_bytes) = context.gate.space();
+        let live_keys = store.key_count();
+        let input = Input {
+            ctx: *ctx,
+            timeline: &stats.timeline,
+            live_keys,
+            // Each revision since the compacted one left at least one version.
+            versions: live_keys + since(ctx.revision, ctx.compact_revision),
+            db_bytes: sizes.allocated_bytes,
+            in_use_bytes: sizes.allocated_in_use_bytes(),
+            quota_bytes,
+            writes_per_s: recent.writes_per_s(),
+            slowest_watcher: stats.slowest_watcher,
+            backup_floor: None,
+            members: &stats.members,
+            p99_write_us: stats.p99_write_us,
+            p99_fsync_us: recent.fsyncs.p99_us(),
+            last: stats.last,
+        };
+        let outcome = prepared.compaction(&input);
+        let answer = outcome.as_ref().map(|planned| &planned.plan);
+        context.roster.recorders().tell(Kind::Compaction, asked, &input, answer);
+        outcome
+    }
+
+    async fn execute(&mut self, call: &PeriodicCall<Surroundings>, planned: Planned) -> u32 {
+        let (PeriodicCall { asked, prepared, ctx, stats }, Planned { plan, spent }) = (call, &planned);
+        let store = self.context.store.get();
+        let old = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
+        let rails = Rails { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
+        let within = rails.hold(plan.compact_to.map(Revision));
         let plans = metrics::get().plans(&asked.name);
         let is_enforced = asked.weight == Weight::Enforced;
         if is_enforced && !self.is_in_force(asked) {
-            // It was switched off or replaced while it planned.
+            // The plugin was switched off or replaced during the call.
             return plan.next_call_in_ms;
         }
         let outcomes = if is_enforced { &plans.enforced } else { &plans.shadow };
@@ -137,7 +143,7 @@ impl Subject for Planning {
             (None, Some(_)) => outcomes.compacted.increment(1),
             (None, None) => outcomes.nothing.increment(1),
         }
-        let broadcaster = self.parts.roster.broadcaster();
+        let broadcaster = self.context.roster.broadcaster();
         if broadcaster.has_listeners() {
             let text = plan_text(plan, within.to, within.clamped_by);
             broadcaster.send_plan(Kind::Compaction, asked, Ok((&text, *spent)));
@@ -147,24 +153,20 @@ impl Subject for Planning {
             if let Some(to) = within.to {
                 self.compact(&store, to, Term::new(ctx.raft_term));
             }
-            self.defragment(asked, plan, Term::new(ctx.raft_term));
+            self.defragment(asked, plan, &stats.members, Term::new(ctx.raft_term)).await;
         }
         plan.next_call_in_ms
     }
 
-    fn count_failed(&self, asked: &Asked) {
+    fn count_failed(asked: &Asked) {
         let plans = metrics::get().plans(&asked.name);
         let outcomes = if asked.weight == Weight::Enforced { plans.enforced } else { plans.shadow };
         outcomes.failed.increment(1);
     }
 }
 
-impl Planning {
-    fn now_ms(&self) -> u64 {
-        now_ms(self.parts.started)
-    }
-
-    /// Logs a plan. One that changes nothing is logged only if it says something new.
+impl<R: MemberRpcs> Planning<R> {
+    /// Logs a plan. A plan that changes nothing is logged only if it differs from the last one.
     fn log_plan(&mut self, asked: &Asked, prepared: &Prepared, plan: &Plan, within: Within) {
         let is_enforced = asked.weight == Weight::Enforced;
         if plan.compact_to.is_none() && plan.defragment.is_empty() {
@@ -175,7 +177,7 @@ impl Planning {
             (true, _) => String::new(),
             (false, Within { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
         };
-        let is_news = what.is_empty() || self.said.is_news(self.now_ms(), &asked.name, &what);
+        let is_news = what.is_empty() || self.said.is_news(self.context.now_ms(), &asked.name, &what);
         if !is_news || !prepared.may_log() {
             return;
         }
@@ -191,69 +193,12 @@ impl Planning {
         );
     }
 
-    fn ask_within(
-        &self,
-        asked: &Asked,
-        prepared: &Prepared,
-        ctx: Ctx,
-        surroundings: &Surroundings,
-    ) -> Result<Planned, Failure> {
-        let store = self.parts.store.get();
-        let sizes = store.sizes().and(self.parts.registry.pieces_bytes());
-        let recent = &metrics::get().recent;
-        let (_, quota_bytes) = self.parts.gate.space();
-        let live_keys = store.key_count();
-        let input = Input {
-            ctx,
-            timeline: &surroundings.timeline,
-            live_keys,
-            // Each revision since the compacted one left a version at least.
-            versions: live_keys + since(ctx.revision, ctx.compact_revision),
-            db_bytes: sizes.allocated_bytes,
-            in_use_bytes: sizes.allocated_in_use_bytes(),
-            quota_bytes,
-            writes_per_s: recent.writes_per_s(),
-            slowest_watcher: surroundings.slowest_watcher,
-            backup_floor: None,
-            members: &surroundings.members,
-            p99_write_us: surroundings.p99_write_us,
-            p99_fsync_us: recent.fsyncs.p99_us(),
-            last: self.last.as_ref().map(|last| last.run),
-        };
-        let outcome = prepared.compaction(&input);
-        let answer = outcome.as_ref().map(|planned| &planned.plan);
-        self.parts.roster.recorders().tell(Kind::Compaction, asked, &input, answer);
-        outcome
-    }
-
-    fn look_around(&self) -> Surroundings {
-        let members: Vec<MemberId> = self.parts.members.list().into_iter().map(|member| member.id).collect();
-        let spaces: BTreeMap<MemberId, SpaceResponse> =
-            self.parts.neighbours.spaces(members.clone()).into_iter().collect();
-        let marks = self.parts.registry.timeline().marks();
-        let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
-        let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
-        let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
-        let members = members.into_iter().map(|member| self.space_of(member, spaces.get(&member))).collect();
-        Surroundings { marks, timeline, members, slowest_watcher, p99_write_us }
-    }
-
-    fn rails(&self, store: &Store, ctx: &Ctx) -> Rails {
-        let marks = self.surroundings.as_ref().map_or(&[][..], |surroundings| &surroundings.marks);
-        Rails {
-            compacted: store.compacted(),
-            applied: store.revision(),
-            old: timeline::revision_at(marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN)),
-            backup_floor: None,
-        }
-    }
-
     fn space_of(&self, member: MemberId, space: Option<&SpaceResponse>) -> MemberSpace {
         let healthy = space.is_some();
         let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
         MemberSpace {
             member: member.0,
-            leader: member == self.parts.member,
+            leader: member == self.context.member,
             healthy,
             db_bytes,
             in_use_bytes,
@@ -262,66 +207,65 @@ impl Planning {
     }
 
     fn is_in_force(&self, asked: &Asked) -> bool {
-        self.parts.registry.enforced_revision(&asked.name) == Some(asked.revision)
+        self.context.registry.enforced_revision(&asked.name) == Some(asked.revision)
     }
 
     fn compact(&mut self, store: &Store, to: Revision, term: Term) {
         let request = CompactionRequest { revision: to.0, physical: false };
-        let command = self.parts.gate.compact(request);
-        if let Err(refusal) = command.and_then(|command| self.parts.consensus.propose_in_term(command, term)) {
+        let command = self.context.gate.compact(request);
+        if let Err(refusal) = command.and_then(|command| self.context.consensus.propose_in_term(command, term)) {
             warn!("a planned compaction is put off", revision = to.0, error = refusal.to_string());
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
-        self.last = Some(Last { run, begun_ms: self.now_ms(), freed_before: store.freed_bytes(), is_done: false });
+        self.last =
+            Some(Last { run, begun_ms: self.context.now_ms(), freed_before: store.freed_bytes(), is_done: false });
     }
 
-    /// Notes how long the compaction took and what it freed here, once it is carried out.
+    /// Records the duration of the last compaction and the bytes that it freed here, once it has finished.
     fn follow_last_run(&mut self) {
-        let now_ms = self.now_ms();
-        let freed = self.parts.store.get().freed_bytes();
+        let now_ms = self.context.now_ms();
+        let freed = self.context.store.get().freed_bytes();
         let Some(last) = self.last.as_mut().filter(|last| !last.is_done) else { return };
-        if self.parts.upkeep.compacted_to() >= Revision(last.run.to) {
+        if self.context.upkeep.compacted_to() >= Revision(last.run.to) {
             last.is_done = true;
             last.run.took_ms = u32::try_from(now_ms - last.begun_ms).unwrap_or(u32::MAX);
             last.run.freed_bytes = freed.saturating_sub(last.freed_before);
         }
     }
 
-    fn defragment(&mut self, asked: &Asked, plan: &Plan, term: Term) {
-        let begun_ms = self.now_ms();
-        let members = self.surroundings.as_ref().map_or(&[][..], |surroundings| &surroundings.members);
+    async fn defragment(&mut self, asked: &Asked, plan: &Plan, members: &[MemberSpace], term: Term) {
+        let begun_ms = self.context.now_ms();
         let check = |member: MemberId| {
             check_space(members.iter().find(|space| space.member == member.0))?;
             if begun_ms < self.defragments_from_ms { Err("the last defragmentation was not long ago") } else { Ok(()) }
         };
         let named = plan.defragment.iter().map(|member| MemberId(*member));
-        let round = plan::round(named, self.parts.member, check);
-        // The plugin may name the same members each second, for as long as the pause lasts.
+        let round = plan::round(named, self.context.member, check);
+        // The plugin may name the same members every second for as long as the delay lasts.
         if self.said.is_news(begun_ms, &format!("members of {}", asked.name), &format!("{:?}", round.skipped)) {
             for (member, why) in round.skipped {
                 info!("a member is not defragmented", member = member.to_string(), reason = why);
             }
         }
         let leads = || {
-            let status = self.parts.consensus.status();
+            let status = self.context.consensus.status();
             status.is_settled && status.term == term
         };
-        let is_stopping = || self.parts.stop.try_recv() == Err(crossbeam_channel::TryRecvError::Disconnected);
-        let goes_on = || leads() && self.is_in_force(asked) && !is_stopping();
+        let goes_on = || leads() && self.is_in_force(asked);
         let all = members.iter().map(|space| MemberId(space.member)).collect();
-        let (done, failed) = defragment_round(&*self.parts.neighbours, all, &round.members, goes_on);
+        let (done, failed) = defragment_round(&self.rpcs, all, &round.members, goes_on).await;
         if done + failed > 0 {
             let plans = metrics::get().plans(&asked.name);
             plans.defragmented.increment(done);
             plans.not_defragmented.increment(failed);
-            let now_ms = self.now_ms();
+            let now_ms = self.context.now_ms();
             self.defragments_from_ms = now_ms + plan::rest_ms(now_ms - begun_ms);
         }
     }
 }
 
-/// Returns the reason not to defragment a member. `None` stands for an id that is no member of the cluster.
+/// Returns the reason to skip a member's defragmentation. `None` means that the id is not a member of the cluster.
 fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
     let is_full = |space: &MemberSpace| {
         let free_bytes = space.db_bytes.saturating_sub(space.in_use_bytes);
@@ -335,11 +279,10 @@ fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
     }
 }
 
-/// Defragments members one after the other, but none while another defragmentation is under way. Goes on after a member
-/// that refuses. Stops after a member that does not answer, since it may still be defragmenting. Returns how many members
-/// have defragmented, and how many have not.
-fn defragment_round(
-    neighbours: &dyn Neighbours,
+/// Defragments members one at a time, unless a defragmentation is already running. Continues after a member that refuses.
+/// Stops after a member that does not answer, since it may still be defragmenting. Returns the successes and the failures.
+async fn defragment_round(
+    rpcs: &Arc<impl MemberRpcs>,
     all: Vec<MemberId>,
     members: &[MemberId],
     goes_on: impl Fn() -> bool,
@@ -348,7 +291,7 @@ fn defragment_round(
     if members.is_empty() {
         return (done, failed);
     }
-    if let Some((busy, _)) = neighbours.spaces(all).into_iter().find(|(_, space)| space.is_defragmenting) {
+    if let Some((busy, _)) = rpcs.spaces(all).await.into_iter().find(|(_, space)| space.is_defragmenting) {
         info!("no member is defragmented while another one is", member = busy.to_string());
         return (done, failed);
     }
@@ -356,7 +299,7 @@ fn defragment_round(
         if !goes_on() {
             break;
         }
-        let Err(refusal) = neighbours.defragment(*member) else {
+        let Err(refusal) = rpcs.defragment(*member).await else {
             done += 1;
             continue;
         };
@@ -369,7 +312,7 @@ fn defragment_round(
     (done, failed)
 }
 
-/// The text of a plan for those who follow the plugin.
+/// Formats a plan for `plugin tail`.
 fn plan_text(plan: &Plan, may: Option<Revision>, clamped_by: Option<&str>) -> String {
     let compact = match (plan.compact_to, clamped_by) {
         (None, _) => "compact nothing".to_owned(),
@@ -382,7 +325,7 @@ fn plan_text(plan: &Plan, may: Option<Revision>, clamped_by: Option<&str>) -> St
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)
 }
 
-/// Revisions after the compacted one, which is -1 before the first compaction.
+/// The number of revisions after the compacted one, which is -1 before the first compaction.
 fn since(revision: i64, compacted: i64) -> u64 {
     u64::try_from(revision - compacted.max(0)).unwrap_or(0)
 }
@@ -395,7 +338,7 @@ mod tests {
 
     use super::*;
 
-    /// Members that answer as told, and remember who was asked.
+    /// Members with scripted answers, which record who was defragmented.
     struct Told {
         answers: BTreeMap<u64, Refusal>,
         /// The member that is being defragmented already.
@@ -403,8 +346,8 @@ mod tests {
         asked: Mutex<Vec<u64>>,
     }
 
-    impl Neighbours for Told {
-        fn spaces(&self, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
+    impl MemberRpcs for Told {
+        async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
             let space = |member: MemberId| {
                 let is_defragmenting = self.busy == Some(member.0);
                 (member, SpaceResponse { is_defragmenting, ..SpaceResponse::default() })
@@ -412,21 +355,25 @@ mod tests {
             members.into_iter().map(space).collect()
         }
 
-        fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
+        async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
             self.asked.lock().push(member.0);
             self.answers.get(&member.0).map_or(Ok(()), |refusal| Err(refusal.clone()))
         }
     }
 
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
+    }
+
     #[track_caller]
     fn check(answers: &[(u64, Refusal)], rounds: usize, asked: &[u64], expected: (u64, u64)) {
-        let told = Told { answers: answers.iter().cloned().collect(), busy: None, asked: Mutex::default() };
+        let told = Arc::new(Told { answers: answers.iter().cloned().collect(), busy: None, asked: Mutex::default() });
         let left = Cell::new(rounds);
         let goes_on = || {
             left.set(left.get().saturating_sub(1));
             left.get() > 0
         };
-        assert_eq!(defragment_round(&told, Vec::new(), &[1, 2, 3].map(MemberId), goes_on), expected);
+        assert_eq!(block_on(defragment_round(&told, Vec::new(), &[1, 2, 3].map(MemberId), goes_on)), expected);
         assert_eq!(*told.asked.lock(), asked);
     }
 
@@ -436,7 +383,7 @@ mod tests {
         check(&[(2, Refusal::TooManyRequests)], 9, &[1, 2, 3], (2, 1));
         check(&[(1, Refusal::Internal("no room".to_owned()))], 9, &[1, 2, 3], (2, 1));
         check(&[(2, Refusal::Timeout)], 9, &[1, 2], (1, 1));
-        // Another member leads meanwhile.
+        // Another member becomes leader during the round.
         check(&[], 2, &[1], (1, 0));
     }
 
@@ -454,11 +401,11 @@ mod tests {
 
     #[test]
     fn nobody_is_defragmented_while_another_is() {
-        let told = Told { answers: BTreeMap::new(), busy: Some(3), asked: Mutex::default() };
-        let all = || [1, 2, 3].map(MemberId).to_vec();
-        assert_eq!(defragment_round(&told, all(), &[1, 2].map(MemberId), || true), (0, 0));
-        assert!(told.asked.lock().is_empty());
-        let told = Told { busy: None, ..told };
-        assert_eq!(defragment_round(&told, all(), &[1, 2].map(MemberId), || true), (2, 0));
+        for (busy, defragmented) in [(Some(3), 0), (None, 2)] {
+            let told = Arc::new(Told { answers: BTreeMap::new(), busy, asked: Mutex::default() });
+            let all = [1, 2, 3].map(MemberId).to_vec();
+            assert_eq!(block_on(defragment_round(&told, all, &[1, 2].map(MemberId), || true)), (defragmented, 0));
+            assert_eq!(told.asked.lock().len() as u64, defragmented);
+        }
     }
 }

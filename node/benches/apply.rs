@@ -1,4 +1,4 @@
-//! Applying committed entries: decoding, the transaction, its rows, and the commit of the batch to the store.
+//! Applying committed entries: decoding, the transaction, its records, and the commit of the batch to the store.
 
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
@@ -9,14 +9,14 @@ use load::VALUE_BYTES;
 mod load;
 mod settings;
 
-/// Keys that are written over and over. Few enough that the key index and the value cache hold them all.
+/// The keys that are written repeatedly. Few enough to fit the key index and the value cache.
 const KEYS: usize = 10_000;
 
 fn put(key: Bytes) -> PutRequest {
     PutRequest { key, value: vec![b'v'; VALUE_BYTES].into(), ..PutRequest::default() }
 }
 
-/// A put if the key exists: Kubernetes names the revision there, which costs the same.
+/// A put if the key exists. Kubernetes compares with a specific revision, which costs the same.
 fn compare_and_put(key: Bytes) -> TxnRequest {
     let exists = Compare {
         result: compare::CompareResult::Greater.into(),

@@ -5,10 +5,10 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-/// The size that the benchmark beside etcd has too (`tests/bench`).
+/// The same size as in the comparison with etcd (`tests/bench`).
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// The beginning of all keys.
+/// The prefix of all keys.
 const PREFIX: &[u8] = b"/registry/pods/default/";
 
 /// A key of 32 bytes.
@@ -16,7 +16,7 @@ pub(crate) fn key(number: usize) -> Bytes {
     [PREFIX, format!("{number:09}").as_bytes()].concat().into()
 }
 
-/// The keys below `count` in an order that has nothing to do with theirs, the same in each run.
+/// The first `count` keys in a random order that is the same in each run.
 pub(crate) fn shuffled_keys(count: usize) -> Vec<Bytes> {
     let mut numbers: Vec<usize> = (0..count).collect();
     numbers.shuffle(&mut StdRng::seed_from_u64(1));

@@ -1,4 +1,4 @@
-//! Appending to the Raft log, without the sync: encoding, checksums and one write.
+//! Appending to the WAL, without the sync: encoding, checksums and one write.
 
 use std::sync::Arc;
 
@@ -11,12 +11,12 @@ mod settings;
 
 /// A put of some 250 bytes.
 const ENTRY_BYTES: usize = 300;
-/// Entries of one round, each on a new log: a log that only grows would fill the memory, or the disk.
+/// The entries of one iteration. Each uses a new WAL, since a growing one would fill the memory or the disk.
 const ENTRIES: u64 = 4_096;
-/// Takes all entries of a round, so that no segment is cut in between.
+/// One segment holds all entries of an iteration.
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 4 << 20, unsafe_no_fsync: false };
 
-/// A log with nothing in it, and what it lies on.
+/// An empty WAL and its directory.
 struct Empty {
     log: Log,
     _dir: Option<TempDir>,
@@ -33,7 +33,7 @@ impl Empty {
         Empty::on(Arc::new(MemDisk::new()), None)
     }
 
-    /// Below the build directory: the place for temporary files may be in memory.
+    /// Uses the build directory, since the temporary directory may be a tmpfs.
     fn in_files() -> Empty {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
         let disk = FileDisk::open(dir.path()).expect("a new directory is nobody's");

@@ -14,19 +14,19 @@ use tempfile::TempDir;
 mod load;
 mod settings;
 
-/// Keys of the store that is read. All of their values fit the node's value cache.
+/// The keys in the store. All their values fit the default value cache.
 const STORED_KEYS: usize = 100_000;
-/// Entries of one batch while it is filled.
+/// The batch size while the store is filled.
 const FILL_BATCH: usize = 1_000;
-/// Far less than the values take, so that a read of a random key misses. Not zero: a miss makes room in the cache.
+/// Far smaller than the values, so that a read of a random key misses. Not zero, so that a miss also evicts.
 const SMALL_CACHE_BYTES: u64 = 1 << 20;
-/// The revision at which all keys of an index were made.
+/// The first create revision of the keys in an index.
 const CREATED: i64 = 1_000_000;
 
 fn key_index(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("mvcc/key_index");
     for count in [10_000, 1_000_000] {
-        // Keys in the order in which they are used: only the index is walked at random.
+        // The keys are stored in the order of use, so only the index is accessed at random.
         let keys = load::shuffled_keys(count);
         let new_keys: Vec<Bytes> = keys.iter().map(|key| [key.as_ref(), b"-new"].concat().into()).collect();
         let mut index = KeyIndex::default();
@@ -47,7 +47,7 @@ fn key_index(criterion: &mut Criterion) {
                 index.insert(next(), CREATED, modified)
             });
         });
-        // Both, so that the index stays as large as it is called.
+        // Insert and remove, so that the index keeps its nominal size.
         let mut new = new_keys.iter().cycle();
         group.bench_function(id("insert_new_and_remove"), |bencher| {
             bencher.iter(|| {
@@ -59,14 +59,14 @@ fn key_index(criterion: &mut Criterion) {
     }
 }
 
-/// A store whose rows lie in tables, all of whose blocks the engine has in memory.
+/// A store whose records are all in tables, and whose blocks are all in the engine's cache.
 fn filled(value_cache_bytes: Option<u64>) -> (TempDir, Member) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
     let mut member = Member::new(dir.path(), value_cache_bytes);
     let mut random = StdRng::seed_from_u64(2);
     for keys in load::shuffled_keys(STORED_KEYS).chunks(FILL_BATCH) {
         let put = |key: &Bytes| {
-            // Random, so that the engine's compression does not make the rows smaller than they would be.
+            // Random, so that the engine can't compress the values.
             let mut value = vec![0; VALUE_BYTES];
             random.fill(&mut value[..]);
             put_payload(PutRequest { key: key.clone(), value: value.into(), ..PutRequest::default() })
@@ -74,7 +74,7 @@ fn filled(value_cache_bytes: Option<u64>) -> (TempDir, Member) {
         member.apply(keys.iter().map(put));
     }
     member.settle();
-    // Once through all of it: the tables' blocks into the engine's cache, the values into ours as far as they fit.
+    // Read everything once, to warm the engine's block cache and the value cache.
     for key in load::shuffled_keys(STORED_KEYS) {
         member.range(RangeRequest { key, ..RangeRequest::default() });
     }

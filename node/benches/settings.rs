@@ -1,10 +1,10 @@
-//! How all benches measure.
+//! The measurement settings of all benches.
 
 use std::time::Duration;
 
 use criterion::Criterion;
 
-/// The node's, since most of these loops allocate.
+/// The server's allocator, since most of these loops allocate.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -13,8 +13,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const MEASUREMENT: Duration = Duration::from_secs(2);
 /// Caches are warm after a few thousand rounds of any of these loops.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// criterion's own 100 samples mean 5,050 rounds, since sample n holds n of them: too many for loops that take a
-/// millisecond or need something new each time. 20 mean 210, and the slowest comes to its end in two seconds.
+/// Sample n has n iterations, so criterion's default of 100 samples means 5,050: too many for loops that take a millisecond or
+/// need fresh input. 20 samples mean 210 iterations, and the slowest loop finishes in two seconds.
 const SAMPLES: usize = 20;
 
 pub(crate) fn criterion() -> Criterion {

@@ -1,4 +1,4 @@
-//! Handing changes to watchers: matching, encoding, and putting the responses into the streams' outboxes.
+//! Delivering changes to watchers: matching, encoding, and putting the responses into the streams' outboxes.
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};

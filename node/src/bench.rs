@@ -1,8 +1,7 @@
-//! The parts of the core that the benches in `benches/` reach, under the feature `bench` alone. They are no interface
-//! of the crate.
+//! The internals that the benches in `benches/` use, compiled only with the feature `bench`. They are not public API.
 //!
-//! Each item wraps a piece that the node itself runs and adds nothing to it, so the benches measure what serves
-//! clients. A failure ends the bench.
+//! Each item is a thin wrapper around code that the server runs, so the benches measure what serves clients. Any failure
+//! panics.
 
 use std::path::Path;
 
@@ -25,15 +24,15 @@ use kuorum_store::mvcc::{self, AppliedMark, Committed, Meter, MvccOptions, Store
 use kuorum_store::storage::Storage;
 use kuorum_wal::{EntryKind, LogEntry, Term};
 
-/// Nothing is compacted here, so any bound does.
+/// Nothing is compacted here, so any value works.
 const COMPACTION_ROWS_MAX: usize = 1_000;
 
-/// The payload of the log entry that carries this request.
+/// The payload of the Raft entry for this request.
 pub fn put_payload(request: PutRequest) -> Bytes {
     Command::Put(request).encode(0, kuorum_state::command::Judgement::default())
 }
 
-/// The payload of the log entry that carries this request.
+/// The payload of the Raft entry for this request.
 pub fn txn_payload(request: TxnRequest) -> Bytes {
     Command::Txn(request).encode(0, kuorum_state::command::Judgement::default())
 }
@@ -46,7 +45,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Makes a store below the directory. `value_cache_bytes` replaces the node's own bound.
+    /// Creates a store below the directory. `value_cache_bytes` overrides the default cache size.
     pub fn new(dir: &Path, value_cache_bytes: Option<u64>) -> Member {
         let floor = Floor::new();
         let storage = Storage::open(&dir.join("store"), floor.filters()).expect("the directory takes a store");
@@ -69,12 +68,12 @@ impl Member {
         self.applier.commit(self.applied).expect("the disk works")
     }
 
-    /// Moves all rows from memory to tables.
+    /// Moves all records from memtables to tables.
     pub fn settle(&self) {
         self.store.defragment().expect("the disk works");
     }
 
-    /// Encodes a range as it is sent. Returns the number of bytes.
+    /// Encodes a range response for the wire. Returns its size in bytes.
     pub fn range(&self, request: RangeRequest) -> usize {
         let query = shape::range_query(request).expect("the benches send nothing that is refused");
         let mut kvs = EncodedKvs::default();
@@ -87,7 +86,7 @@ impl Member {
     }
 }
 
-/// The index of the live keys by itself.
+/// The index of the live keys, without a store.
 pub struct KeyIndex(key_index::KeyIndex);
 
 impl Default for KeyIndex {
@@ -97,7 +96,7 @@ impl Default for KeyIndex {
 }
 
 impl KeyIndex {
-    /// Sets the key to a version as an update leaves it. Returns whether the key existed.
+    /// Inserts the key with the state that an update leaves. Returns whether the key existed.
     pub fn insert(&mut self, key: &[u8], created: i64, modified: i64) -> bool {
         let modified = ChangeId { main: Revision(modified), sub: 0 };
         let state = KeyState { modified, created: Revision(created), version: 2, lease: 0, row_bytes: 300 };

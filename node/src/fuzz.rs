@@ -1,7 +1,7 @@
-//! Fuzz targets for the parsers that we wrote, under the feature `fuzz` alone. They are no interface of the crate.
+//! Fuzz targets for Kuorum's own parsers, compiled only with the feature `fuzz`. They are not public API.
 //!
-//! Each stands in a file `fuzz.rs` beside its parser. It makes seeds with our own writer, and panics on an input that breaks a
-//! rule. Where a format has checksums, it also tries the input with them made right, so that the fuzzer gets behind them.
+//! Each target is in a file `fuzz.rs` next to its parser. It builds seeds with the matching writer, and panics if an input breaks
+//! an invariant. If the format has checksums, it also tries the input with corrected ones, so that the fuzzer gets past them.
 //! `make fuzz` runs the targets under libFuzzer. The test below runs them on seeded mutations.
 
 use std::path::Path;
@@ -66,14 +66,14 @@ mod tests {
 
     use super::*;
 
-    /// Mutations for each target. All together take some seconds.
+    /// The mutations per target. All targets together take a few seconds.
     const ROUNDS: u64 = 5_000;
 
     fn mutated(seeds: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
         let mut input = seeds[random.random_range(..seeds.len())].clone();
         for _ in 0..random.random_range(1..4) {
             let other = &seeds[random.random_range(..seeds.len())];
-            // Heads and lengths are the bytes that are not zero, or next to one.
+            // Headers and lengths are at or next to non-zero bytes.
             let mut places = std::iter::repeat_with(|| random.random_range(..=input.len())).take(50);
             let at = places.find(|at| input.get(at.saturating_sub(1)) != Some(&0)).unwrap_or(0);
             let from = random.random_range(..other.len());

@@ -1,13 +1,13 @@
-//! Wiring: builds the parts, starts their threads, stops them in reverse. Decides nothing else.
+//! Assembles a member: opens its data directory, starts its threads, and stops them in reverse order.
 //!
 //! ```text
-//! base        what the parts share: handles, by which they know each other
-//! store       the apply, watch and disk threads
-//! raft        the raft and log threads, the connections to other members
-//! upkeep      the clock and plan threads
-//! backups     the collect and backup threads
-//! plugins     the prepare thread
-//! front       listeners and shards
+//! damage, data_dir, current, recovery    open the WAL and the store, and handle corruption
+//! discovery, join, hashes                query other members before the first start, and compare hashes with them
+//! restore, predecessor, move_in, rebuild make the data directory from a snapshot, from etcd's files, or from other members
+//! base                                   the handles that the threads share
+//! store, raft                            the apply, watch, disk, raft and WAL threads, and the peer connections
+//! upkeep, backups, plugins               background jobs
+//! front, signals                         listeners and I/O workers; OS signals and systemd
 //! ```
 
 mod backups;
@@ -54,8 +54,8 @@ pub(crate) use restore::{Source, check_is_new, into_new_dir, make_new_dir, open_
 /// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// One sentence that says what hinders the start, where, and what to do. Nothing on disk is changed before the
-/// listeners are bound and the data directory is found to be this member's.
+/// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners are
+/// bound and the data directory is verified to be this member's.
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
 pub fn run(config: Config) -> anyhow::Result<()> {
     let config = &config;
@@ -91,12 +91,11 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     member.stop()?;
     info!("stopped");
     kuorum_base::trace::flush();
-    // Everything is on disk; taking the engine down part by part would only keep whoever waits for this process
-    // waiting.
+    // Everything is on disk. Closing the storage engine in order would only delay the exit.
     std::process::exit(0)
 }
 
-/// The line with which etcd starts too, with what the flags came to.
+/// Logs etcd's startup line, with the effective configuration.
 fn say_what_starts(config: &Config) {
     let joined = |urls: &[config::Url]| urls.iter().map(config::Url::text).collect::<Vec<_>>().join(",");
     let cluster = &config.cluster;
@@ -120,14 +119,14 @@ fn say_what_starts(config: &Config) {
         "initial-cluster" = members.collect::<Vec<_>>().join(","),
         "initial-cluster-state" = if cluster.joins_existing { "existing" } else { "new" },
         "initial-cluster-token" = cluster.token,
-        // The only value in force, whatever the flag says.
+        // The only supported value, whatever the flag says.
         "v2-deprecation" = "write-only",
         "max-request-bytes" = config.limits.request_bytes_max,
         "max-client-buffer-bytes" = base::client_buffer_bytes_max(&config.limits)
     );
 }
 
-/// A thread of the node that panics has lost its invariants; the process must not go on without it.
+/// Aborts the process on any panic, since the thread's invariants no longer hold.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
@@ -139,16 +138,16 @@ fn end_on_panic() {
     }));
 }
 
-/// A member whose threads run, behind the front door.
+/// The running threads of a member, below the API layer.
 struct Running {
     node: Arc<Node>,
     store: store::Running,
     raft: raft::Running,
     backups: kuorum_maintenance::backup::Running,
     upkeep: upkeep::Running,
-    /// Told when this member was removed from the cluster.
+    /// Notified when this member is removed from the cluster.
     departed: Arc<Notify>,
-    /// Dropping it ends the threads that look again and again.
+    /// Dropping it stops the periodic threads.
     stop: Sender<()>,
     /// Held until everything else has stopped.
     _lock: File,
@@ -185,7 +184,7 @@ impl Running {
         Ok(Running { node, store, raft, backups, upkeep, departed, stop, _lock: data.lock })
     }
 
-    /// Stops in reverse: nobody proposes any more, then the log, then the store.
+    /// Stops in reverse order: the jobs that propose, then Raft and the WAL, then the store.
     fn stop(self) -> anyhow::Result<()> {
         drop(self.stop);
         self.upkeep.stop();
@@ -218,7 +217,7 @@ fn join(thread: JoinHandle<()>) {
 mod tests {
     use kuorum_config::{Command, Config};
 
-    /// The configuration that these arguments make.
+    /// Parses these command-line arguments.
     pub(super) fn config(arguments: &[&str]) -> Config {
         match kuorum_config::parse(arguments.iter().map(Into::into), std::iter::empty()) {
             Ok(Command::Serve(config, _)) => *config,

@@ -1,20 +1,20 @@
 //! Deterministic simulation: a cluster with its clients in one process, on one thread, from one seed.
 //!
-//! The members are made of the very parts that the node runs (rounds, log, apply, mvcc, leases, watches), around five
-//! seams: time is handed in, the network is data, the log's disk and the store's engine are in memory and can lose
-//! power, and all chance comes from the seed. A checker looks at everything after each step.
+//! The members consist of the server's own parts (Raft rounds, WAL, apply, MVCC, leases, watches). Five seams make them
+//! deterministic: time is passed in, the network is data, the WAL's disk and the storage engine are in memory and can lose
+//! power, and all randomness comes from the seed. A checker verifies the invariants after each step.
 //!
 //! ```text
-//!   world      what happens when; turns of the members' threads, frames, faults, clients
-//!   process    the parts of one member, thread by thread        member   what outlives it: disk and store
-//!   surroundings   what a round of the raft thread reaches
+//!   world                        the event queue: thread steps, frames, faults, clients
+//!   process, member              a member's parts, thread by thread; its disk and store, which outlive a process
+//!   surroundings, rows           the environment of a Raft round; Raft snapshots in transit
 //!   client, watching, operator   requests, watches, changes of members and plugins
-//!   network, faults    what goes wrong                            rows     whole stores on their way
-//!   checker, shown    the rules                 history, policies  the model that says what is right
+//!   network, faults              fault injection
+//!   checker, shown               the invariants, with history and policies as the reference model
 //! ```
 //!
-//! One seed is one run: [`run`] twice is the same bytes of trace twice. A violation is reported with its seed, which
-//! `sim --seed N` replays. Only compiled for tests and under the feature `sim`.
+//! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
+//! `sim --seed N` replays. Compiled only for tests and with the feature `sim`.
 
 mod checker;
 mod client;
@@ -43,9 +43,9 @@ use world::World;
 
 /// How a run ended.
 pub struct Outcome {
-    /// The rule that was broken, if one was.
+    /// The violated invariant, if any.
     pub violation: Option<String>,
-    /// The events, line by line. Empty unless asked for.
+    /// The events, one per line. Empty unless requested.
     pub trace: String,
 }
 
@@ -54,7 +54,7 @@ pub fn run(seed: u64, traces: bool) -> Outcome {
     run_world(&mut World::new(seed, traces))
 }
 
-/// Runs one seed with an operator who does nothing but bring policies into force. Also returns how often he did.
+/// Runs one seed with an operator who only activates policies. Also returns the number of activations.
 #[cfg(test)]
 fn run_policies(seed: u64) -> (Outcome, u64) {
     let mut world = World::new(seed, false);
@@ -64,7 +64,7 @@ fn run_policies(seed: u64) -> (Outcome, u64) {
 }
 
 fn run_world(world: &mut World) -> Outcome {
-    // An assertion of the node is a rule like those of the checker. Where panics end the process, this catches nothing.
+    // A failed assertion in the server counts as a violation. With `panic = "abort"` this catches nothing.
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
     let violation = ended.map_or_else(
         |panic| {
@@ -74,7 +74,7 @@ fn run_world(world: &mut World) -> Outcome {
         },
         Result::err,
     );
-    // Samples pile up until somebody looks at them, and here nobody does.
+    // Metric samples accumulate until they are scraped, and nothing scrapes them here.
     metrics::get().fold_samples();
     Outcome { violation, trace: world.take_trace() }
 }

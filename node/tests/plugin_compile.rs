@@ -1,4 +1,4 @@
-//! The process that compiles plugins, `kuorum plugin-compile`: what goes in, what comes out, and what holds it.
+//! Tests the plugin compiler process, `kuorum plugin-compile`: its input, its output, and its resource limits.
 
 #![expect(clippy::unwrap_used, reason = "a test stops at the first thing that fails")]
 
@@ -8,16 +8,16 @@ use std::time::Duration;
 
 const KUORUM: &str = env!("CARGO_BIN_EXE_kuorum");
 
-/// An empty component that says what it is.
+/// An empty component with a manifest.
 const COMPONENT: &str = r#"(component (@custom "kuorum-manifest" "{}") (core module (func (result i32) i32.const 1)))"#;
 
 fn start(command: &mut Command) -> Child {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// Hands the file in, and waits for the end.
+/// Writes the file to the child's stdin, and waits for its exit.
 fn finish(mut child: Child, file: &[u8]) -> Output {
-    // A child that is stopped reads no further.
+    // A child that was killed stops reading.
     child.stdin.take().unwrap().write_all(file).ok();
     child.wait_with_output().unwrap()
 }
@@ -52,8 +52,7 @@ fn what_is_wrong_is_one_line() {
     }
 }
 
-/// A field of a process's `stat`, by its number in proc_pid_stat(5). The third is the first behind the name, which is in
-/// parentheses.
+/// A field of a process's `stat`, by its number in proc_pid_stat(5). The third is the first after the parenthesized name.
 fn field(stat: &str, number: usize) -> i64 {
     let behind_name = stat.rsplit(')').next().unwrap();
     behind_name.split_whitespace().nth(number - 3).unwrap().parse().unwrap()
@@ -86,7 +85,7 @@ fn it_limits_itself_before_it_reads() {
                 line.split_whitespace().next() == Some(most)
             })
         };
-        // It waits for its input for as long as this takes.
+        // The child waits for its input meanwhile.
         let held = (0..1_000).any(|_| {
             std::thread::sleep(Duration::from_millis(10));
             holds(&of_child("limits"))
@@ -100,7 +99,7 @@ fn it_limits_itself_before_it_reads() {
     }
 }
 
-/// Some seconds of compiling, in functions that each look harmless.
+/// A component that takes seconds to compile, although each function looks harmless.
 fn slow() -> Vec<u8> {
     let (locals, loops) = (190, 190);
     let mut body = "(local i32)".repeat(locals);

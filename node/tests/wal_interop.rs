@@ -1,5 +1,5 @@
-//! The log and etcd's own WAL package read each other's segments. The oracle is `tests/oracle/walcheck`, which `make
-//! oracle` builds.
+//! Kuorum's WAL and etcd's WAL package read each other's segments. The oracle is `tests/oracle/walcheck`, which `make oracle`
+//! builds.
 
 #![expect(clippy::unwrap_used, reason = "a test stops at the first thing that fails")]
 
@@ -25,7 +25,7 @@ fn walcheck(args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Our reading, in the words of `walcheck read`.
+/// Formats a recovered WAL like `walcheck read`.
 fn describe(recovered: &Recovered) -> String {
     let (Metadata { node_id, cluster_id, .. }, HardState { term, vote, commit }) =
         (recovered.metadata, recovered.hard_state);
@@ -44,7 +44,7 @@ fn open(path: &Path) -> (Log, Recovered) {
     Log::open(Arc::new(FileDisk::open(path).unwrap()), OPTIONS).unwrap()
 }
 
-/// Appends what a log sees in its life: batches, a new leader's rewrite, marks, releases.
+/// Appends a typical history: batches, a new leader's overwrite, snapshot marks and releases.
 fn append_life(log: &mut Log, first: u64, base_term: u64) {
     let mut index = first;
     for round in 0..120_u64 {
@@ -64,7 +64,7 @@ fn append_life(log: &mut Log, first: u64, base_term: u64) {
             .collect();
         let state = HardState { term: Term::new(term), vote: 3, commit: Index::new(index - 1) };
         log.append(&entries, Some(&state), round % 3 == 0).unwrap();
-        // Each fortieth round the last entry is not committed, and the next leader's replaces it.
+        // In every fortieth round the last entry is not committed, and the next leader overwrites it.
         index += entries.len() as u64 - u64::from(round % 40 == 39 && !entries.is_empty());
         if round % 50 == 49 {
             let mark = SnapshotMark { index: state.commit, term: state.term, voters: vec![1, 2, 3], learners: vec![] };

@@ -1,5 +1,4 @@
-//! `sim --seed N` replays one simulated run and prints what happened; `sim --seeds A..B` runs many, up to the first that
-//! breaks a rule.
+//! `sim --seed N` replays one simulated run and prints its trace. `sim --seeds A..B` runs many, up to the first violation.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -9,10 +8,10 @@ use kuorum::sim::{self, Outcome};
 use kuorum::trace::{self, Level, LogConfig, LogFormat};
 
 const USAGE: &str = "sim --seed N | sim --seeds A..B";
-/// Seeds between two signs of life.
+/// The seeds between two progress lines.
 const SEEDS_PER_LINE: u64 = 1_000;
 
-/// The seed under way, for a panic that ends the process.
+/// The current seed, for the panic hook.
 static SEED: AtomicU64 = AtomicU64::new(0);
 
 enum Task {
@@ -25,7 +24,7 @@ fn main() -> ExitCode {
         let seed = SEED.load(Ordering::Relaxed);
         report(&mut io::stderr(), seed, &panic.to_string()).ok();
     }));
-    // What members log is not what happens in the world, and has the time of day in it.
+    // The members' log lines are not part of the trace, and contain wall-clock times.
     let silence = LogConfig { level: Level::Fatal, format: LogFormat::Console, outputs: Vec::new() };
     if let Err(error) = trace::init(&silence) {
         writeln!(io::stderr(), "{error}").ok();
@@ -36,7 +35,7 @@ fn main() -> ExitCode {
         Some(Task::Search(first, end)) => search(first, end),
         None => writeln!(io::stderr(), "{USAGE}").map(|()| ExitCode::from(2)),
     };
-    // Whoever reads the output has gone.
+    // An error means that the output was closed.
     done.unwrap_or(ExitCode::FAILURE)
 }
 

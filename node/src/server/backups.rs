@@ -1,4 +1,4 @@
-//! The threads that back up, with what they work on.
+//! Starts the backup threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use kuorum_state::policy::backup::Schedule;
 
 use super::base::Base;
 
-/// This member's directory for backups under way, below `member`.
+/// The directory for backups in progress, below `member`.
 pub(super) const DIR: &str = "backup";
 
 pub(super) fn start(config: &Config, base: &Base, stop: &Receiver<()>) -> std::io::Result<Running> {

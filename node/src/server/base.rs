@@ -1,4 +1,4 @@
-//! What the parts share: handles, made before any thread starts, since the threads know each other by them.
+//! The handles that the threads share. They are created before any thread starts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,16 +26,15 @@ use super::backups;
 use super::data_dir::DataDir;
 use super::raft::Links;
 
-/// How often the time left of long leases is noted where the gate LeaseCheckpoint is on (etcd's interval).
+/// How often the remaining TTL of long leases is checkpointed if the gate LeaseCheckpoint is on (etcd's interval).
 const LEASE_CHECKPOINT_INTERVAL_MS: u64 = 300_000;
-/// The part of the memory that may hold what waits for clients. Values, keys, the engine's rows and what requests bring
-/// have the rest.
+/// Buffered responses may take 1/N of the memory. The rest is for values, keys, memtables and incoming requests.
 const CLIENTS_SHARE: u64 = 4;
-/// On the smallest machines too, some large answers can wait.
+/// Lets even the smallest machines buffer a few large responses.
 const CLIENT_BUFFER_BYTES_MIN: u64 = 64 << 20;
 
 pub(super) struct Base {
-    /// Where monotonic time starts for this process.
+    /// The origin of monotonic time in this process.
     pub(super) started: Instant,
     /// The directory of this member's files.
     pub(super) member_dir: PathBuf,
@@ -46,12 +45,12 @@ pub(super) struct Base {
     pub(super) peer_credentials: Credentials,
     pub(super) roster: Roster,
     pub(super) stand_in: StandIn,
-    /// Where backups take the entries that were applied.
+    /// Passes applied entries to backups.
     pub(super) tap: Tap,
-    /// Where backups read the entries that the tap lacks.
+    /// Lets backups read the entries that the tap lacks.
     pub(super) wal: Reader,
     pub(super) backups: backup::Handle,
-    /// Room for what waits for clients.
+    /// The memory budget for buffered responses.
     pub(super) budget: Budget,
 }
 
@@ -66,7 +65,7 @@ pub(super) struct State {
     pub(super) logins: Logins,
 }
 
-/// The room for what is written, and the gate that keeps to it.
+/// Size limits and free space, and the admission checks that enforce them.
 pub(super) struct Space {
     pub(super) limits: Limits,
     pub(super) sizes: space::Sizes,
@@ -74,7 +73,7 @@ pub(super) struct Space {
     pub(super) gate: Gate,
 }
 
-/// Bytes that may wait for clients: the operator's number, else a part of the memory.
+/// The bytes of responses that may be buffered: the flag's value, or else a share of the memory.
 pub(super) fn client_buffer_bytes_max(limits: &LimitConfig) -> usize {
     let part = || usize::try_from((memory_bytes() / CLIENTS_SHARE).max(CLIENT_BUFFER_BYTES_MIN));
     limits.client_buffer_bytes_max.unwrap_or_else(|| part().unwrap_or(usize::MAX))
@@ -90,7 +89,7 @@ impl Base {
     ) -> anyhow::Result<Base> {
         let state = State::new(config, data, logins)?;
         let roster = Roster::default();
-        // Before the registry is filled, so that the roster hears of what is in it.
+        // Before the registry is filled, so that the loaded plugins see its content.
         roster.follow(&state.plugins);
         let space = Space::new(config, data, &state.plugins);
         apply::recover(&data.store, &state.leases, &state.alarms, &state.plugins)?;
@@ -118,7 +117,7 @@ impl Base {
 }
 
 impl State {
-    /// The store as it is on disk, and nothing yet of what else it says.
+    /// Wraps the opened store. Leases, alarms, plugins and auth are empty until they are recovered from it.
     fn new(config: &Config, data: &DataDir, logins: Logins) -> anyhow::Result<State> {
         let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
         let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);

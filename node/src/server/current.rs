@@ -1,8 +1,8 @@
-//! Which store of the data directory is in use.
+//! Tracks which store in the data directory is in use.
 //!
-//! A member makes its first store as `store`. When it is given another member's whole state, that becomes a store of its own
-//! beside it, and the file `current` names it from then on, with the entry that it stands for: the log hears of that a moment
-//! later, and a start after a crash in between tells it. Whatever `current` does not name is removed at start.
+//! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current` then names
+//! that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between, the next start
+//! does so. Stores that `current` does not name are removed at startup.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -16,7 +16,7 @@ use super::damage::Damage;
 
 const FILE: &str = "current";
 const TEMPORARY: &str = "current.tmp";
-/// The store that a member makes first.
+/// The name of a member's first store.
 pub(super) const FIRST: &str = "store";
 
 #[derive(Serialize, Deserialize)]
@@ -27,7 +27,7 @@ struct Named {
     term: u64,
     voters: Vec<u64>,
     learners: Vec<u64>,
-    /// Over the rest; missing where an earlier release wrote the file.
+    /// The checksum of the other fields. Optional on reading.
     #[serde(default)]
     crc32c: Option<u32>,
 }
@@ -47,11 +47,11 @@ impl Named {
 pub(super) struct Current {
     /// The name of its directory.
     pub(super) store: String,
-    /// The entry as of which it came from another member, if it did.
+    /// The Raft snapshot that the store was made from, if any.
     pub(super) mark: Option<SnapshotMark>,
 }
 
-/// Names the store that came from another member as the one in use. Durable when this returns.
+/// Makes a received Raft snapshot the store in use. Durable when this returns.
 pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io::Result<()> {
     let (index, term) = (mark.index.get(), mark.term.get());
     let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
@@ -65,7 +65,7 @@ pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io:
     File::open(member_dir)?.sync_all()
 }
 
-/// Finds the store in use, and removes others.
+/// Finds the store in use, and removes the others.
 pub(super) fn find(member_dir: &Path) -> anyhow::Result<Current> {
     let path = member_dir.join(FILE);
     let current = match fs::read(&path) {
@@ -96,18 +96,18 @@ pub(super) fn is_store(name: &str) -> bool {
     name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
 }
 
-/// Whether an entry of the directory has to do with stores.
+/// Whether a directory entry belongs to a store.
 pub(super) fn is_known(name: &str) -> bool {
     [FILE, TEMPORARY].contains(&name) || is_store(name) || store_of_dump(name).is_some()
 }
 
-/// The store whose key index a file has.
+/// The store to which an index checkpoint belongs.
 fn store_of_dump(name: &str) -> Option<String> {
     let dump = name.strip_suffix(".tmp").unwrap_or(name);
     dump.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
 }
 
-/// Whether a member has a store there, in use or not.
+/// Whether the directory has any store, in use or not.
 pub(super) fn has_stores(member_dir: &Path) -> io::Result<bool> {
     if !member_dir.is_dir() {
         return Ok(false);
@@ -123,7 +123,7 @@ fn remove_others(member_dir: &Path, current: &str) -> io::Result<()> {
         if is_store(&name) && name != current {
             fs::remove_dir_all(entry.path())?;
         }
-        // One that was under way when its store went comes later.
+        // A checkpoint that was being written when its store was removed outlives that store.
         if store_of_dump(&name).is_some_and(|store| store != current) {
             fs::remove_file(entry.path())?;
         }

@@ -1,8 +1,8 @@
-//! What a member does about its own data when that is damaged.
+//! Handles corruption of this member's own data.
 //!
-//! Damage is found at start, or by a member that runs: once the others are a quorum without it, it writes what it found to
-//! `member/damaged` and ends, so that no start passes over it. Either way nothing is served of such data while other members
-//! have the same. They give this one theirs ([`rebuild`]), when the operator says so, or at once with --rebuild-if-damaged.
+//! Corruption is found at startup or at run time. A running member waits until the others form a quorum without it, records the
+//! finding in `member/damaged` so that no restart misses it, and exits. Corrupt data is never served while other members have a
+//! good copy. A [`rebuild`] fetches theirs, on the operator's command or automatically with --rebuild-if-damaged.
 
 use std::fmt;
 use std::fs;
@@ -28,11 +28,11 @@ use super::predecessor::{self, Place};
 use super::raft::hand_over;
 use super::rebuild::{self, NOTE};
 
-/// How often a member with damaged data looks whether the others can do without it.
+/// How often a corrupt member checks whether the others have a quorum without it.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The data directory while it is opened. The engine panics at some damage, and the process then ends with a sentence.
-// A lock between the thread that starts the node and the one that panics, which may be another.
+/// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error message.
+// A lock, since the thread that panics may not be the one that starts the node.
 static OPENING: Mutex<Option<Opening>> = Mutex::new(None);
 
 #[derive(Clone)]
@@ -41,7 +41,7 @@ struct Opening {
     has_others: bool,
 }
 
-/// Damage that is told in words.
+/// A corruption error with a plain message.
 #[derive(Debug)]
 pub(super) struct Damage(pub(super) String);
 
@@ -53,7 +53,7 @@ impl fmt::Display for Damage {
 
 impl std::error::Error for Damage {}
 
-/// Opens the data directory, and has it made anew if it is damaged and the flags allow that.
+/// Opens the data directory. Rebuilds it if it is corrupt and the flags allow that.
 ///
 /// # Errors
 /// One sentence that says what is wrong, where, and what to do.
@@ -87,7 +87,7 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     }
     let note = note_path(&config.member.data_dir);
     match fs::read_to_string(&note) {
-        // Then nobody else has the data.
+        // With --force-new-cluster no other member has the data.
         Ok(text) if config.cluster.force_new => warn!("the data is damaged", damage = text.trim()),
         Ok(text) => return Err(Damage(format!("{}: {}", note.display(), text.trim())).into()),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -99,7 +99,7 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     *OPENING.lock() = None;
     let data = opened?;
     if config.cluster.force_new {
-        // The others may never come back, so no later start shall ask for them.
+        // The other members may never return, so later starts must not depend on them.
         fs::remove_file(&note).ok();
         rebuild::forget(config);
     }
@@ -116,12 +116,12 @@ fn note_path(data_dir: &Path) -> PathBuf {
     data_dir.join("member").join(NOTE)
 }
 
-/// Whether the data is not what was written. Everything else may be mended by trying again, or by other flags.
+/// Whether the data differs from what was written. Other errors may be fixed by a retry or by other flags.
 fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.is::<Damage>()) || has_cause(error, LogError::is_damage, StorageError::is_damage)
 }
 
-/// Whether the disk can't read the data. It may be able to at another time.
+/// Whether the disk returned a read error, which may be transient.
 fn is_unreadable(error: &anyhow::Error) -> bool {
     has_cause(error, LogError::is_unreadable, StorageError::is_unreadable)
 }
@@ -130,7 +130,7 @@ fn has_cause(error: &anyhow::Error, of_log: fn(&LogError) -> bool, of_store: fn(
     error.chain().any(|cause| cause.downcast_ref().is_some_and(of_log) || cause.downcast_ref().is_some_and(of_store))
 }
 
-/// Notes damage that was found behind [`open`], so that the next start finds it there.
+/// Records corruption that was found after [`open`], so that the next start detects it there.
 pub(super) fn noted(config: &Config, error: anyhow::Error) -> anyhow::Error {
     if is_damage(&error) && has_others(config) {
         note(&config.member.data_dir, &format!("{error:#}"));
@@ -144,7 +144,7 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
     let found = move |error: &StorageError, damaged: &Store| {
         let is_replaced = || node.store.get() != *damaged;
         let mut is_told = false;
-        // Without this member the others could neither serve nor take it in anew.
+        // Without this member the others could neither serve nor re-add it.
         while !others_are_quorum(&node) && !is_replaced() {
             if node.members.list().len() < 2 {
                 return error!(
@@ -162,7 +162,7 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
             std::thread::sleep(LOOK_INTERVAL);
         }
         if is_replaced() {
-            // Another member's data has come in its place.
+            // A Raft snapshot has replaced the corrupt store.
             return;
         }
         note(&data_dir, &error.to_string());
@@ -172,12 +172,12 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
     scrub::start(scrub::Parts { store, found: Box::new(found) })
 }
 
-/// Notes what was found, for the next start. Best effort: on a disk that takes no note the damage is found again.
+/// Writes the corruption marker for the next start. Best effort: if the write fails, the corruption is found again.
 pub(super) fn note(data_dir: &Path, found: &str) {
     fs::write(note_path(data_dir), format!("{found}\n")).ok();
 }
 
-/// Ends the process if the engine panics over the data that it opens.
+/// Exits with advice if the engine panics while it opens the store.
 pub(super) fn end_if_opening(panic: &str) {
     let Some(opening) = OPENING.try_lock().and_then(|opening| opening.clone()) else { return };
     let found = format!("the engine fails while it opens the store: {panic}");

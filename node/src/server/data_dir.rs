@@ -1,18 +1,18 @@
-//! The data directory at start: whose it is, whether it is whole, and what of it has to be made first.
+//! Opens the data directory: checks its owner and its consistency, and creates what is missing.
 //!
 //! ```text
 //! <data-dir>/member/lock    held while a process serves this directory
-//! <data-dir>/member/wal/    the Raft log, in etcd's format (or --wal-dir)
+//! <data-dir>/member/wal/    the WAL, in etcd's format (or --wal-dir)
 //! <data-dir>/member/store/  the state machine, or one that `current` names (see `current`)
 //! ```
 //!
-//! The log is made before the store, and says in its metadata whose it is; the store says the same in a row of its own.
-//! The log of a member that founds a cluster begins with the members being added, as in etcd, each by an entry of its own;
-//! that of a member that joins is empty, and gets these entries, or a snapshot, from the others.
-//! Both may also be made of a snapshot, see `restore`: then the log begins behind the entry that the store stands for. Or
-//! of the data of an etcd, see `predecessor`.
-//! A log without a store is a first start that was cut short, or a store that was lost and is built again from a log
-//! that reaches back to the first entry. A store without its log is refused: what was acknowledged may be missing.
+//! The WAL is created before the store. Both record the member and cluster ids.
+//! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty, and
+//! receives those entries, or a Raft snapshot, from the others.
+//! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or they are
+//! made from etcd's data (see `predecessor`).
+//! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches back to
+//! the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -38,9 +38,9 @@ use kuorum_wal::{
 use super::current::{self, Current};
 use super::{backups, damage, discovery, join, move_in, predecessor, rebuild, recovery, restore};
 
-/// Where a member keeps certificates that it has made itself.
+/// The directory of self-signed certificates.
 const SELF_SIGNED_DIR: &str = "fixtures";
-/// How long a start waits for the last process to let go of its files, which it does after its ports.
+/// How long a start waits for the previous process to release its files, which happens after it releases its ports.
 pub(super) const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
@@ -50,14 +50,14 @@ pub(super) const PLUGINS: &str = "plugins";
 
 /// The content of `lock` after a restore. Each start empties the file.
 pub(super) const NEVER_STARTED: &[u8] = b"restored\n";
-/// How a store is called until it is whole. One that stays behind is made anew.
+/// The name of a store until it is complete. A leftover one is discarded.
 pub(super) const STORE_HALF_MADE: &str = "store.new";
 
 /// An opened data directory.
 pub(super) struct DataDir {
     pub(super) path: PathBuf,
     pub(super) identity: Identity,
-    /// A number unlike that of any other data directory; 0 for one that was made without.
+    /// A random id of this data directory; 0 if its WAL has none.
     pub(super) number: u64,
     pub(super) log: Log,
     pub(super) recovered: Recovered,
@@ -71,12 +71,12 @@ pub(super) struct DataDir {
     pub(super) lock: File,
 }
 
-/// Whether a log of Kuorum or of etcd is in this directory, whatever else is there.
+/// Whether the directory contains a WAL of Kuorum or etcd.
 pub(super) fn has_log(wal_dir: &Path) -> anyhow::Result<bool> {
     Ok(wal_dir.exists() && Log::exists(&FileDisk::open_to_read(wal_dir)?)?)
 }
 
-/// Removes the log in this directory, and nothing else that may be there.
+/// Removes the WAL's files from the directory, and nothing else.
 pub(super) fn remove_log(wal_dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(wal_dir)? {
         let path = entry?.path();
@@ -88,7 +88,7 @@ pub(super) fn remove_log(wal_dir: &Path) -> std::io::Result<()> {
 }
 
 impl DataDir {
-    /// Opens the directory, or makes it. A first start that is refused leaves nothing behind.
+    /// Opens or creates the directory. A failed first start leaves nothing behind.
     pub(super) fn open(config: &Config) -> anyhow::Result<DataDir> {
         let path = &config.member.data_dir;
         let member_dir = path.join("member");
@@ -97,14 +97,14 @@ impl DataDir {
         make_dir(&member_dir)?;
         check_is_not_overlaid(&member_dir)?;
         let lock = lock(&member_dir.join("lock"), LOCK_PATIENCE)?;
-        // Nobody else writes here from now on.
+        // Keeps the lock during the cleanup below.
         let held = lock.try_clone().with_context(|| member_dir.display().to_string())?;
         let is_first_start = fs::read_dir(&member_dir)?.count() == 1;
         let opened = DataDir::open_locked(config, lock);
         if is_first_start && opened.is_err() {
-            // Best effort: the next start makes do with what is left.
+            // Best effort: the next start copes with leftovers.
             let wal_dir = config.member.wal_dir();
-            // Unless another member has come there meanwhile.
+            // Opening fails if another member has started to use the directory meanwhile.
             if is_wal_made && wal_dir.exists() && FileDisk::open(&wal_dir).is_ok() {
                 fs::remove_dir_all(wal_dir).ok();
             }
@@ -155,7 +155,7 @@ impl DataDir {
             }
         };
         if members.was_removed(logged.member_id) {
-            // Start scripts wait for etcd's words.
+            // Start scripts match on etcd's wording.
             bail!(
                 "{}: the member has been permanently removed from the cluster: the data directory of member {} is of no more use; \
                  to run the member again, add it anew (member add) and start it with an empty directory",
@@ -207,7 +207,7 @@ fn check_is_not_overlaid(member_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// This member's id and its cluster's, which follow from the flags by etcd's rules.
+/// Derives the member id and the cluster id from the flags, by etcd's rules.
 pub(super) fn identity_from_flags(config: &Config) -> Identity {
     let member_ids: Vec<MemberId> = config
         .cluster
@@ -223,7 +223,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.text().to_owned()).collect()
 }
 
-/// The members that a new cluster of these flags has. Names come with the members themselves, once they have started.
+/// The members of a new cluster with these flags. Each member publishes its name once it has started.
 pub(super) fn members_from_flags(config: &Config) -> Vec<Member> {
     let member = |urls: &Vec<Url>| {
         let peer_urls = texts(urls);
@@ -234,8 +234,8 @@ pub(super) fn members_from_flags(config: &Config) -> Vec<Member> {
     members
 }
 
-/// The members that a store without rows begins with, and the entry up to which it then stands: what the log begins with
-/// when it founded a cluster. Of a log that does not begin so nothing is known before it is applied.
+/// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries. Otherwise
+/// no member is known until the WAL is applied.
 fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, AppliedMark) {
     let own = members_from_flags(config);
     let begins = |members: &[Member]| recovered.entries.starts_with(&founding_entries(members));
@@ -246,8 +246,8 @@ fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, AppliedMark
     (Vec::new(), AppliedMark::default())
 }
 
-/// Makes this member the only one of its cluster (--force-new-cluster). All that its log holds counts as committed from now
-/// on: some of it may have been, and nobody is left to say.
+/// Makes this member the only one of its cluster (--force-new-cluster). Its whole Raft log counts as committed from now on:
+/// any entry may have been committed, and no other member is left to ask.
 fn go_on_alone(own: MemberId, members: &Members, writer: &mut Writer, applied: AppliedMark) -> anyhow::Result<()> {
     if members.get(own).is_none() {
         bail!(
@@ -264,15 +264,15 @@ fn go_on_alone(own: MemberId, members: &Members, writer: &mut Writer, applied: A
     Ok(())
 }
 
-/// Empties those entries of the log that change the members and are not applied yet, since they would bring others back. Nobody
-/// else has this log from now on.
+/// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because no
+/// other member shares this Raft log any more.
 fn forget_changes(log: &mut Log, recovered: &mut Recovered, applied: AppliedMark) -> anyhow::Result<()> {
     let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
     let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
     for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
         (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
     }
-    // First, so that each entry takes the place of the old one: what has not come to the disk when the power fails is not lost.
+    // The commit index comes first, so that each entry replaces only the old one and a power failure loses no later entry.
     recovered.hard_state.commit = recovered.entries.last().map_or(applied.index, |entry| entry.index);
     log.append(&[], Some(&recovered.hard_state), true)?;
     let written = log.append(&recovered.entries[first..], None, true)?;
@@ -281,7 +281,7 @@ fn forget_changes(log: &mut Log, recovered: &mut Recovered, applied: AppliedMark
     Ok(())
 }
 
-/// The log and the store of one member overlap: whatever is missing between them was lost.
+/// Checks that the store's applied index lies within the WAL. A gap means lost data.
 fn check_reach(recovered: &Recovered, applied: AppliedMark, store_dir: &Path) -> anyhow::Result<()> {
     let first = recovered.snapshot.index;
     let last = recovered.entries.last().map_or(first, |entry| entry.index);
@@ -313,20 +313,20 @@ fn check_identity(row: &[u8], logged: Identity, store_dir: &Path) -> anyhow::Res
     Ok(())
 }
 
-/// Refuses the directory of another member: two processes would go by one name.
+/// Refuses another member's directory, since two processes would then share one id.
 fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> anyhow::Result<()> {
     let advertised = texts(&config.cluster.advertise_peer_urls);
     let taken = |member: &Member| {
         member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
     };
-    // While the log is replayed, this member may not be there yet, and the one before it still is.
+    // During WAL replay the store may not list this member yet, but still the one that it replaced.
     let Some(own) = members.get(identity.member_id) else { return Ok(()) };
     let Some(other) = members.list().into_iter().find(taken) else { return Ok(()) };
-    // It may have moved there while it was down.
+    // This member's URLs may have been updated while it was down.
     if join::is_known_here(config, identity.member_id) {
         return Ok(());
     }
-    // Members whose addresses have changed hands keep their names.
+    // Members that have swapped addresses keep their names.
     if own.name != config.member.name {
         bail!(
             "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member with its \
@@ -347,7 +347,7 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
     Ok(())
 }
 
-/// Refuses to begin with flags that make no cluster.
+/// Refuses to bootstrap with flags that describe no valid cluster.
 pub(super) fn check_is_fit(config: &Config) -> anyhow::Result<()> {
     let cluster = &config.cluster;
     let is_there = || join::lead_to_same_places(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
@@ -407,11 +407,11 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     Ok((log, recovered))
 }
 
-/// Refuses the log in --wal-dir where `member` was restored without that flag. It would write all over the restored store again.
+/// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored store.
 fn check_no_restored_log(config: &Config, used: Metadata) -> anyhow::Result<()> {
     let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
     let unused_dir = config.member.data_dir.join("member").join("wal");
-    // As a rule there is none.
+    // Usually there is none.
     let unused = FileDisk::open_to_read(&unused_dir).ok().and_then(|disk| Log::read(&disk).ok());
     if unused.is_some_and(|log| log.metadata != used && log.entries.is_empty() && log.snapshot.index > Index::new(0)) {
         bail!(
@@ -424,7 +424,7 @@ fn check_no_restored_log(config: &Config, used: Metadata) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Reads the dump of the key index while the log and the engine are opened.
+/// Reads the index checkpoint in parallel with opening the WAL and the engine.
 struct DumpReader {
     path: PathBuf,
     thread: std::thread::JoinHandle<Option<mvcc::DumpedIndex>>,
@@ -433,7 +433,8 @@ struct DumpReader {
 impl DumpReader {
     fn start(path: PathBuf) -> anyhow::Result<DumpReader> {
         let read_path = path.clone();
-        let thread = std::thread::Builder::new().name("dump".into()).spawn(move || mvcc::DumpedIndex::read(&read_path));
+        let thread =
+            std::thread::Builder::new().name("index-read".into()).spawn(move || mvcc::DumpedIndex::read(&read_path));
         Ok(DumpReader { path, thread: thread.context("starting a thread")? })
     }
 }
@@ -447,7 +448,7 @@ fn open_store(config: &Config, store_dir: &Path, dump: DumpReader) -> anyhow::Re
 }
 
 pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
-    // As etcd's. The files hold every secret that clients put.
+    // Mode 0700, as in etcd. The files hold every secret that clients store.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
             anyhow::anyhow!(
@@ -462,7 +463,7 @@ pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Tries to take a lock for so long while another process has it, which may be about to end.
+/// Retries a lock until the timeout, since the process that holds it may be about to exit.
 pub(super) fn try_for(patience: Duration, lock: impl Fn() -> Result<(), TryLockError>) -> Result<(), TryLockError> {
     let waiting = Stopwatch::start();
     loop {
@@ -487,7 +488,7 @@ pub(super) fn lock(path: &Path, patience: Duration) -> anyhow::Result<File> {
     }
 }
 
-/// Files that are not ours are left alone, and named once.
+/// Logs a warning for each unknown file, and leaves it alone.
 fn warn_of_foreign_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let name = entry.with_context(|| dir.display().to_string())?.file_name();

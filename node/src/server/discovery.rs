@@ -1,10 +1,10 @@
-//! Who is in a new cluster when `--initial-cluster` does not say it.
+//! Discovers the members of a new cluster when `--initial-cluster` does not list them.
 //!
 //! ```text
-//! <data-dir>/member/discovered    the members as they were found: NAME=URL,...
+//! <data-dir>/member/discovered    the discovered members: NAME=URL,...
 //! ```
 //!
-//! Members are looked for once. Later starts read the file and ask nobody.
+//! Discovery runs once. Later starts read the file.
 
 mod dns;
 mod registry;
@@ -22,15 +22,15 @@ use super::data_dir::{has_log, identity_from_flags};
 const FILE: &str = "discovered";
 const TEMPORARY: &str = "discovered.tmp";
 
-/// Whether an entry of the directory has to do with discovery.
+/// Whether a directory entry belongs to discovery.
 pub(super) fn is_known(name: &str) -> bool {
     [FILE, TEMPORARY].contains(&name)
 }
 
-/// Completes the configuration with the members that are found.
+/// Completes the configuration with the discovered members.
 ///
 /// # Errors
-/// A sentence that says who was asked, and what is missing there.
+/// A sentence that says which service was queried, and what is missing there.
 pub(super) fn with_members(config: &Config, member_dir: &Path) -> anyhow::Result<Config> {
     let mut config = config.clone();
     let Some(discovery) = &config.cluster.discovery else { return Ok(config) };

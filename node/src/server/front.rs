@@ -1,4 +1,4 @@
-//! The front door: what requests reach, the listeners, and how this member makes itself known.
+//! Starts the API layer: the handlers' shared state, the listeners, and the publication of this member's attributes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +19,14 @@ use tokio::sync::watch;
 use super::base::Base;
 use super::{signals, store};
 
-/// How long a start may wait for this member to lead and to apply what its log holds, before it says so and goes on
-/// waiting. Not a bound on the start itself: a long log takes the time it takes.
+/// How often a start logs that it is still waiting for a leader and for WAL replay. The start itself has no timeout.
 const START_REMINDER: Duration = Duration::from_secs(10);
-/// Pause before a member that could not introduce itself tries again.
+/// The delay before a member retries to publish its attributes.
 const INTRODUCTION_PAUSE: Duration = Duration::from_millis(100);
-/// How long a request waits for other members, beside two election timeouts (etcd: ReqTimeout).
+/// How long a request waits for other members, in addition to two election timeouts (etcd: ReqTimeout).
 const REQUEST_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Builds what requests reach.
+/// Builds the state that request handlers share.
 pub(super) fn node(
     config: &Config,
     base: &Base,
@@ -74,11 +73,11 @@ pub(super) fn node(
     })
 }
 
-/// The parts that the front door alone needs.
+/// The parts that only the API layer needs.
 pub(super) struct Parts {
     pub(super) listeners: Bound,
     pub(super) audit: Option<Audit>,
-    /// The number of the data directory.
+    /// The random id of the data directory.
     pub(super) data_dir: u64,
 }
 
@@ -90,8 +89,8 @@ pub(super) fn start(config: &Config, base: &Base, node: &Arc<Node>, parts: Parts
     Ok(serving)
 }
 
-/// Tells the cluster this member's name and client URLs, and so waits until there is a leader and this member has applied its log.
-/// Then it lets clients in, as etcd does. Before, it may not even know that there are users.
+/// Publishes this member's name and client URLs through Raft, which waits for a leader and for WAL replay. Only then are
+/// clients accepted, as in etcd. Before that, the member may not even know that auth is enabled.
 fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
     let client_urls = config.cluster.advertise_client_urls.iter().map(|url| url.text().to_owned()).collect();
     let request = ClusterMemberAttrSetRequest {
@@ -105,7 +104,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
             while let Err(refusal) =
                 node.consensus.propose_and_wait(Gate::member_attributes(request.clone()), START_REMINDER)
             {
-                // One that was removed is told so when it serves.
+                // A removed member learns of its removal from its peers.
                 if refusal == Refusal::Stopped || node.members.was_removed(node.facts.member_id) {
                     return;
                 }
@@ -116,7 +115,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
                 std::thread::sleep(INTRODUCTION_PAUSE);
             }
             if let Some(tokens) = node.users.logins.tokens() {
-                // Of logins in the log, which may have ended long ago.
+                // Replayed logins have issued tokens that may have expired long ago.
                 tokens.end(&Ended::All);
             }
             opener.open();
@@ -132,7 +131,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
     }
 }
 
-/// How long a request may take that waits for other members.
+/// The timeout of a request that waits for other members.
 pub(super) fn patience(config: &Config) -> Duration {
     REQUEST_PATIENCE + 2 * config.raft.election_timeout
 }

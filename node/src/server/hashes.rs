@@ -1,4 +1,4 @@
-//! Asks the other members for the hashes of their data, over the pages for members.
+//! Requests the other members' hashes from their peer HTTP endpoints, and runs the initial corruption check.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use serde::Deserialize;
 use super::data_dir::DataDir;
 use super::{damage, join};
 
-/// How long members that run may take: they read their whole store.
+/// The timeout of a hash request to a running member, which reads its whole store.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A member that has not applied as much yet is asked again after this pause, so many times.
+/// The delay and the number of retries for a member that has not reached the revision yet.
 const BEHIND_PAUSE: Duration = Duration::from_millis(100);
 const BEHIND_RETRIES_MAX: u32 = 20;
-/// How long a member may take to say that it is there, before it is asked at a start: all may be starting.
+/// The timeout of the liveness probe that precedes a hash request. At startup, the others may still be starting too.
 const THERE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The other members of this one's cluster.
@@ -61,7 +61,7 @@ impl Others for OtherMembers {
 }
 
 impl OtherMembers {
-    /// Asks a member at each of its URLs until one answers.
+    /// Tries each of a member's peer URLs until one answers.
     async fn ask_one(&self, member: &Member, revision: Revision) -> anyhow::Result<Told> {
         let mut last = anyhow::anyhow!("it has no peer URL");
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
@@ -74,7 +74,7 @@ impl OtherMembers {
     }
 }
 
-/// The page's answer, as etcd writes it.
+/// The endpoint's response, in etcd's format.
 #[derive(Deserialize)]
 struct Page {
     #[serde(default)]
@@ -105,10 +105,10 @@ async fn ask_at(url: &Url, credentials: &Credentials, cluster: ClusterId, revisi
     bail!("it is behind")
 }
 
-/// Compares this member's data with the others' before it serves anybody (gate InitialCorruptCheck).
+/// Compares this member's hash with the others' before it serves (gate InitialCorruptCheck).
 ///
 /// # Errors
-/// When it differs from another's and no majority has the same.
+/// If the hash differs from another member's, and no quorum shares it.
 pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration) -> anyhow::Result<()> {
     let (own, revision) = (data.identity.member_id, data.store.revision());
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
@@ -125,7 +125,7 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut all = runtime.block_on(others.ask(revision));
     all.push((own, told));
-    // The words are etcd's.
+    // etcd's wording.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);
     match judge(&all) {
         Finding::Wrong(members) if members.contains(&own) => return Err(damage::Damage(found()).into()),

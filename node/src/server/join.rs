@@ -1,4 +1,4 @@
-//! What a member that has no data yet asks of the others: whom they know, and by what ids.
+//! The requests that a member without data sends to the others, to learn the membership and its own id, or to be re-added.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -28,20 +28,19 @@ use super::rebuild::Begun;
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
 const PATIENCE_TO_JOIN: Duration = Duration::from_secs(10);
-/// How long the others may keep a member of a new cluster waiting (etcd: --bootstrap-timeout, 1 s), who are as a rule
-/// starting too.
+/// How long a member of a new cluster waits for the others, which are usually starting too (etcd: --bootstrap-timeout, 1 s).
 const PATIENCE_TO_BOOTSTRAP: Duration = Duration::from_secs(1);
-/// Bytes of a page. The longest is a list of members: thousands of them.
+/// The largest response body. It fits a list of thousands of members.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// How often the others are asked to take this member in anew, and the pause before they are asked again: they may take a
-/// while to notice that it is gone, or that they are healthy.
+/// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it is
+/// down, or that they are healthy.
 const REPLACE_ATTEMPTS_MAX: usize = 10;
 const REPLACE_PAUSE: Duration = Duration::from_secs(1);
-/// How long the host names of a new cluster may stay unknown, and the pause before they are looked up again (both as in etcd).
+/// How long the host names of a new cluster may fail to resolve, and the delay between lookups (both as in etcd).
 const NAMED_WITHIN: Duration = Duration::from_secs(30);
 const NAMED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The content of a member's page `/members`.
+/// The response of a member's `/members` endpoint.
 struct Others {
     cluster_id: ClusterId,
     members: Vec<Other>,
@@ -56,12 +55,12 @@ struct Other {
     client_urls: Vec<String>,
 }
 
-/// The ids that the running cluster has given this member and itself.
+/// Fetches the ids of this member and of the running cluster that it joins.
 ///
 /// # Errors
-/// A sentence, when no member answers, or the members are not those that --initial-cluster names.
+/// If no member answers, or the members differ from --initial-cluster.
 pub(super) fn existing(config: &Config) -> anyhow::Result<Identity> {
-    // One that lags behind may answer first, and not know of this member yet.
+    // A lagging member may answer first, and not know this member yet.
     let misfit = RefCell::new(None);
     let answer = ask_any(config, PATIENCE_TO_JOIN, &|others| {
         identity_among(config, &others).inspect_err(|error| *misfit.borrow_mut() = Some(error.to_string()))
@@ -75,7 +74,7 @@ pub(super) fn existing(config: &Config) -> anyhow::Result<Identity> {
     )
 }
 
-/// The ids by which the others wait for this member. Refuses a list of members that is not that of --initial-cluster.
+/// Finds this member's ids in a member list. Refuses a list that differs from --initial-cluster.
 fn identity_among(config: &Config, others: &Others) -> anyhow::Result<Identity> {
     let named = &config.cluster.initial;
     if others.members.len() != named.len() {
@@ -108,16 +107,16 @@ fn identity_among(config: &Config, others: &Others) -> anyhow::Result<Identity> 
     Ok(Identity { cluster_id: others.cluster_id, member_id: MemberId(own.id) })
 }
 
-/// Refuses to found a cluster that runs already and knows this member: its data is gone, and starting it as if it had
-/// never had any could lose what it has acknowledged. Returns the id of a cluster that waits for this member.
+/// Refuses to bootstrap a cluster that is running and has seen this member start. The member's data is gone, and an empty
+/// start could lose acknowledged writes. Returns the id of the cluster if it is still waiting for this member.
 ///
 /// # Errors
-/// A sentence that says so.
+/// If the cluster is already bootstrapped.
 pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::Result<Option<ClusterId>> {
     if config.cluster.initial.len() < 2 {
         return Ok(None);
     }
-    // Nobody answers: then there is no such cluster, or it is starting as this member is.
+    // If no member answers, the cluster does not exist, or is starting too.
     let Ok(others) = ask_any(config, PATIENCE_TO_BOOTSTRAP, &Ok) else { return Ok(None) };
     let Some(known) = others.members.iter().find(|other| MemberId(other.id) == own) else {
         if others.cluster_id == identity_from_flags(config).cluster_id {
@@ -135,7 +134,7 @@ pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::
     Ok(Some(others.cluster_id))
 }
 
-/// Who has voted and confirmed entries must not begin anew as if he never had.
+/// The error for a member that has voted or acknowledged entries before, and so must not start empty.
 fn has_begun(config: &Config, own: MemberId) -> anyhow::Error {
     anyhow::anyhow!(
         "member {own} has already been bootstrapped, and its data directory {} is gone or empty: put the directory back, or \
@@ -145,7 +144,7 @@ fn has_begun(config: &Config, own: MemberId) -> anyhow::Error {
     )
 }
 
-/// Whether any other member says that the one with this id is where this process is.
+/// Whether any other member lists this id under this process's peer URLs.
 pub(super) fn is_known_here(config: &Config, own: MemberId) -> bool {
     let is_known = |others| match find(&others, &config.cluster.advertise_peer_urls) {
         Some(found) if found.id == own.0 => Ok(()),
@@ -154,10 +153,10 @@ pub(super) fn is_known_here(config: &Config, own: MemberId) -> bool {
     ask_any(config, PATIENCE_TO_BOOTSTRAP, &is_known).is_ok()
 }
 
-/// Refuses to begin with other data than the members that wait for this one.
+/// Refuses to bootstrap from other data than the members that are waiting for this one.
 ///
 /// # Errors
-/// A sentence that says so.
+/// If the cluster ids differ.
 pub(super) fn check_same_beginning(others: Option<ClusterId>, own: ClusterId) -> anyhow::Result<()> {
     match others {
         Some(others) if others != own => bail!(
@@ -172,9 +171,9 @@ fn texts(urls: &[Url]) -> Vec<&str> {
     urls.iter().map(Url::text).collect()
 }
 
-/// The member at these URLs, in whatever order.
+/// Finds the member with these URLs, in any order.
 fn find<'a>(others: &'a Others, urls: &[Url]) -> Option<&'a Other> {
-    // Host names are looked up last, since that may take long.
+    // Host names are resolved last, since that may be slow.
     find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_place))
 }
 
@@ -185,13 +184,13 @@ fn find_by<'a>(others: &'a Others, urls: &[Url], is_same: impl Fn(&Url, &Url) ->
     })
 }
 
-/// Whether each URL of a list is in the other one too.
+/// Whether two lists contain the same URLs.
 fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> bool {
     let is_in = |urls: &[Url], url: &Url| urls.iter().any(|known| is_same(known, url));
     one.len() == other.len() && one.iter().all(|url| is_in(other, url)) && other.iter().all(|url| is_in(one, url))
 }
 
-/// Whether two lists of URLs lead to the same places. Waits for names that are not known yet, as when a whole cluster starts.
+/// Whether two URL lists resolve to the same addresses. Waits for names that do not resolve yet, as when a cluster starts.
 pub(super) fn lead_to_same_places(one: &[Url], other: &[Url]) -> bool {
     let waiting = Stopwatch::start();
     while one.len() == other.len() && waiting.elapsed() < NAMED_WITHIN {
@@ -200,7 +199,7 @@ pub(super) fn lead_to_same_places(one: &[Url], other: &[Url]) -> bool {
         }
         let is_unknown = |url: &&Url| url.port() != 0 && addresses(url).is_empty();
         let Some(unknown) = one.iter().chain(other).find(is_unknown) else { return false };
-        // The words are etcd's.
+        // etcd's wording.
         warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
         std::thread::sleep(NAMED_PAUSE);
     }
@@ -211,7 +210,7 @@ fn is_same_place(one: &Url, other: &Url) -> bool {
     one.is_same_endpoint(other) || is_name_of(one, other)
 }
 
-/// Whether they lead to one address, by whatever names.
+/// Whether two URLs resolve to a common address.
 fn is_name_of(one: &Url, other: &Url) -> bool {
     one.scheme() == other.scheme() && one.port() == other.port() && {
         let known = addresses(one);
@@ -224,19 +223,19 @@ fn addresses(url: &Url) -> Vec<IpAddr> {
     found.map_or_else(|_| Vec::new(), |found| found.map(|found| found.ip()).collect())
 }
 
-/// Asks the other members of --initial-cluster, and returns what `read` makes of the first answer that it takes.
+/// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
 fn ask_any<T>(config: &Config, patience: Duration, read: &dyn Fn(Others) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
     let urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
     let answer = runtime.block_on(first_answer(&urls, patience, &credentials, read));
-    // A name that is still being looked up holds nobody up.
+    // Do not wait for pending DNS lookups.
     runtime.shutdown_background();
     answer
 }
 
-/// Asks all at once. One that is starting or hangs takes connections too, and would keep the next one from being asked.
+/// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential loop.
 async fn first_answer<T>(
     urls: &[&Url],
     patience: Duration,
@@ -267,7 +266,7 @@ async fn ask(url: &Url, credentials: &Credentials) -> anyhow::Result<Others> {
     Ok(Others { cluster_id: ClusterId(cluster_id), members })
 }
 
-/// Asks a member for one of its pages.
+/// Sends an HTTP request to a member's peer URL.
 pub(super) async fn page(
     url: &Url,
     credentials: &Credentials,
@@ -275,7 +274,7 @@ pub(super) async fn page(
 ) -> anyhow::Result<Response<Bytes>> {
     let connection = match url.scheme() {
         Scheme::Http | Scheme::Https => connect(url, credentials.calls_from()).await?,
-        // Reading and writing are the same system calls on both.
+        // TCP and Unix sockets use the same system calls to read and write.
         Scheme::Unix | Scheme::Unixs => {
             let socket = UnixStream::connect(url.host()).await?.into_std()?;
             TcpStream::from_std(OwnedFd::from(socket).into())?
@@ -291,7 +290,7 @@ pub(super) async fn page(
     }
 }
 
-/// Connects from this address, if there is one.
+/// Connects, from the given source address if there is one.
 async fn connect(url: &Url, from: Option<IpAddr>) -> anyhow::Result<TcpStream> {
     let place = (url.host(), url.port());
     let Some(from) = from else { return Ok(TcpStream::connect(place).await?) };
@@ -308,18 +307,18 @@ where
 {
     let (mut sender, driver) = http1::handshake(TokioIo::new(connection)).await?;
     tokio::spawn(driver);
-    // Nobody asks for the host on a unix socket.
+    // The Host header does not matter on a Unix socket.
     let host = if url.port() == 0 { "localhost".to_owned() } else { format!("{}:{}", url.host(), url.port()) };
     request.headers_mut().insert(HOST, host.try_into()?);
     let (head, body) = sender.send_request(request).await?.into_parts();
     Ok(Response::from_parts(head, to_bytes(Body::new(body), PAGE_BYTES_MAX).await?))
 }
 
-/// Has the other members remove this one, whose data is of no use, and add it anew. Returns what it is called from then on;
-/// `None` when they know nobody at its peer URLs.
+/// Asks the other members to remove this one, whose data is unusable, and to add it again. Returns its new ids, or `None` if
+/// they know no member at its peer URLs.
 ///
 /// # Errors
-/// A sentence, when none of them agrees.
+/// If no member agrees.
 pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::Result<Option<Identity>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
@@ -352,7 +351,7 @@ async fn replace(
     begun: &mut Begun<'_>,
 ) -> anyhow::Result<Option<Identity>> {
     let cluster_id = ask(url, credentials).await?.cluster_id;
-    // An answer that does not come may be a good one.
+    // Recorded first, since the request may succeed although its response is lost.
     let is_again = begun.note()?;
     let asked = Replacement { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
     let asked = serde_json::to_vec(&asked)?;
@@ -408,11 +407,11 @@ mod tests {
         let begins = |host: &str| {
             let listed = format!("--initial-cluster=default=http://{host}:1");
             let config = config(&["--initial-advertise-peer-urls=http://127.0.0.1:1", &listed]);
-            // The others make its id of the name that the list has.
+            // The others derive its id from the name in the list.
             assert_eq!(config.cluster.initial["default"][0].host(), host);
             data_dir::check_is_fit(&config).is_ok()
         };
-        // The system takes these for 127.0.0.1 and 127.0.0.9.
+        // The resolver reads these as 127.0.0.1 and 127.0.0.9.
         assert!(begins("127.1") && !begins("127.9"));
     }
 

@@ -1,5 +1,5 @@
-//! How users log in, as `--auth-token` says. The keys of signed tokens are read at start: a member that can't read one of them does
-//! not start, rather than refuse everybody.
+//! Builds the token provider that `--auth-token` selects. JWT keys are read at startup, so an unreadable key prevents the start
+//! instead of failing every login.
 
 use std::path::PathBuf;
 use std::sync::Arc;

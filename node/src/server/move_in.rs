@@ -1,4 +1,4 @@
-//! Moves a member's files into `member`, in the place of etcd's.
+//! Moves Kuorum's files into `member`, replacing etcd's. This is the last step of a takeover.
 //!
 //! ```text
 //! member/before-takeover/snap, wal   etcd's files, unchanged. As a whole this is etcd's directory `member`.
@@ -6,11 +6,11 @@
 //! member/snap                        a text file. It keeps etcd from starting on Kuorum's WAL.
 //! ```
 //!
-//! Each step is one rename, and the files say which is next. So a start after a kill goes on with the move. `member` and the
-//! WAL's directory stay, since they may be mount points, and tools take a member without them for a new one. A mark in the source
-//! says whose segments the WAL's directory has: etcd's under `moving`, and Kuorum's under `moving-wal`.
+//! Each step is one rename, and the files determine the next step, so a start after a crash resumes the move. `member` and the
+//! WAL directory are never removed: they may be mount points, and tools treat a member without them as new. A marker file in
+//! the source says whose segments the WAL directory holds: etcd's with `moving`, Kuorum's with `moving-wal`.
 //!
-//! The stores go first. Build 01855d9 refuses a store in `member` beside other data, and so never serves half of a move.
+//! The stores move first. Build 01855d9 refuses a store in `member` next to other data, so it never serves a partial move.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -36,17 +36,17 @@ const MOVING_WAL: &str = "moving-wal";
 const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/db, and etcd can't start on it.\n\
                            For a copy of the data, run `etcdctl snapshot save`.\n";
 
-/// Whether an entry of `member` is left by a move.
+/// Whether an entry of `member` was left by a move.
 pub(super) fn is_known(name: &str) -> bool {
     name == SNAP || name.starts_with(ASIDE)
 }
 
-/// Whether a directory of etcd's is somewhere else than in `member`, or on another file system.
+/// Whether one of etcd's directories is outside `member`, or on another file system.
 pub(super) fn has_own_place(dir: &Path, member_dir: &Path) -> bool {
     dir.parent() != Some(member_dir) || is_across(dir, member_dir)
 }
 
-/// The way of a member's files.
+/// The source and the destination of a member's files.
 pub(super) struct Move {
     from: PathBuf,
     from_wal: PathBuf,
@@ -55,7 +55,7 @@ pub(super) struct Move {
 }
 
 impl Move {
-    /// Leads from the directories of one configuration to those of the other.
+    /// A move from the directories of one configuration to those of the other.
     pub(super) fn new(from: &Config, to: &Config) -> Move {
         Move {
             from: from.member.data_dir.join("member"),
@@ -77,15 +77,15 @@ impl Move {
         [MOVING, MOVING_WAL].iter().any(|mark| self.from.join(mark).exists())
     }
 
-    /// Makes room and sets the mark. `member` must have no store.
+    /// Clears the destination and writes the marker. `member` must have no store.
     pub(super) fn begin(&self) -> anyhow::Result<()> {
         data_dir::make_dir(&self.to)?;
         let begin = || {
-            // A member whose store was removed by hand may have left these. They would count for the new one.
+            // A member whose store was removed by hand may have left these. They would be attributed to the new store.
             restore::remove_stores(&self.to, &[restore::MARK, rebuild::NOTE, rebuild::PLAN, data_dir::PLUGINS])?;
             for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().filter(|dir| dir.join(ASIDE).exists())
             {
-                // The files of an earlier takeover stay, under the first free number.
+                // The files of a previous takeover are kept, under the first free number.
                 let free =
                     (1..=u32::MAX).map(|number| dir.join(format!("{ASIDE}.{number}"))).find(|path| !path.exists());
                 rename(&dir.join(ASIDE), &free.ok_or(ErrorKind::AlreadyExists)?)?;
@@ -97,7 +97,7 @@ impl Move {
         begin().with_context(|| self.to.display().to_string())
     }
 
-    /// Does all steps that are left.
+    /// Performs all remaining steps.
     pub(super) fn finish(&self) -> anyhow::Result<()> {
         if self.from.join(MOVING).exists() && !data_dir::has_log(&self.from_wal)? {
             bail!("{}: no WAL here: start the member with the --wal-dir that it had", self.from_wal.display());
@@ -115,7 +115,7 @@ impl Move {
         Ok(())
     }
 
-    /// Does the next step. Returns false if there is none.
+    /// Performs the next step. Returns false if there is none.
     pub(super) fn step(&self) -> anyhow::Result<bool> {
         if let Some((from, to)) = self.next_rename()? {
             data_dir::make_dir(to.parent().expect("it is a name in a directory"))?;
@@ -147,7 +147,7 @@ impl Move {
         if let Some(name) = first(&snap_dir, |name| !name.starts_with(ASIDE) && name != "lost+found")? {
             return Ok(Some(way(&snap_dir, &self.aside(&snap_dir), name)));
         }
-        // Best effort: a mount point stays, and a full disk takes no text.
+        // Best effort: a mount point can't be removed, and the disk may be full.
         fs::remove_dir(&snap_dir).ok();
         File::create_new(&snap_dir).and_then(|mut file| file.write_all(NO_DATABASE.as_bytes())).ok();
         Ok(Some(match first(&self.to_wal, is_of_wal)? {
@@ -156,7 +156,7 @@ impl Move {
         }))
     }
 
-    /// The place for the files in a directory of etcd's.
+    /// Where the files from one of etcd's directories are kept.
     fn aside(&self, dir: &Path) -> PathBuf {
         match dir.file_name().filter(|_| !has_own_place(dir, &self.to)) {
             Some(name) => self.to.join(ASIDE).join(name),
@@ -179,13 +179,13 @@ impl Move {
     }
 }
 
-/// Whether a name is that of a segment, or of a file that etcd has made ready or given up as one.
+/// Whether a name is that of a WAL segment, including those that etcd has preallocated or marked as broken.
 fn is_of_wal(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(OsStr::to_str);
     matches!(extension, Some("wal" | "broken")) || ["0.tmp", "1.tmp"].contains(&name)
 }
 
-/// The least of the names in a directory that are meant. A directory that is missing has none.
+/// The smallest matching name in a directory. A missing directory has none.
 fn first(dir: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
     if !dir.is_dir() {
         return Ok(None);
@@ -194,16 +194,16 @@ fn first(dir: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<Option<OsStr
     Ok(names.into_iter().filter(|name| is_meant(&name.to_string_lossy())).min())
 }
 
-/// Whether no rename leads from one directory to the other.
+/// Whether a rename between the directories would cross file systems.
 fn is_across(one: &Path, other: &Path) -> bool {
     let device = |dir: &Path| fs::metadata(dir).map(|dir| dir.dev()).ok();
-    // Two mounts of one device are found by a rename of nothing: Linux compares the mounts before it looks for the name.
+    // Renaming a missing file detects two mounts of one device: Linux compares the mounts before it looks up the name.
     let tried = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
     tried.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
         || device(one).zip(device(other)).is_some_and(|(one, other)| one != other)
 }
 
-/// Renames durably, also into directories that were just made.
+/// Renames durably, even into directories that were just created.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     to.ancestors().skip(1).take(2).try_for_each(sync_parent)?;
     fs::rename(from, to)?;
@@ -213,7 +213,7 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 fn sync_parent(path: &Path) -> io::Result<()> {
     match File::open(path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))) {
-        // Nothing was made in a directory above the member's that it may not read.
+        // An unreadable ancestor of the data directory has no new entry to sync.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         opened => opened?.sync_all(),
     }

@@ -1,4 +1,4 @@
-//! The thread that makes plugins ready, the news of them, and what the configuration says of them.
+//! Starts the plugin preparation thread, and reads the plugins' settings.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::base::Base;
 use super::trusted_keys;
 
-/// The files that the configuration names for plugins, as they are at the start.
+/// The content of the files that the plugin flags name, read at startup.
 pub(super) struct Rules {
     pub(super) trusted_keys: TrustedKeys,
     outside: Outside,
@@ -27,7 +27,7 @@ impl Rules {
     }
 }
 
-/// Tells of each change of the plugins, and of each that became ready here.
+/// Notifies of each change to the plugins, and of each plugin that becomes ready on this member.
 pub(super) struct News {
     requests: Arc<watch::Sender<()>>,
     wake: Sender<()>,
@@ -40,24 +40,24 @@ impl News {
         News { requests: Arc::new(watch::Sender::new(())), wake, woken }
     }
 
-    /// For requests that wait for a plugin.
+    /// Subscribes requests that wait for a plugin.
     pub(super) fn listen(&self) -> watch::Receiver<()> {
         self.requests.subscribe()
     }
 
-    /// To be called when plugins change. Requests hear of it, and the prepare thread.
+    /// Returns the callback for plugin changes. It wakes waiting requests and the prepare thread.
     pub(super) fn changed(&self) -> Box<dyn Fn() + Send> {
         let (requests, wake) = (Arc::clone(&self.requests), self.wake.clone());
         Box::new(move || {
             requests.send_replace(());
-            // Full: it looks anyhow.
+            // A full channel means that a wakeup is already pending.
             wake.try_send(()).ok();
         })
     }
 }
 
-/// Starts the prepare thread, which ends once `stop` is closed. It is not waited for at a stop: a preparation may take long, and
-/// what was not told is told after the next start.
+/// Starts the prepare thread, which ends once `stop` is closed. Shutdown does not wait for it: a preparation may take long, and
+/// a missing acknowledgement is sent after the next start.
 pub(super) fn start(base: &Base, news: News, rules: Rules, stop: Receiver<()>) -> std::io::Result<()> {
     let News { requests, woken, .. } = news;
     let parts = preparation::Parts {

@@ -1,17 +1,17 @@
-//! A member in the place of an etcd, with the same flags and in the same data directory.
+//! Takeover: a member replaces an etcd member, with the same flags and in the same data directory.
 //!
 //! ```text
 //! member/snap, member/wal    etcd's database and WAL (or --wal-dir), which are read once
-//! member/takeover/           a data directory in which Kuorum's store and WAL are made (the WAL may be in <wal-dir>/takeover)
-//! kuorum/                    the same, as builds up to 01855d9 made and used it (the WAL may be in <wal-dir>/kuorum)
+//! member/takeover/           a staging data directory for Kuorum's store and WAL (the WAL may be in <wal-dir>/takeover)
+//! kuorum/                    the same in the legacy layout of build 01855d9 (the WAL may be in <wal-dir>/kuorum)
 //! ```
 //!
-//! Operators and their tools know only `member`. So before anything is served, Kuorum's files take the place of etcd's there, see
-//! `move_in`. Until then etcd's files are not changed, and no etcd can start on them while this member works.
+//! Operators and their tools know only `member`. So before anything is served, Kuorum's files replace etcd's there (see
+//! `move_in`). Until then etcd's files are unchanged, and a lock keeps etcd from starting on them.
 //!
-//! The member goes on as the one that etcd was. It has the same id, term, vote and log, and its store stands at the entry at which
-//! etcd's database stood. So it is no other member to Raft, and Raft brings the members together: an entry that only some of
-//! them have is kept or replaced as it would have been by etcd. None of them decides by itself what was committed.
+//! The member keeps etcd's id, term, vote and Raft log, and its store has the applied index of etcd's database. To Raft this is
+//! only a restart, and Raft reconciles the members: an entry that only some have is kept or overwritten as it would be by etcd.
+//! No member decides on its own what was committed.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
@@ -30,21 +30,21 @@ use super::move_in::{self, Move};
 use super::restore::{self, Beginning, Source};
 use super::{current, data_dir, rebuild};
 
-/// The name of a data directory of Kuorum beside `member`.
+/// The name of the legacy data directory next to `member`.
 pub(super) const DIR: &str = "kuorum";
-/// The name of the data directory in `member` that a takeover fills.
+/// The name of the staging data directory in `member`.
 const STAGING: &str = "takeover";
-/// The file that says in which state etcd's database was read.
+/// The file with the fingerprint of etcd's database at the time of the takeover.
 pub(super) const NOTE: &str = "predecessor";
-/// Memory for entries that etcd's database has already. They are kept for members that were stopped earlier. A log of a running
-/// member may have as much.
+/// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit equals
+/// that of a running member's Raft log.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
 
-/// The directories that have a member's files.
+/// The directories that hold a member's files.
 pub(super) struct Place {
-    /// Names them. Has a `predecessor` while they are not those of the flags.
+    /// The configuration with those directories. Its `predecessor` is set if they differ from the flags.
     pub(super) config: Config,
-    /// Keep etcd and other processes out for so long.
+    /// Locks that keep etcd and other processes out while this value lives.
     _locks: Vec<File>,
 }
 
@@ -54,15 +54,15 @@ impl Place {
     }
 }
 
-/// Whether an entry of the directory has to do with an etcd.
+/// Whether a directory entry belongs to a takeover.
 pub(super) fn is_known(name: &str) -> bool {
     name == NOTE
 }
 
-/// Brings the member's data into `member`. Takes over an etcd's, if that is what the directory has.
+/// Brings the member's data into `member`. Takes over etcd's data if the directory holds that.
 ///
 /// # Errors
-/// A sentence that says what hinders it, where, and what to do.
+/// A sentence that says what prevents it, where, and what to do.
 pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
     let place = find(config)?;
     let own = &place.config;
@@ -87,13 +87,13 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
             return Ok(Place::of_flags(config));
         }
         take_over(own, etcd, &member_dir).inspect_err(|_| {
-            // Best effort: the next start finds the mark.
+            // Best effort: the next start finds the marker.
             restore::clear(&member_dir, &own.member.wal_dir()).ok();
             moving.remove_source();
         })?;
     }
     if !data_dir::has_log(&own.member.wal_dir())? {
-        // The start is refused, and the operator has to find the files where they were.
+        // The start will be refused, and the operator must find the files where they were.
         return Ok(place);
     }
     if !moving.is_possible() {
@@ -103,7 +103,7 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
             path = member_dir.display().to_string()
         );
         if !member_dir.join(NOTE).exists() {
-            // Best effort: the database may be gone or damaged, or the disk full.
+            // Best effort: the database may be missing or corrupt, or the disk full.
             note(&member_dir, &etcd.snap_dir.join(DATABASE)).ok();
         }
         return Ok(place);
@@ -113,10 +113,10 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
     Ok(Place::of_flags(config))
 }
 
-/// Finds the member's files, or the place for them while `member` has etcd's. Completes a move that was cut short.
+/// Locates the member's files, or their staging directory while `member` holds etcd's. Completes an interrupted move.
 ///
 /// # Errors
-/// A sentence, when that etcd runs, or when there is data in two places.
+/// If etcd is running, or there is data in two locations.
 pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
     let member_dir = config.member.data_dir.join("member");
     let snap_dir = member_dir.join("snap");
@@ -124,7 +124,7 @@ pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
     let etcd = Predecessor { snap_dir, wal_dir: config.member.wal_dir() };
     let (beside, staged) = (beside(config, &etcd), staged(config, &etcd));
     let exists = |own: &Config| own.member.data_dir.join("member").exists();
-    // In this order, since another process may be moving files.
+    // The order of the checks matters, since another process may be moving files.
     if !database.exists() && !exists(&beside) && !staged.member.data_dir.exists() {
         check_no_log_is_left(&beside, &member_dir)?;
         return Ok(Place::of_flags(config));
@@ -138,7 +138,7 @@ pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
         Move::new(own, config).finish()?;
     }
     if exists(&beside) || !exists(&staged) {
-        // Nothing was ever served from there.
+        // Nothing was ever served from the staging directory.
         for dir in [staged.member.wal_dir(), staged.member.data_dir.clone()].iter().filter(|dir| dir.exists()) {
             fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
         }
@@ -182,7 +182,7 @@ fn apart(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option
     own
 }
 
-/// Whether a member has a store or a log, and they are not those of a takeover that was cut short.
+/// Whether a member has a store or a WAL that is not left from an interrupted takeover.
 fn has_data(own: &Config) -> anyhow::Result<bool> {
     let (member_dir, wal_dir) = (own.member.data_dir.join("member"), own.member.wal_dir());
     let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
@@ -190,7 +190,7 @@ fn has_data(own: &Config) -> anyhow::Result<bool> {
     Ok((has_stores || has_log) && !member_dir.join(restore::MARK).exists())
 }
 
-/// Refuses to begin with etcd's WAL while the newer one of its successor is still in --wal-dir.
+/// Refuses to start from etcd's WAL while Kuorum's newer WAL is still in --wal-dir.
 fn check_no_log_is_left(beside: &Config, member_dir: &Path) -> anyhow::Result<()> {
     let Some(wal_dir) = beside.member.wal_dir.as_ref().filter(|dir| dir.is_dir()) else { return Ok(()) };
     if data_dir::has_log(wal_dir)? && !current::has_stores(member_dir)? {
@@ -203,7 +203,7 @@ fn check_no_log_is_left(beside: &Config, member_dir: &Path) -> anyhow::Result<()
     Ok(())
 }
 
-/// Refuses to restore from a data directory that Kuorum uses, or from the database of etcd's in it, which would be stale.
+/// Refuses to restore from a data directory that Kuorum uses, or from the stale etcd database in it.
 ///
 /// # Errors
 /// A sentence that says how to get the data.
@@ -213,7 +213,7 @@ pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
     let data_dir = of_database.unwrap_or(source);
     let has_taken_over = |dir: &PathBuf| {
         let its_dir = dir.join("member");
-        // One that was cut short has taken nothing over.
+        // An interrupted takeover does not count.
         (its_dir.join("wal").exists() || current::has_stores(&its_dir).unwrap_or(true))
             && !its_dir.join(restore::MARK).exists()
     };
@@ -236,7 +236,7 @@ pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Locks a file or a directory. `holder` begins the sentence about one that is locked.
+/// Locks a file or a directory. `holder` is the start of the error message if it is already locked.
 fn hold(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> anyhow::Result<File> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
     match data_dir::try_for(data_dir::LOCK_PATIENCE, || lock(&file)) {
@@ -246,10 +246,10 @@ fn hold(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) 
     }
 }
 
-/// Makes the store and the log of a member that has neither. Both go on from etcd's.
+/// Creates a member's store and WAL from etcd's.
 ///
 /// # Errors
-/// A sentence that says what hinders it, where, and what to do.
+/// A sentence that says what prevents it, where, and what to do.
 fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
     let database = from.snap_dir.join(DATABASE);
     if config.restore.is_some() {
@@ -293,7 +293,7 @@ fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
     let Stopped { database, log, .. } = stopped;
     let Recovered { metadata, hard_state, snapshot, entries, .. } = log;
     let last = entries.last().map_or(snapshot.index, |entry| entry.index);
-    // A log that ends before the database lacks nothing that this member told others, and the rest was committed.
+    // A WAL that ends before the applied index is dropped: everything that this member acknowledged is in the database.
     let (before, entries) = match last < applied.index {
         true => (applied, Vec::new()),
         false => (AppliedMark { index: snapshot.index, term: snapshot.term }, entries),
@@ -310,7 +310,7 @@ fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
     ))
 }
 
-/// Notes in which state etcd's database is read.
+/// Records the fingerprint of etcd's database.
 fn note(member_dir: &Path, database: &Path) -> anyhow::Result<()> {
     let path = member_dir.join(NOTE);
     let write = |state: &str| {
@@ -325,12 +325,12 @@ fn state(database: &Path) -> anyhow::Result<String> {
     snapshot::state(database).with_context(|| database.display().to_string())
 }
 
-/// Compares two states. The checksum is missing in notes of earlier builds, and where the database is damaged by now.
+/// Compares two fingerprints. The checksum is optional: old fingerprints lack it, and so does that of a corrupt database.
 fn is_same(noted: &str, found: &str) -> bool {
     noted.split(' ').zip(found.split(' ')).all(|(noted, found)| noted == found)
 }
 
-/// Refuses to go on with other data than etcd has, where an operator went back to it for a while, or restored a snapshot there.
+/// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot there.
 fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
     let member_dir = own.member.data_dir.join("member");
     let (path, database) = (member_dir.join(NOTE), from.snap_dir.join(DATABASE));
@@ -341,7 +341,7 @@ fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
         noted => noted.unwrap_or_default(),
     };
     if noted.is_empty() || !database.exists() {
-        // This member's data does not come from there, or the operator has removed etcd's files.
+        // This member's data is not from a takeover, or the operator has removed etcd's files.
         return Ok(());
     }
     let found = if !is_same(&noted, &state(&database)?) {
@@ -362,7 +362,7 @@ fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
     )
 }
 
-/// Says that data in `kuorum` outlives `member`. That may have been deleted to free its space, or to wipe the member.
+/// Warns that data in `kuorum` has outlived `member`, which may have been deleted to free space or to wipe the member.
 fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
     if from.snap_dir.join(DATABASE).exists() {
         return Ok(());
@@ -377,12 +377,12 @@ fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether the database was put there after the member's last start, which has written the lock or the note.
+/// Whether the database appeared after the member's last start, which wrote the lock or the fingerprint.
 fn is_new(database: &Path, member_dir: &Path) -> io::Result<bool> {
     let (database, note) = (fs::metadata(database)?, fs::metadata(member_dir.join(NOTE))?);
     let noted = note.modified()?;
     let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(noted).max(noted);
-    // A copy may keep the time of the last write. It is then known by its birth, unless the note is such a copy too.
+    // A copy may keep the mtime. Its birth time then reveals it, unless the fingerprint file is such a copy too.
     let is_original = note.created().is_ok_and(|born| born <= noted);
     Ok(database.modified()? > started || (is_original && database.created().is_ok_and(|born| born > started)))
 }

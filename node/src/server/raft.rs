@@ -1,4 +1,4 @@
-//! The raft and the log thread, and the ways between them, the other members and everybody here.
+//! Starts the raft and WAL threads, and the channels that connect them to other threads and to peers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,17 +29,17 @@ use super::base::Base;
 use super::data_dir::DataDir;
 use super::recovery;
 
-/// How long a leader that stops waits for another to lead.
+/// How long a stopping leader waits for its leadership transfer.
 const HAND_OVER_PATIENCE: Duration = Duration::from_millis(500);
-/// How often a leader that was removed looks whether another leads.
+/// How often a removed leader checks whether it still leads.
 const LEAVE_POLL: Duration = Duration::from_millis(10);
 
-/// The ways to the raft thread and to other members.
+/// The channels to the raft thread and to other members.
 pub(super) struct Links {
     pub(super) inbox: Arc<Inbox<Event>>,
     pub(super) shared: Arc<Shared>,
     pub(super) handle: Handle,
-    /// Where answers wait for their shard.
+    /// Routes replies to the I/O workers.
     pub(super) office: PostOffice,
     pub(super) peers: Peers,
     pub(super) questions: Questions,
@@ -77,13 +77,13 @@ impl Links {
     }
 }
 
-/// The parts that the threads alone work with.
+/// The parts that only these threads need.
 pub(super) struct Parts {
     pub(super) log: Log,
     pub(super) recovered: Recovered,
     pub(super) applied: AppliedMark,
     pub(super) apply: apply_thread::Queue,
-    /// Told when the store should be made durable.
+    /// Requests that the store be made durable.
     pub(super) durability: Sender<()>,
 }
 
@@ -123,11 +123,11 @@ impl Running {
     }
 }
 
-/// The consensus driver over the recovered log.
+/// Builds the Raft driver from the recovered WAL.
 fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) -> anyhow::Result<Driver> {
     let mark = (recovered.snapshot.term, recovered.snapshot.index);
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
-    // Where most members are lost, operators compare by this who has the most.
+    // After quorum loss, operators use this line to find the most up-to-date member.
     info!(
         "the data of this member goes as far as this",
         "last-term" = term.get(),
@@ -150,8 +150,8 @@ fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) ->
     recovery::driver(recovered, &base.state.members, options).map_err(anyhow::Error::msg)
 }
 
-/// Makes the function to call after a change of the members. It updates the connections, and gives the notice when this member
-/// was removed.
+/// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
+/// this member is removed.
 pub(super) fn members_changed(base: &Base) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
     let (members, own) = (base.state.members.clone(), base.facts.member_id);
     let peers = base.links.peers.clone();
@@ -169,7 +169,7 @@ pub(super) fn members_changed(base: &Base) -> (Box<dyn Fn() + Send>, Arc<Notify>
     (Box::new(changed), departed)
 }
 
-/// Leaves leadership to another member, so that the cluster need not miss this one for an election timeout.
+/// Transfers leadership, so that the cluster need not wait for an election timeout.
 pub(super) fn hand_over(node: &Node) {
     let others = node.members.list().iter().any(|member| member.id != node.facts.member_id && !member.is_learner);
     if !others || !node.consensus.status().is_leader {
@@ -181,7 +181,7 @@ pub(super) fn hand_over(node: &Node) {
     }
 }
 
-/// Waits until a member that was removed leads no more: its driver hands over once the others know of the removal.
+/// Waits until a removed member no longer leads. Its driver transfers leadership once the others know of the removal.
 pub(super) fn leave(node: &Node, patience: Duration) {
     let polls = patience.as_millis() / LEAVE_POLL.as_millis();
     for _ in 0..polls {

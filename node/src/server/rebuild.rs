@@ -1,17 +1,17 @@
-//! Gives a member the data of the others in place of its own.
+//! Rebuilds a member: discards its data, so that it receives that of the other members.
 //!
-//! A member that lost a part of its log has forgotten how it voted and what it confirmed. Raft counts on both. So it does not come
-//! back as who it was: the others remove it and add it anew under another id, which has never voted. To remove it a
-//! majority has to agree without it, and so holds everything that was ever confirmed. Its log then begins empty, and
-//! the leader sends it the rows of its store, as to any member that lags behind.
+//! A member that lost part of its WAL has forgotten its votes and acknowledgements, and Raft relies on both. So the others
+//! remove it and add it again under a new id, which has never voted. The removal needs a quorum without this member, and that
+//! quorum holds every committed entry. The member then starts with an empty WAL, and the leader sends it a Raft snapshot, as
+//! to any lagging member.
 //!
 //! ```text
 //! member/rebuilding   {}                     the others may have removed this member
-//!                     {"cluster","member"}   they have added it under this id; its data may be partly gone
-//!                     missing                the log is new and carries the id
+//!                     {"cluster","member"}   they have added it under this id; its data may be partly deleted
+//!                     missing                the WAL is new and carries the id
 //! ```
 //!
-//! Whoever finds the file goes on where it was cut short.
+//! A start or a rebuild that finds the file resumes from that step.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -31,18 +31,18 @@ use super::{damage, data_dir, discovery, join, predecessor, restore};
 
 pub(super) const PLAN: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
-/// Says what is damaged (see `damage`).
+/// The corruption marker, which describes the finding (see `damage`).
 pub(super) const NOTE: &str = "damaged";
 
-/// Whether an entry of the directory has to do with damage.
+/// Whether a directory entry belongs to a rebuild or marks corruption.
 pub(super) fn is_known(name: &str) -> bool {
     [PLAN, TEMPORARY, NOTE].contains(&name)
 }
 
-/// Has the other members take this one in anew, and empties its data directory. Returns its new id.
+/// Has the other members re-add this one, and empties its data directory. Returns its new id.
 ///
 /// # Errors
-/// One sentence that says what hinders it. Nothing is removed before the others have agreed.
+/// One sentence that says what prevents it. Nothing is deleted before the others have agreed.
 pub(crate) fn rebuild(config: &Config) -> anyhow::Result<MemberId> {
     data_dir::check_is_fit(config)?;
     if !damage::has_others(config) {
@@ -73,15 +73,15 @@ pub(crate) fn rebuild(config: &Config) -> anyhow::Result<MemberId> {
     Ok(identity.member_id)
 }
 
-/// Whether the others may have removed this member, which a later attempt has to know. A member that they removed otherwise must not
-/// add itself again.
+/// Records whether a rebuild may have removed this member, which a later attempt must know. A member that was removed for
+/// another reason must not add itself again.
 pub(super) struct Begun<'a> {
     member_dir: &'a Path,
     is_noted: bool,
 }
 
 impl Begun<'_> {
-    /// To be called before they are asked. Returns whether they were before.
+    /// Call this before each request to the others. Returns whether a request was sent before.
     pub(super) fn note(&mut self) -> anyhow::Result<bool> {
         if self.is_noted {
             return Ok(true);
@@ -91,19 +91,19 @@ impl Begun<'_> {
         Ok(false)
     }
 
-    /// They have done nothing.
+    /// Clears the record, since the others have changed nothing.
     pub(super) fn forget(&mut self) -> anyhow::Result<()> {
         self.is_noted = false;
         fs::remove_file(self.member_dir.join(PLAN)).with_context(|| self.member_dir.display().to_string())
     }
 }
 
-/// Forgets a rebuild that was begun.
+/// Abandons an unfinished rebuild.
 pub(super) fn forget(config: &Config) {
     fs::remove_file(config.member.data_dir.join("member").join(PLAN)).ok();
 }
 
-/// Does the rest of a rebuild that was cut short, if the others have agreed to it.
+/// Completes an interrupted rebuild, if the others have agreed to it.
 pub(super) fn finish(config: &Config) -> anyhow::Result<()> {
     let member_dir = config.member.data_dir.join("member");
     match read_plan(&member_dir)? {
@@ -111,7 +111,7 @@ pub(super) fn finish(config: &Config) -> anyhow::Result<()> {
             let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
             make_anew(config, &member_dir, identity)
         }
-        // Its data is as it was. If the others have removed this member they will say so.
+        // The data is unchanged. If the others have removed this member, they will tell it.
         Some(Plan::Begun) | None => Ok(()),
     }
 }
@@ -124,7 +124,7 @@ enum Plan {
 fn read_plan(member_dir: &Path) -> anyhow::Result<Option<Plan>> {
     let path = member_dir.join(PLAN);
     match fs::read(&path) {
-        // One that can't be read was not written to its end, or is damaged as the rest is.
+        // An unparsable file is incomplete, or as corrupt as the other data.
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).map_or(Plan::Begun, Plan::Added))),
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => Ok(None),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
@@ -146,12 +146,12 @@ fn write_plan(member_dir: &Path, plan: &Plan) -> anyhow::Result<()> {
     write().with_context(|| member_dir.display().to_string())
 }
 
-/// Puts an empty log with the new id in the place of all data.
+/// Replaces all data with an empty WAL that has the new id.
 fn make_anew(config: &Config, member_dir: &Path, identity: Identity) -> anyhow::Result<()> {
     let wal_dir = config.member.wal_dir();
     data_dir::make_dir(&wal_dir)?;
     let place = || wal_dir.display().to_string();
-    // Takes its lock. The directory may be another member's, by mistake.
+    // This takes the WAL's lock. The directory may be another member's by mistake.
     let disk = Arc::new(FileDisk::open(&wal_dir).with_context(place)?);
     let empty = || {
         restore::remove_stores(member_dir, &[NOTE, restore::MARK])?;
@@ -173,8 +173,8 @@ fn make_anew(config: &Config, member_dir: &Path, identity: Identity) -> anyhow::
     done().with_context(|| member_dir.display().to_string())
 }
 
-/// Gives what root has made here to the user whose data directory it is, or its service could not start. Where root has made that
-/// too, in the place of an etcd, the owner of etcd's data gets it. A link is left alone: it may lead to a file of others.
+/// Hands files that root created to the data directory's owner, whose service could not start otherwise. If root created that
+/// directory in a takeover, the owner of etcd's data gets them. Symlinks are skipped, since they may point to foreign files.
 fn give_to_owner(config: &Config, member_dir: &Path) {
     let data_dir = &config.member.data_dir;
     let owned = [Some(data_dir), config.predecessor.as_ref().map(|etcd| &etcd.snap_dir)];

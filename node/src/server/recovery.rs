@@ -1,7 +1,7 @@
-//! The start of a member from its log and its store, wherever these lie.
+//! Recovers a member from its WAL and its store, on any kind of disk.
 //!
-//! The node gives it the data directory, the simulation disks in memory. What is refused, and in which order things are
-//! read, is the same for both.
+//! The server uses this with the data directory, and the simulation with in-memory disks. Both get the same checks in the same
+//! order.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use kuorum_store::mvcc::{AppliedMark, Store, Writer};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
 
-/// Opens the log that leads on from a store. `mark` is the entry that the store stands for, if it came from another member.
+/// Opens the WAL that continues a store. `mark` is the Raft snapshot that the store was made from, if any.
 pub(crate) fn open_log(
     disk: &Arc<dyn Disk>,
     options: LogOptions,
@@ -21,14 +21,14 @@ pub(crate) fn open_log(
 ) -> Result<(Log, Recovered), LogError> {
     let (mut log, recovered) = Log::open(Arc::clone(disk), options)?;
     let Some(mark) = mark.filter(|mark| mark.index > recovered.snapshot.index) else { return Ok((log, recovered)) };
-    // The store was put in its place, and the log did not hear of it any more.
+    // The process ended after it installed the snapshot, and before the WAL recorded that.
     log.restart_at(mark, None)?;
     drop(log);
     let (log, again) = Log::open(Arc::clone(disk), options)?;
     Ok((log, Recovered { torn_tail: recovered.torn_tail, ..again }))
 }
 
-/// Begins the log of a member that founds a cluster with these: with the entries that add them.
+/// Writes the first entries of a new cluster, which add the founding members.
 pub(crate) fn found_log(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
     let entries = founding_entries(founders);
     let hard_state = HardState { term: FOUNDING_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
@@ -36,8 +36,8 @@ pub(crate) fn found_log(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEn
     Ok((entries, hard_state))
 }
 
-/// Writes the first rows of a store: whose it is, and who the members are. Durable when this returns, since a store that
-/// does not say whose it is fits beside any log.
+/// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would be
+/// accepted next to any WAL.
 pub(crate) fn found_store(
     (store, writer): (&Store, &mut Writer),
     identity: Identity,
@@ -54,7 +54,7 @@ pub(crate) fn found_store(
     Ok(members)
 }
 
-/// The members as the store knows them.
+/// Reads the members from the store.
 pub(crate) fn members(store: &Store) -> anyhow::Result<Members> {
     let row = store.sys_get(cluster::MEMBERS_ROW)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_ROW)?;
@@ -65,10 +65,10 @@ pub(crate) fn members(store: &Store) -> anyhow::Result<Members> {
     Ok(members)
 }
 
-/// The consensus driver over a recovered log.
+/// Builds the Raft driver from a recovered WAL.
 ///
 /// # Errors
-/// A sentence when log and store contradict each other.
+/// If the WAL and the store contradict each other.
 pub(crate) fn driver(recovered: Recovered, members: &Members, options: Options) -> Result<Driver, String> {
     Driver::new(Tail::recovered(recovered, members, options.applied), options)
 }

@@ -1,15 +1,15 @@
-//! Makes a data directory of a snapshot.
+//! Creates a data directory from a snapshot.
 //!
 //! ```text
-//! member/restoring     stands there from the first step to the last, and has the number that the new log gets
-//! member/store.new     the store, which becomes member/store when it is whole
-//! member/wal           a log that begins behind the entry that the store stands for
+//! member/restoring     a marker that exists during the whole restore, and holds the new WAL's data directory id
+//! member/store.new     the store, which is renamed to member/store when it is complete
+//! member/wal           a WAL that begins after the store's applied index
 //! ```
 //!
-//! Whoever finds `restoring` knows that a restore was cut short: nothing beside it is of any use. A cluster that is restored
-//! is a new one. All its members are made of the same snapshot with the same `--initial-cluster`, so their stores agree. The id of
-//! the cluster tells the snapshot, so a member that was given another one is refused by the others. A member that takes the place of
-//! an etcd is made in the same way, see `predecessor`.
+//! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new cluster. All
+//! its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree. The cluster id depends
+//! on the snapshot, so the others refuse a member that was restored from another one. A takeover creates its member in the same
+//! way (see `predecessor`).
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -35,10 +35,10 @@ use super::data_dir::{self, STORE_HALF_MADE};
 use super::{backups, current, join, predecessor};
 
 pub(super) const MARK: &str = "restoring";
-/// How many entries are written to a new log at once.
+/// The number of entries in one append to a new WAL.
 const ENTRIES_AT_ONCE: usize = 64;
 
-/// Where the content of a new store comes from.
+/// The source of a new store's content.
 pub(crate) struct Source<'a> {
     pub(crate) incoming: Incoming,
     /// The file or directory, for errors.
@@ -46,27 +46,27 @@ pub(crate) struct Source<'a> {
     pub(crate) bump_revision: u64,
 }
 
-/// How a member begins whose store is made of another.
+/// The initial Raft state and membership of a restored member.
 pub(super) struct Beginning {
     pub(super) identity: Identity,
-    /// Whether its cluster is a new one. The cluster's id then tells the snapshot.
+    /// Whether the cluster is new. Its id then depends on the snapshot.
     pub(super) is_new_cluster: bool,
-    /// The id that the cluster has for other members, if they run already.
+    /// The cluster id that the other members use, if they are already running.
     pub(super) others: Option<ClusterId>,
     pub(super) members: Members,
-    /// The entry that the store stands for.
+    /// The store's applied index and term.
     pub(super) applied: AppliedMark,
-    /// The entry before the first one in the log.
+    /// The entry that precedes the first one in the WAL.
     pub(super) before: AppliedMark,
     pub(super) entries: Vec<LogEntry>,
     pub(super) hard_state: HardState,
 }
 
 impl Beginning {
-    /// The beginning of a new cluster, whose members follow from the flags.
+    /// The initial state of a new cluster, whose members come from the flags.
     fn of_new_cluster(config: &Config) -> Beginning {
         let members = Members::new(data_dir::members_from_flags(config));
-        // As many entries as etcd's log of a new cluster has: one for each member.
+        // One entry for each member, as in the Raft log of a new etcd cluster.
         let applied = AppliedMark { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
         Beginning {
             identity: data_dir::identity_from_flags(config),
@@ -81,15 +81,15 @@ impl Beginning {
     }
 }
 
-/// Makes a new data directory as `config` has it, of the snapshot that it names. Nothing stays of one that fails.
+/// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
 ///
 /// # Errors
-/// A sentence that says what hinders it, where, and what to do.
+/// A sentence that says what prevents it, where, and what to do.
 pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Result<Restored> {
     make_new_dir(config, || open_snapshot(from))
 }
 
-/// Refuses directories that hold something, and flags with which no cluster can begin. A restore that was cut short does not count.
+/// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are accepted.
 ///
 /// # Errors
 /// A sentence that names the directory.
@@ -109,25 +109,25 @@ pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a data directory has no data but what a restore left that did not end.
+/// Whether a data directory holds only the leftovers of an interrupted restore.
 fn is_cut_short(data_dir: &Path) -> bool {
     let member_dir = data_dir.join("member");
     if member_dir.join(MARK).exists() {
-        // An etcd knows nothing of the mark, and may have been started there since.
+        // etcd ignores the marker, and may have been started there since.
         return !member_dir.join("snap").exists() && !data_dir.join(predecessor::DIR).exists();
     }
     has_only(data_dir, "member") && has_only(&member_dir, "lock")
 }
 
-/// Whether a directory can be read and has no entry with another name.
+/// Whether a directory is readable and has no entry with another name.
 fn has_only(dir: &Path, name: &str) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == name)))
 }
 
-/// Makes a new data directory as `config` has it, of what `open` returns.
+/// Creates the new data directory that `config` names, from the source that `open` returns.
 ///
 /// # Errors
-/// Those of [`into_new_dir`].
+/// The same as [`into_new_dir`].
 pub(crate) fn make_new_dir<'a>(
     config: &Config,
     open: impl FnOnce() -> anyhow::Result<Source<'a>>,
@@ -143,25 +143,25 @@ pub(crate) fn make_new_dir<'a>(
     if member_dir.join(MARK).exists() {
         clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
     }
-    // To open a large snapshot takes minutes, and somebody else may have begun here meanwhile.
+    // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
     if !has_only(&member_dir, "lock") || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?) {
         bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other data: name ones that are new or empty");
     }
     let restored = make(config, source, Beginning::of_new_cluster(config), &member_dir);
     if restored.is_err() {
-        // Best effort: what stays is marked, and refused at a start. The log may have a directory of its own.
+        // Best effort: leftovers are marked, and refused at startup. The WAL may have its own directory.
         clear(&member_dir, &config.member.wal_dir()).ok();
         fs::remove_dir_all(if was_there { &member_dir } else { data_dir }).ok();
     }
-    // Best effort: it only makes a later mistake known.
+    // Best effort: this only detects a later mistake.
     (&lock).write_all(data_dir::NEVER_STARTED).ok();
-    // Nobody else begins here before all is gone.
+    // The lock is held until the cleanup is complete.
     drop(lock);
     restored
 }
 
-/// Does what --restore-from asks for at the first start of a member, whose directory is locked. One that has data keeps it, so
-/// that a member can always be started with the same flags.
+/// Applies --restore-from at a member's first start, with the directory locked. A member that has data keeps it, so that it
+/// can always be started with the same flags.
 pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Result<()> {
     let mark = member_dir.join(MARK);
     if config.restore.is_none() {
@@ -178,7 +178,7 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     let has_data = has_store || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?);
     let is_used = |log: &Recovered| !log.entries.is_empty() || log.snapshot.index > Index::new(0);
     if config.restore.is_some() && has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
-        // The same as any other damage where there are other members: this one voted, and confirmed what its log held.
+        // This counts as corruption if there are other members: this one has voted and acknowledged the entries in its WAL.
         let (log, data) = (wal_dir.display(), config.member.data_dir.display());
         let advice = "for a new cluster, move the log away";
         return Err(Damage(format!("{data} has no data, and {log} has a member's log: {advice}")).into());
@@ -194,13 +194,13 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     Ok(())
 }
 
-/// Makes the first data of a member of a new cluster.
+/// Restores the initial data of a new cluster's member.
 fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyhow::Result<()> {
     data_dir::check_is_fit(config)?;
     let others = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
     let beginning = Beginning { others, ..Beginning::of_new_cluster(config) };
     let restored = make(config, open_snapshot(from)?, beginning, member_dir);
-    // Best effort: the next start finds the mark.
+    // Best effort: the next start finds the marker.
     let restored = restored.inspect_err(|_| drop(clear(member_dir, &config.member.wal_dir())))?;
     let Restored { revision, compacted, keys, hash, .. } = restored;
     info!(
@@ -220,7 +220,7 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
     Ok(())
 }
 
-/// Opens what `from` names: a file, a directory of backups, or that of a stopped etcd.
+/// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
 pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> {
     let source = |incoming| Source { incoming, name: &from.file, bump_revision: from.bump_revision };
     let place = || from.file.display().to_string();
@@ -237,7 +237,7 @@ pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> 
     Incoming::open(&from.file, from.skip_hash_check, &keys).with_context(place).map(source)
 }
 
-/// Makes the store and the log of a member that has neither.
+/// Creates the store and the WAL of a member that has neither.
 pub(super) fn make(
     config: &Config,
     source: Source<'_>,
@@ -248,7 +248,7 @@ pub(super) fn make(
     let place = || member_dir.display().to_string();
     let number = rand::random::<u64>().max(1);
     mark(member_dir, number).with_context(place)?;
-    // Left of a store that was removed by hand. It would be taken for the new one's.
+    // Leftovers of a store that was removed by hand would be attributed to the new one.
     remove_stores(member_dir, &[]).with_context(place)?;
     let Beginning { identity, is_new_cluster, applied, ref members, .. } = beginning;
     let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
@@ -286,7 +286,7 @@ fn begin_log(mut log: Log, beginning: &Beginning) -> Result<(), LogError> {
     log.append(&[], Some(hard_state), true).map(drop)
 }
 
-/// Says that a restore is under way, and by which number its log is known.
+/// Writes the marker of a running restore, with the id that identifies its WAL.
 fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
     let mut file = File::create(member_dir.join(MARK))?;
     file.write_all(number.to_string().as_bytes())?;
@@ -294,7 +294,7 @@ fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
     File::open(member_dir)?.sync_all()
 }
 
-/// Removes all stores with what belongs to them, and the entries with these names.
+/// Removes all stores with their related files, and the entries named in `others`.
 pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Result<()> {
     for entry in fs::read_dir(member_dir)? {
         let entry = entry?;
@@ -312,7 +312,7 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
     Ok(())
 }
 
-/// Removes what a restore has made, the mark last. The log of another member stays. That one may have come there meanwhile.
+/// Removes a restore's files, the marker last. Keeps the WAL of another member, which may have started there meanwhile.
 pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
     let mark = member_dir.join(MARK);
     let marked = fs::read(&mark)?;
@@ -325,7 +325,7 @@ pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
         };
         if is_own {
             data_dir::remove_log(wal_dir)?;
-            // It may have been there before, with files of others.
+            // The directory may have existed before, and hold foreign files.
             fs::remove_dir(wal_dir).ok();
         }
     }

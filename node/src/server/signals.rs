@@ -1,8 +1,8 @@
-//! What the member and whoever started it tell each other: signals, and that it serves.
+//! OS signals, and notifications to systemd.
 //!
-//! A start may take minutes, as when it restores. The kernel drops signals for process 1 of a container if nobody catches them,
-//! and the container would be killed later. One thread listens from the start to the end. A signal could get lost while one
-//! listener takes over from another.
+//! A start may take minutes, as with a restore. The kernel drops uncaught signals for PID 1 of a container, which would then
+//! be killed later. So one thread listens for the whole life of the process: a signal could be lost if one listener replaced
+//! another.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
@@ -19,17 +19,17 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 
-/// Begins to listen. Until [`Signals::wait`] is called, a signal to stop ends the process at once.
+/// Installs the signal handlers. Until [`Signals::wait`] is called, SIGTERM and SIGINT end the process at once.
 ///
 /// # Errors
-/// When the system lets no signal be caught.
+/// If the OS refuses a signal handler.
 pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let context = runtime.enter();
     let [mut terminate, mut interrupt] = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    // Without an audit log this one ends the process anyway.
+    // Without an audit log, SIGHUP keeps its default action and ends the process.
     let mut hangup = audit.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
-    // They end no program in Go, and so no etcd. A signal that was caught once never ends the process again.
+    // Go programs, and so etcd, ignore these. Tokio's handler stays installed after the stream is dropped.
     for harmless in [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()] {
         drop(signal(harmless)?);
     }
@@ -71,7 +71,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Waits for a signal, and returns its name as Go writes it. `None` when the member was removed from the cluster.
+    /// Waits for a signal, and returns Go's name for it. Returns `None` if the member is removed from the cluster.
     pub(super) fn wait(mut self, departed: &Notify) -> Option<&'static str> {
         self.has_started.store(true, Ordering::Release);
         futures::executor::block_on(async {
@@ -83,11 +83,11 @@ impl Signals {
     }
 }
 
-/// Asks systemd for half a minute more than it would wait. What a start does may take longer than the unit allows.
+/// Extends systemd's start timeout by half a minute. A start may take longer than the unit allows.
 pub(super) const MORE_TIME: &str = "EXTEND_TIMEOUT_USEC=30000000";
 const MORE_TIME_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Tells systemd how the start goes. A unit of `Type=notify`, as etcd's is, waits for `READY=1`.
+/// Reports startup progress to systemd. A unit of `Type=notify`, like etcd's, waits for `READY=1`.
 pub(super) fn tell_systemd(state: &str) {
     let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let address = match place.as_bytes().strip_prefix(b"@") {

@@ -1,4 +1,4 @@
-//! The threads that own the store: apply changes it, watch tells of the changes, disk does long work on it.
+//! Starts the threads that own the store: apply writes it, watch publishes the changes, disk compacts and defragments it.
 
 use std::path::PathBuf;
 use std::thread::JoinHandle;
@@ -21,22 +21,21 @@ use kuorum_wal::Index;
 use super::base::Base;
 use super::{current, damage, join};
 
-/// How long a stop waits for work on the disk that is under way, such as a compaction. Cut short it is taken up again
-/// at the next start.
+/// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
 const DISK_STOP_POLL: Duration = Duration::from_millis(5);
-/// How often a store that another took the place of is looked at, and how many times, before it is removed.
+/// How often, and how many times, a replaced store is checked for readers before it is removed.
 const OLD_STORE_POLL: Duration = Duration::from_millis(100);
 const OLD_STORE_POLLS_MAX: u32 = 300;
-/// Changes that may wait for the watch thread.
+/// The bytes of changes that may be queued for the watch thread.
 const WATCH_FEED_BYTES_MAX: usize = 64 << 20;
-/// Recent changes kept for watchers that are a little behind.
+/// The bytes of recent changes that are cached for watchers that lag slightly.
 const WATCH_RECENT_BYTES_MAX: usize = 16 << 20;
-/// Bytes that may wait for one watching client: enough for one that reads at full speed, since a client further behind
-/// catches up in larger pieces.
+/// The bytes that may be buffered for one watch stream. That suffices for a client that reads at full speed, and one that lags
+/// further catches up in larger batches.
 const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
 
-/// The parts that the threads alone work with, and the ones that they tell.
+/// The parts and callbacks that only these threads need.
 pub(super) struct Parts {
     /// The name of the store's directory.
     pub(super) name: String,
@@ -51,9 +50,9 @@ pub(super) struct Parts {
 }
 
 pub(super) struct Running {
-    /// Where streams of watchers are opened.
+    /// Opens watch streams.
     pub(super) hub: Hub,
-    /// Where work for the disk thread is ordered.
+    /// Submits work to the disk thread.
     pub(super) upkeep: Upkeep,
     pub(super) apply_queue: apply_thread::Queue,
     apply: JoinHandle<()>,
@@ -108,7 +107,7 @@ pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Resul
 }
 
 impl Running {
-    /// Stops apply, then who looks at what was applied.
+    /// Stops the apply thread, then its consumers, and syncs the store.
     #[expect(clippy::disallowed_methods, reason = "the clock seam: how long the stop has taken")]
     pub(super) fn stop(self) -> anyhow::Result<()> {
         self.apply_queue.push(apply_thread::Task::Stop);
@@ -134,7 +133,7 @@ fn watch_options(config: &Config, base: &Base) -> watch::Options {
     }
 }
 
-/// Notes for the next start that the data is damaged, if other members have it and could go on without this one.
+/// Returns the callback that marks the data as corrupt for the next start, if the other members have a quorum without this one.
 fn note_damage(config: &Config, base: &Base) -> Box<dyn Fn(&StorageError) + Send> {
     let (data_dir, members) = (config.member.data_dir.clone(), base.state.members.clone());
     Box::new(move |error| {
@@ -144,7 +143,7 @@ fn note_damage(config: &Config, base: &Base) -> Box<dyn Fn(&StorageError) + Send
     })
 }
 
-/// Puts a store made of another member's rows in the place of the one in use. The old one is removed once nobody reads it.
+/// Returns the callback that replaces the store with a received Raft snapshot. The old store is removed once it has no readers.
 fn install(
     member_dir: PathBuf,
     mut name: String,
@@ -166,7 +165,7 @@ fn install(
     })
 }
 
-/// Removes a store that is in use no more, after a while for those who still read it.
+/// Removes a replaced store, after a grace period for its readers.
 fn remove_later(member_dir: PathBuf, name: String, store: Store) {
     let remove = move || {
         for _ in 0..OLD_STORE_POLLS_MAX {
@@ -176,12 +175,12 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
             }
         }
         drop(store);
-        // What can't be removed now is removed at the next start.
+        // Anything that can't be removed here is removed at the next start.
         let dump = member_dir.join(catch_up::index_dump(&name));
         if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(dump)).is_err() {
             info!("what is left of the store before is removed at the next start", store = name);
         }
     };
-    // Without a thread it stays until the next start.
+    // If no thread can be started, the store stays until the next start.
     std::thread::Builder::new().name("old-store".into()).spawn(remove).ok();
 }

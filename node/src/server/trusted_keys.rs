@@ -1,5 +1,5 @@
-//! The public keys that `--plugin-trusted-keys` names, read at start: a member that can't read one of them does not start,
-//! rather than take what it should not.
+//! Reads the public keys of `--plugin-trusted-keys` at startup. An unreadable key prevents the start, so that the member never
+//! accepts a plugin that it should refuse.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
-//! What must hold after every step, whatever happens to the members.
+//! The invariants that must hold after every step, whatever happens to the members.
 //!
-//! Each rule is one method; the world calls it with what it sees, and ends the run at the first that is broken. What is
-//! right is looked up in the [`History`]; nothing here asks a member.
+//! Each invariant is one method. The world calls it with its observations, and ends the run at the first violation. Expected
+//! values come from the [`History`], never from a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use kuorum_wal::{Index, LogEntry, Term};
 use crate::sim::history::{History, Outcome};
 use crate::sim::shown;
 
-/// A broken rule, in a sentence.
+/// A violated invariant, as a sentence.
 pub(super) type Violation = String;
 
 /// A member's state after it has applied something.
@@ -27,7 +27,7 @@ pub(super) struct Applied {
     pub(super) compacted: i64,
 }
 
-/// A read and what it was answered with.
+/// A read and its result.
 #[derive(Clone, Debug)]
 pub(super) struct Read<'a> {
     pub(super) member: u64,
@@ -44,12 +44,12 @@ pub(super) struct Checker {
     pub(super) history: History,
     /// The leader of each term.
     leaders: BTreeMap<Term, u64>,
-    /// The hash of the whole store after each entry, and the member that had it first.
+    /// The hash of the whole store after each entry, and the member that reported it first.
     hashes: BTreeMap<Index, (u32, u64)>,
-    /// The newest revision that a client knows to be there: of a write acknowledged or a linearizable read.
+    /// The newest revision that any client has seen, in an acknowledged write or a linearizable read.
     known_revision: i64,
     last: BTreeMap<u64, Applied>,
-    /// Commands of which a client was told that they were not even proposed.
+    /// Commands whose client was told that they were never proposed.
     never_proposed: BTreeSet<u64>,
 }
 
@@ -128,7 +128,7 @@ impl Checker {
         }
     }
 
-    /// A client was answered.
+    /// Checks the reply to a write.
     pub(super) fn answered(&mut self, number: u64, answer: &Answer) -> Result<(), Violation> {
         let carried = self.history.carried(number);
         let reply = match answer {
@@ -167,7 +167,7 @@ impl Checker {
         Ok(())
     }
 
-    /// A linearizable read that began when `began` was the known revision.
+    /// Checks a linearizable read that started when `began` was the known revision.
     pub(super) fn linearizable(&mut self, read: &Read<'_>, began: i64) -> Result<(), Violation> {
         if read.revision < began {
             return Err(format!(
@@ -179,7 +179,7 @@ impl Checker {
         self.read(read)
     }
 
-    /// Any read: what it shows is what was there at its revision.
+    /// Checks that a read returns the KV pairs that existed at its revision.
     pub(super) fn read(&self, read: &Read<'_>) -> Result<(), Violation> {
         let Read { member, key, end, at, revision, kvs } = *read;
         if revision > self.history.revision() {
@@ -209,7 +209,7 @@ pub(super) fn show(kvs: &[KeyValue]) -> String {
     format!("[{}]", shown.join(" "))
 }
 
-/// Whether apply itself refuses so, alike on every member.
+/// Whether this is a deterministic refusal by apply, the same on every member.
 fn decides(refusal: &Refusal) -> bool {
     matches!(
         refusal,
@@ -225,7 +225,7 @@ fn decides(refusal: &Refusal) -> bool {
     )
 }
 
-/// The outcome that an answer tells.
+/// The outcome that a reply reports.
 fn outcome(reply: &Reply) -> Option<Outcome> {
     let (header, detail) = match reply {
         Reply::Put(response) => (&response.header, 0),
@@ -267,7 +267,7 @@ mod tests {
         entry(index, index, Command::Put(PutRequest { key: "k".into(), value: value.into(), ..PutRequest::default() }))
     }
 
-    /// After "first" at revision 2 and "second" at revision 3, of commands 1 and 2.
+    /// A checker after commands 1 and 2, which put "first" at revision 2 and "second" at revision 3.
     fn checker() -> Checker {
         let mut checker = Checker::new();
         for entry in [put(1, "first"), put(2, "second")] {
@@ -281,7 +281,7 @@ mod tests {
         Ok(Reply::Put(PutResponse { header, ..PutResponse::default() }))
     }
 
-    /// The rule names what is wrong by these words.
+    /// Asserts a violation whose message contains these words.
     fn broken(result: Result<(), Violation>, words: &str) {
         let violation = result.expect_err(words);
         assert!(violation.contains(words), "{violation}");
@@ -357,7 +357,7 @@ mod tests {
         broken(checker.read(&read(3, &[])), "shows other keys at revision 3");
         broken(checker.read(&read(4, &new)), "answers from revision 4");
         checker.read(&Read { at: 2, ..read(3, &old) }).unwrap();
-        // What one client has read another may not miss.
+        // A client must see what another client has already read.
         let mut checker = self::checker();
         checker.linearizable(&read(3, &new), 1).unwrap();
         broken(checker.linearizable(&read(2, &old), checker.known_revision()), "stale read");
@@ -374,7 +374,7 @@ mod tests {
         checker.history.promise(8, 3 * SECOND_US);
         checker.committed(1, &entry(4, 0, revoke(7)), 5 * SECOND_US).unwrap();
         broken(checker.committed(1, &entry(5, 0, revoke(8)), 7 * SECOND_US), "lease 8 ran out 1000 ms before its time");
-        // A client may end its lease when it likes.
+        // A client may revoke its lease at any time.
         checker.committed(1, &entry(6, 6, revoke(9)), SECOND_US).unwrap();
     }
 

@@ -1,4 +1,4 @@
-//! A client: one request at a time, to any member, and what it makes of the answer.
+//! A simulated client: sends one request at a time to any member, and checks the reply.
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, TryRecvError};
@@ -22,18 +22,18 @@ use crate::sim::random::Random;
 
 /// The range of all keys.
 const ALL: (&[u8], &[u8]) = (&[0], &[0]);
-/// Bounds of a client's patience.
+/// The bounds of a client's timeout.
 const PATIENCE_US: (u64, u64) = (200_000, 9_000_000);
-/// Values are padded up to so many bytes, so that the log fills its segments.
+/// Values are padded by up to this many bytes, so that the WAL fills its segments.
 const PADDING_BYTES_MAX: u64 = 120;
-/// Leases that a client remembers.
+/// The most leases that a client remembers.
 const LEASES_MAX: usize = 3;
-/// How many writes of a thousand wait long for a policy.
+/// How many writes in a thousand have a slow admission check.
 const LONG_JUDGED_PERMILLE: u64 = 100;
 /// How far behind the newest revision a client reads or compacts.
 const BACK_MAX: u64 = 40;
 
-/// The member a client talks to, in one of its processes.
+/// The member process that a client talks to.
 pub(super) struct Peer<'a> {
     pub(super) member: u64,
     pub(super) boot: u64,
@@ -50,7 +50,7 @@ pub(super) struct Client {
     judged: Option<Judged>,
 }
 
-/// A write that a policy takes long to allow. It is proposed when the client next comes to that process.
+/// A write with a slow admission check. It is proposed when the client next picks that process.
 struct Judged {
     member: u64,
     boot: u64,
@@ -77,15 +77,15 @@ enum Asked {
         end: Bytes,
         began: i64,
     },
-    /// Confirmation that the member leads in this term, for a renewal.
+    /// A read index that confirms leadership in this term, for a lease renewal.
     Renewal {
         lease: i64,
         term: Term,
-        /// Whether the lease was there when this was asked.
+        /// Whether the lease existed when the request was sent.
         was_there: bool,
         asked_us: u64,
     },
-    /// The remaining time of a renewed lease is taken back first.
+    /// The proposal that clears a lease's checkpoint before the renewal.
     TakeBack {
         lease: i64,
         number: u64,
@@ -101,7 +101,7 @@ impl Client {
         self.waiting.is_some()
     }
 
-    /// Until when it waits at most.
+    /// The deadline of the pending request.
     pub(super) fn gives_up_us(&self) -> u64 {
         self.waiting.as_ref().map_or(0, |waiting| waiting.gives_up_us)
     }
@@ -110,7 +110,7 @@ impl Client {
         self.waiting.as_ref().is_some_and(|waiting| waiting.member == member)
     }
 
-    /// Makes a request. Returns what was asked, in a few words.
+    /// Sends a request. Returns a short description of it.
     pub(super) fn ask(
         &mut self,
         peer: &Peer<'_>,
@@ -135,9 +135,9 @@ impl Client {
                 return Ok("read at once".to_owned());
             }
             35..43 => match (self.leases.is_empty(), peer.process.leads_in()) {
-                // Only the leader knows; another member would ask it.
+                // Only the leader renews leases. Another member would forward the request.
                 (false, Some(term)) => {
-                    // One that has run out and is not revoked yet, if there is any: there a wrong answer does harm.
+                    // Prefer a lease that has expired but is not revoked yet, since a wrong reply does most harm there.
                     let ran_out = |lease: &i64| checker.history.has_run_out(*lease, peer.now_ms * 1_000);
                     let lease = self.leases.iter().copied().find(ran_out).unwrap_or_else(|| random.pick(&self.leases));
                     let was_there = checker.history.has_lease(lease);
@@ -215,13 +215,13 @@ impl Client {
         PutRequest { key: key(plan, random), value: self.value(random), lease, prev_kv, ..PutRequest::default() }
     }
 
-    /// Unlike any other, so that a read tells which write it saw.
+    /// A unique value, so that a read shows which write it saw.
     fn value(&self, random: &mut Random) -> Bytes {
         let padding = "x".repeat(random.place(usize::try_from(PADDING_BYTES_MAX).expect("small")));
         format!("c{}-{}{padding}", self.id, self.requests).into()
     }
 
-    /// Puts a key and takes another away if the first has not changed since it was looked at. Reads all keys before and after.
+    /// Puts one key and deletes another if the first is unchanged since it was read. Reads all keys before and after.
     fn txn(&self, checker: &Checker, plan: &Plan, random: &mut Random) -> TxnRequest {
         let put = PutRequest { lease: 0, ..self.put(plan, random) };
         let seen = checker.history.modified(&put.key);
@@ -252,8 +252,8 @@ impl Client {
         TxnRequest { compare: vec![compare], success, failure }
     }
 
-    /// Looks whether its request was answered. `peer` is the member asked, if it runs. Returns what came of it, once it
-    /// waits no more.
+    /// Polls for the reply. `peer` is the member that got the request, if it is running. Returns the result once the request has
+    /// ended.
     pub(super) fn look(
         &mut self,
         peer: Option<&Peer<'_>>,
@@ -277,7 +277,7 @@ impl Client {
             }
         };
         let answer = match answer {
-            // Much may have happened since it was carried out.
+            // The reply is read lazily, and much may have happened since the entry was applied.
             Ok(Reply::Unread(unread)) => Ok(unread
                 .read(&mut kuorum_store::mvcc::Meter::UNBOUNDED.clone())
                 .map_err(|error| format!("what a write showed is gone: {error}"))?),
@@ -303,7 +303,7 @@ impl Client {
                     Renewal::Gone if was_there && checker.history.has_lease(lease) => {
                         return Err(format!("lease {lease} is told to be gone, and nobody has revoked it"));
                     }
-                    // A client that is told nothing yet goes on to something else here.
+                    // The server would keep such a client waiting. Here it moves on.
                     Renewal::Gone | Renewal::RanOut => {}
                     Renewal::TakeBackFirst => {
                         self.requests += 1;
@@ -329,7 +329,7 @@ impl Client {
     }
 }
 
-/// A serializable read, at times of an older revision.
+/// A serializable read, sometimes at an older revision.
 fn read_here(peer: &Peer<'_>, checker: &mut Checker, plan: &Plan, random: &mut Random) -> Result<(), Violation> {
     let (key, end) = range(plan, random);
     let back = i64::try_from(random.below(BACK_MAX)).expect("a small number");
@@ -368,7 +368,7 @@ pub(super) fn read(
     }
 }
 
-/// Every key of a member's store as it is now.
+/// Reads and checks every key of a member's store.
 pub(super) fn read_all(peer: &Peer<'_>, checker: &mut Checker) -> Result<(), Violation> {
     read(peer, checker, ALL, 0, None)
 }

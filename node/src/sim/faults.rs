@@ -1,4 +1,4 @@
-//! What goes wrong, and when it is over.
+//! Injects faults, and ends them.
 
 use kuorum_wal::Term;
 
@@ -6,19 +6,19 @@ use crate::sim::checker::Violation;
 use crate::sim::member::End;
 use crate::sim::world::{DEPART_POLL_US, Happening, World};
 
-/// How long things stay broken, in milliseconds.
+/// How long a fault lasts, in milliseconds.
 const BROKEN_MS: (u64, u64) = (50, 6_000);
-/// The most free bytes on a disk that fills up: room for some entries, not for a segment of the log.
+/// The most free bytes on a nearly full disk: enough for a few entries, but not for a WAL segment.
 const FREE_BYTES_MAX: u64 = 2_000;
 
-/// The end of something that went wrong.
+/// The end of a fault.
 #[derive(Debug)]
 pub(super) enum Fault {
     Heal,
     Start(u64),
-    /// The disk of this member has room again.
+    /// This member's disk has free space again.
     Room(u64),
-    /// A removed member leaves, once it leads no more or has waited for that long enough.
+    /// A removed member exits once it no longer leads, or at the deadline.
     Depart {
         id: u64,
         boot: u64,
@@ -27,7 +27,7 @@ pub(super) enum Fault {
 }
 
 impl World {
-    /// A member that has started reaches those that run, and they reach it.
+    /// Connects a member that has started with the running ones, in both directions.
     pub(super) fn connect(&mut self, id: u64) -> Result<(), Violation> {
         self.check_applied(id)?;
         for other in self.ids().into_iter().filter(|other| *other != id) {
@@ -44,8 +44,8 @@ impl World {
         Ok(())
     }
 
-    /// Members that stand still go on at once. Their turns were put off to the end of the pause, and a leader without ticks would be
-    /// heard only when it is spoken to.
+    /// Resumes paused members at once. Their steps were deferred to the end of the pause, and a leader without ticks would send no
+    /// heartbeats.
     pub(super) fn end_pauses(&mut self) {
         let paused = std::mem::take(&mut self.paused_until_us);
         let is_put_off =
@@ -54,7 +54,7 @@ impl World {
         put_off.into_iter().for_each(|(_, happening)| self.later(1, happening));
     }
 
-    /// Something goes wrong.
+    /// Injects a random fault.
     pub(super) fn begin_fault(&mut self) -> Result<(), Violation> {
         let now_ms = self.now_ms();
         if now_ms >= self.plan.storm_ms {
@@ -62,7 +62,7 @@ impl World {
         }
         let id = self.any();
         let leader = self.leader().map_or(id, |(_, leader)| leader);
-        // What happens to the leader matters most.
+        // Faults on the leader matter most.
         let id = if self.random.permille(400) { leader } else { id };
         let broken_us = self.random.between(BROKEN_MS.0, BROKEN_MS.1) * 1_000;
         match self.random.below(12) {
@@ -93,7 +93,7 @@ impl World {
                 self.disk_stalled_until_us.insert(id, until);
             }
             9 => {
-                // A link fails in a way that looks as if the leader's process had ended.
+                // A link fails in a way that looks as if the leader's process had exited.
                 let lonely = self.any();
                 self.note(format_args!("m{lonely} finds nobody where m{leader} is"));
                 if let Some(process) = &self.member(lonely).process {
@@ -136,7 +136,7 @@ impl World {
                 let member = self.member(id);
                 let leads = member.process.as_ref().is_some_and(|process| process.leads_in().is_some());
                 if member.boots != boot {
-                    // Ended before; the next start finds out.
+                    // The process has ended since. The next start detects the removal.
                 } else if leads && self.now_us < until_us {
                     self.later(DEPART_POLL_US, Happening::Fault(Fault::Depart { id, boot, until_us }));
                 } else {
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Cuts links: of one member with all others, both ways or one, or between two halves.
+    /// Cuts links of one member: to all others in one or both directions, or to just one.
     fn partition(&mut self, id: u64) {
         let shape = self.random.below(4);
         self.note(format_args!("the network is cut around m{id}, shape {shape}"));
@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// A member that believes to lead, the one of the latest term, which comes first.
+    /// The term and id of the member that believes to lead in the highest term.
     pub(super) fn leader(&self) -> Option<(Term, u64)> {
         let leaders = self.members.values().filter_map(|member| {
             let term = member.process.as_ref()?.leads_in()?;

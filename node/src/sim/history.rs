@@ -1,8 +1,7 @@
-//! What the members must agree on: the committed entries, carried out once by a model that shares no code with the node.
+//! The reference model: applies the committed entries once, and shares no code with the server.
 //!
-//! The model knows keys, versions, leases and compactions, and only the requests that the clients of the simulation make;
-//! members and plugins are [`super::policies`]'.
-//! It is fed with each entry when the first member hands it on as committed, so that it is never behind any member.
+//! It models keys, versions, leases and compactions, for only the requests that simulated clients send. Members and plugins are
+//! modeled in [`super::policies`]. It receives each entry when the first member commits it, so it is never behind any member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +27,7 @@ pub(super) struct Change {
 /// The outcome of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Outcome {
-    /// Carried out: the revision after it, and what its answer says beside (keys deleted; 1 for a compare that held).
+    /// Applied: the revision afterwards, and a detail of the reply (the keys deleted, or 1 if the compares succeeded).
     Done {
         revision: i64,
         detail: i64,
@@ -40,12 +39,12 @@ pub(super) enum Outcome {
     Refused,
 }
 
-/// A command of the log and when it came there.
+/// A committed command: its index and outcome.
 #[derive(Clone, Debug)]
 pub(super) struct Carried {
     pub(super) index: Index,
     pub(super) outcome: Outcome,
-    /// Whether its answer says no more than that it was carried out.
+    /// Whether its reply is empty.
     pub(super) says_nothing: bool,
 }
 
@@ -53,7 +52,7 @@ pub(super) struct Carried {
 struct Lease {
     ttl_seconds: i64,
     keys: BTreeSet<Bytes>,
-    /// Not to be revoked for its age before.
+    /// The lease must not expire before this time.
     promised_until_us: u64,
 }
 
@@ -65,13 +64,13 @@ pub(super) struct History {
     pub(super) changes: Vec<Change>,
     /// The versions of each key, each with the revision at which it begins.
     versions: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
-    /// By number.
+    /// By command number.
     carried: BTreeMap<u64, Carried>,
     leases: BTreeMap<i64, Lease>,
     policies: Policies,
     revision: i64,
     compacted: i64,
-    /// Sub-revisions of the request under way.
+    /// Whether the current request has changed a key.
     changed: bool,
 }
 
@@ -91,7 +90,7 @@ impl History {
         }
     }
 
-    // ---- what was
+    // ---- queries
 
     pub(super) fn last_index(&self) -> Index {
         Index::new(self.entries.len() as u64)
@@ -136,23 +135,23 @@ impl History {
         wanted.filter_map(|(_, versions)| alive(versions)).collect()
     }
 
-    /// The keys with a prefix at a revision, and the length of them and their values.
+    /// The number of keys with a prefix at a revision, and the total length of those keys and their values.
     pub(super) fn usage(&self, prefix: &[u8], at: i64) -> (u64, u64) {
         let all = self.range(&[0], &[0], at).into_iter().filter(|kv| kv.key.starts_with(prefix));
         all.fold((0, 0), |(keys, bytes), kv| (keys + 1, bytes + length(&kv.key, &kv.value)))
     }
 
-    /// The revision that wrote the key as it is now; 0 if it is not there.
+    /// The key's current mod revision; 0 if it does not exist.
     pub(super) fn modified(&self, key: &[u8]) -> i64 {
         self.range(key, &[], self.revision).pop().map_or(0, |kv| kv.mod_revision)
     }
 
-    // ---- what comes
+    // ---- updates
 
-    /// A member holds this entry committed.
+    /// Records that a member has committed this entry.
     ///
     /// # Errors
-    /// When another entry is committed in its place, or its command was carried out before.
+    /// If another entry was committed at that index, or the command was applied before.
     pub(super) fn commit(&mut self, member: u64, entry: &LogEntry, now_us: u64) -> Result<(), String> {
         let index = entry.index;
         if index <= self.last_index() {
@@ -181,7 +180,7 @@ impl History {
                     self.carry_out(command, command::number(&entry.data), now_us)?
                 }
             }
-            // A leader's own.
+            // A leader's empty entry.
             Err(_) => Outcome::Done { revision: self.revision, detail: 0 },
         };
         self.after.push((self.revision, self.compacted));
@@ -227,8 +226,7 @@ impl History {
             }
             Command::LeaseRevoke(revoke) => {
                 let Some(lease) = self.leases.remove(&revoke.id) else { return Ok(Outcome::Refused) };
-                // What a client asks for has a number, what the leader's clock asks for has none. That clock counts whole
-                // milliseconds.
+                // A client's revocation has a command number, and an expiry has none. The leader's clock counts whole milliseconds.
                 if number.unwrap_or(0) == 0 && now_us / 1_000 < lease.promised_until_us / 1_000 {
                     return Err(format!(
                         "lease {} ran out {} ms before its time",
@@ -267,7 +265,7 @@ impl History {
         Ok(Outcome::Done { revision: self.revision, detail })
     }
 
-    /// A lease that was granted or renewed now lives for its TTL at least.
+    /// Records that a lease was granted or renewed, and so must live for at least its TTL from now.
     pub(super) fn promise(&mut self, lease: i64, now_us: u64) {
         if let Some(lease) = self.leases.get_mut(&lease) {
             let ttl_us = u64::try_from(lease.ttl_seconds).unwrap_or(0) * 1_000_000;
@@ -275,7 +273,7 @@ impl History {
         }
     }
 
-    /// Whether the lease has lived for as long as it was promised to, and is not revoked.
+    /// Whether the lease has outlived its TTL but is not revoked.
     pub(super) fn has_run_out(&self, lease: i64, now_us: u64) -> bool {
         self.leases.get(&lease).is_some_and(|lease| (1..=now_us).contains(&lease.promised_until_us))
     }
@@ -325,21 +323,21 @@ impl History {
         self.changes.push(Change { revision, key, now, before });
     }
 
-    /// Whether a put would go beyond a limit.
+    /// Whether a put would exceed a limit.
     fn is_over_limit(&self, put: &PutRequest) -> bool {
         let mut after = self.pairs();
         after.insert(put.key.clone(), length(&put.key, &put.value));
         self.policies.forbids(&self.pairs(), &after)
     }
 
-    /// The keys that are there now.
+    /// The current keys with their sizes.
     fn pairs(&self) -> Pairs {
         let all = self.range(&[0], &[0], i64::MAX).into_iter();
         all.map(|kv| (kv.key.clone(), length(&kv.key, &kv.value))).collect()
     }
 
-    /// A transaction as the clients make them: compares of mod revisions, then puts and deletions of different keys. Returns
-    /// whether the compares hold. `None` when it would go beyond a limit.
+    /// Applies a transaction of the clients' form: compares of mod revisions, then puts and deletions of distinct keys. Returns
+    /// whether the compares succeed, or `None` if it would exceed a limit.
     fn txn(&mut self, txn: TxnRequest) -> Option<i64> {
         let holds = txn.compare.iter().all(|compare| self.compare(compare));
         let operations = if holds { txn.success } else { txn.failure };
@@ -380,7 +378,7 @@ fn length(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
 
-/// Whether a key lies in a range of etcd's: an end of one zero byte is no bound.
+/// Whether a key is in an etcd key range. An end of one zero byte means unbounded.
 pub(super) fn is_in(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,

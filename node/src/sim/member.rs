@@ -1,7 +1,7 @@
-//! One simulated member: a disk and a store that outlive its processes, and the process that runs, if one does.
+//! One simulated member: a disk and a store that outlive its processes, and the running process, if any.
 //!
-//! A start goes the way of `server/recovery`: the log is opened and recovers itself, the store is opened, leases and alarms
-//! are read back, and the driver begins over the tail. A crash keeps what was synced and some of what was not.
+//! A start follows `server/recovery`: it recovers the WAL, opens the store, reloads leases and alarms, and starts the Raft
+//! driver. A crash keeps what was synced and a random part of the rest.
 
 use std::sync::Arc;
 
@@ -24,24 +24,24 @@ use crate::sim::rows::{self, Directory};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0x5151);
 
-/// How many starts of a thousand look at a log with a damaged bit first.
+/// How many starts in a thousand first test a copy of the WAL with a flipped bit.
 const DAMAGE_PERMILLE: u64 = 300;
 
 pub(super) struct Member {
     pub(super) id: u64,
     disk: MemDisk,
     directory: Directory,
-    /// Processes so far.
+    /// The number of starts so far.
     pub(super) boots: u64,
     pub(super) process: Option<Process>,
-    /// The furthest that this member has applied in any process.
+    /// The highest index that this member has applied in any process.
     pub(super) applied: Index,
     promised: Promised,
     /// Removed from the cluster, and gone for good.
     pub(super) is_gone: bool,
 }
 
-/// The promises that were made about this member's disk.
+/// What this member's messages have claimed to be durable.
 #[derive(Default)]
 struct Promised {
     /// Term and candidate of the last vote, its own included.
@@ -53,17 +53,17 @@ struct Promised {
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
-    /// Killed: what it wrote stays.
+    /// The process is killed. Everything that it wrote survives.
     Killed,
-    /// The power failed: only what was synced is sure to stay.
+    /// The power fails. Only synced data is sure to survive.
     PowerLost,
-    /// Stopped in order.
+    /// A graceful shutdown.
     Stopped,
 }
 
 impl Member {
-    /// A member of a new cluster of these, or, without them, one that joins: its log begins with the founding entries, and
-    /// its store says whose it is.
+    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty. The store
+    /// gets the member's ids.
     pub(super) fn new(id: u64, founders: &[u64], plan: &Plan) -> Member {
         let (disk, directory) = (MemDisk::new(), Directory::default());
         let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
@@ -82,10 +82,10 @@ impl Member {
         Member { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
     }
 
-    /// Starts a process over what the disk holds.
+    /// Starts a process from the disk's content.
     ///
     /// # Errors
-    /// What is wrong with what was recovered.
+    /// If the recovered state violates an invariant.
     pub(super) fn start(&mut self, plan: &Plan, now_ms: u64, random: &mut Random) -> Result<(), String> {
         self.boots += 1;
         if random.permille(DAMAGE_PERMILLE) {
@@ -94,7 +94,7 @@ impl Member {
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         let open = || recovery::open_log(&disk, log_options(plan), self.directory.mark().as_ref());
         let opened = open().or_else(|error| {
-            // A start that finds no room says so, and the operator makes some.
+            // A start on a full disk reports that, and the operator frees some space.
             if error.is_no_space() {
                 self.make_room();
                 return open();
@@ -137,7 +137,7 @@ impl Member {
         self.directory.rows().crash(batches_kept);
     }
 
-    /// Leaves the disk with so many free bytes.
+    /// Fills the disk until only `free_bytes` are left.
     pub(super) fn fill_disk(&self, free_bytes: u64) {
         self.disk.set_capacity(Some(self.disk.used_bytes() + free_bytes));
     }
@@ -146,8 +146,8 @@ impl Member {
         self.disk.set_capacity(None);
     }
 
-    /// Flips a bit in a copy of the log, as a disk does that goes bad. A start on it must refuse the log, or find in it all
-    /// that is there without the damage.
+    /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same content as
+    /// from the intact one.
     fn check_damage(&self, random: &mut Random) -> Result<(), String> {
         let places: Vec<(String, usize)> = self.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
         if places.is_empty() {
@@ -175,7 +175,7 @@ impl Member {
         }
     }
 
-    /// Notes what messages of this member vouch for.
+    /// Records what this member's messages claim to be durable.
     pub(super) fn promise(&mut self, promise: Promise) {
         match promise {
             Promise::Vote { term, to } => self.promised.vote = self.promised.vote.max(Some((term, to))),
@@ -207,7 +207,7 @@ impl Member {
     }
 }
 
-/// A member as the others know it at the founding.
+/// A founding member's entry in the member list.
 pub(super) fn listed(id: u64) -> Listed {
     Listed::unstarted(MemberId(id), peer_urls(id), false)
 }
@@ -216,7 +216,7 @@ pub(super) fn peer_urls(id: u64) -> Vec<String> {
     vec![format!("http://m{id}:2380")]
 }
 
-/// None of it, all of it, or a part.
+/// Draws 0, `count`, or a number in between.
 fn some(random: &mut Random, count: usize) -> usize {
     match random.below(3) {
         0 => 0,
@@ -233,7 +233,7 @@ pub(super) fn identity(id: u64) -> Identity {
     Identity { cluster_id: CLUSTER, member_id: MemberId(id) }
 }
 
-/// Members, leases, alarms and plugins as the store keeps them.
+/// Reloads members, leases, alarms and plugins from the store.
 fn read_back(store: &Store, plan: &Plan) -> Result<(Members, Leases, Alarms, Registry), String> {
     let members = recovery::members(store).map_err(|error| error.to_string())?;
     let ttl_seconds_min = lease::ttl_seconds_min(ELECTION_TICKS, TICK_MS);

@@ -1,7 +1,7 @@
-//! The network between members: what becomes of a frame.
+//! The simulated network: decides whether and when a frame arrives.
 //!
-//! Raft's messages may be lost, delayed, overtaken and delivered twice: more than the node's own connections do to them.
-//! Commands for the leader and its placements travel as on a connection: in order, and never twice.
+//! Raft messages may be lost, delayed, reordered and duplicated, which is worse than real peer connections. Forwarded proposals
+//! and their replies behave as on a TCP connection: in order, and never duplicated.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +10,17 @@ use kuorum_raft::transport::Kind;
 use crate::sim::plan::Plan;
 use crate::sim::random::Random;
 
-/// Delay of a frame on a good day, in microseconds.
+/// The normal delay of a frame, in microseconds.
 const DELAY_US: (u64, u64) = (100, 3_000);
-/// The delay of a message that is held up somewhere.
+/// The delay of a slow frame.
 const SLOW_DELAY_US: (u64, u64) = (20_000, 4_000_000);
 
-/// When a frame arrives: never, once or twice.
+/// A frame's arrival times: none, one or two.
 pub(super) type Arrivals = Vec<u64>;
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// Links that carry nothing: from, to.
+    /// The links that are cut, as (from, to).
     cut: BTreeMap<(u64, u64), ()>,
     /// When the last frame of a request connection arrives.
     last_request_us: BTreeMap<(u64, u64), u64>,
@@ -31,7 +31,7 @@ impl Network {
         self.cut.contains_key(&(from, to))
     }
 
-    /// Nothing gets from the one to the other any more.
+    /// Cuts the link in one direction.
     pub(super) fn cut(&mut self, from: u64, to: u64) {
         self.cut.insert((from, to), ());
     }

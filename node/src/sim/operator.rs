@@ -1,4 +1,4 @@
-//! The operator: adds, promotes and removes members, and brings revisions of a plugin into force, while the cluster serves.
+//! The simulated operator: adds, promotes and removes members, and activates plugin revisions, while the cluster serves.
 
 use bytes::Bytes;
 use crossbeam_channel::Receiver;
@@ -15,29 +15,29 @@ use crate::sim::client::Peer;
 use crate::sim::member::peer_urls;
 use crate::sim::random::Random;
 
-/// Between these many voters the operator keeps the cluster. Of two, one must not be removed: who is left may lose, with its
-/// power, that this was agreed on, and nobody is there to agree with. It may be mistaken by one, as a change that it has
-/// not heard of again may still be done.
+/// The operator keeps the number of voters within these bounds. One of two voters must not be removed: the other may lose the
+/// commit of the removal in a power failure, and then has no quorum. The count may be off by one, since a change with an
+/// unknown outcome may still be applied.
 const VOTERS: (usize, usize) = (3, 6);
-/// How long it takes away nobody after it has lost sight of a change.
+/// How long the operator removes no member after a change with an unknown outcome.
 const CAUTION_MS: u64 = 10_000;
 const LEARNERS_MAX: usize = 1;
-/// Components that the plugin has.
+/// The number of different components of the plugin.
 const COMPONENTS: u64 = 6;
 const PLUGIN: &str = "p";
-/// How many of a thousand of its steps with the plugin are decisions of the plugin's about the quota.
+/// How many plugin steps in a thousand are quota decisions.
 const QUOTA_PERMILLE: u64 = 200;
-/// Bounds of limits on keys and on bytes, about what the clients fill.
+/// The upper bounds of random key and byte limits, about what the clients fill.
 const KEYS_MAX: u64 = 8;
 const BYTES_MAX: u64 = 600;
-/// Numbers of its commands begin here, past those of all clients.
+/// The operator's command numbers begin here, above those of all clients.
 const FIRST_NUMBER: u64 = 1 << 60;
 
 pub(super) struct Operator {
     /// The id of the next member added.
     next_id: u64,
     next_number: u64,
-    /// Until when it takes away nobody.
+    /// No member is removed before this time.
     cautious_until_ms: u64,
     /// The last request, with the member and the process that it went to.
     asked: Option<(u64, u64, Asked)>,
@@ -53,13 +53,13 @@ impl Operator {
         Operator { next_id: members + 1, next_number: FIRST_NUMBER, cautious_until_ms: 0, asked: None }
     }
 
-    /// The member whose answer it waits for.
+    /// The member whose reply is pending.
     pub(super) fn waits_for(&self) -> Option<u64> {
         self.asked.as_ref().map(|(member, ..)| *member)
     }
 
-    /// Has something changed, by way of this member, when these are the members and this the policy epoch. Without members
-    /// they are to stay as they are. Returns what, in a few words.
+    /// Requests a change through this member, given the current members and policy epoch. If `members` is empty, the membership
+    /// stays unchanged. Returns a short description of the request.
     pub(super) fn ask(
         &mut self,
         peer: &Peer<'_>,
@@ -79,7 +79,7 @@ impl Operator {
         if let Some(learner) = learner
             && random.permille(600)
         {
-            // Only the leader can tell; whoever else is asked says so.
+            // Only the leader knows. Any other member refuses.
             let answer = peer.process.ask_caught_up(learner);
             self.asked = Some((peer.member, peer.boot, Asked::CaughtUp(learner, answer)));
             return Some(format!("whether m{learner} has caught up"));
@@ -98,7 +98,7 @@ impl Operator {
         Some(self.propose(peer, change))
     }
 
-    /// Goes on with the one plugin, by what the member that is asked knows of it.
+    /// Takes the next step with the plugin, based on this member's view of it.
     fn change_plugin(&mut self, peer: &Peer<'_>, epoch: u64, random: &mut Random) -> Option<String> {
         let revision = peer.process.registry.enforced_revision(PLUGIN);
         let (command, shown) = match revision.filter(|_| random.permille(QUOTA_PERMILLE)) {
@@ -110,7 +110,7 @@ impl Operator {
             None => {
                 let change = plugin_change(peer, epoch, random);
                 let shown = show(&change);
-                // Refused here only for want of room on a disk, of which there is enough.
+                // Only a full disk refuses the command here, and there is enough space.
                 (peer.process.gate.plugin(change, None).ok()?, shown)
             }
         };
@@ -128,7 +128,7 @@ impl Operator {
         shown
     }
 
-    /// Looks whether it was answered; goes on with the promotion of a learner that has caught up.
+    /// Polls for the reply. Promotes a learner that has caught up.
     pub(super) fn look(
         &mut self,
         peer: Option<&Peer<'_>>,
@@ -159,7 +159,7 @@ impl Operator {
     }
 }
 
-/// The next step with the plugin. Members do not prepare it by themselves here: the operator says for each how it went.
+/// The next plugin change. Simulated members prepare nothing, so the operator sends their acknowledgements.
 fn plugin_change(peer: &Peer<'_>, epoch: u64, random: &mut Random) -> plugin_command::Change {
     let registry = &peer.process.registry;
     let plugin = registry.get(PLUGIN).unwrap_or_default();
@@ -212,7 +212,7 @@ fn plugin_change(peer: &Peer<'_>, epoch: u64, random: &mut Random) -> plugin_com
     })
 }
 
-/// A decision of the plugin about the quota, with a few limits that overlap, or none.
+/// A quota decision with a few overlapping limits, or none.
 fn decision(revision: u64, random: &mut Random) -> QuotaDecision {
     let limit = |random: &mut Random| PrefixLimit {
         prefix: random.pick(&["", "k", "k1", "k2", "k10"]).into(),

@@ -1,23 +1,23 @@
-//! What a seed decides before the run begins: the size of the cluster and how hard its life is.
+//! The parameters that a seed draws before the run begins: cluster size, load and fault rates.
 
 use crate::sim::random::Random;
 
-/// A tick of every member.
+/// The Raft tick interval.
 pub(super) const TICK_MS: u64 = 100;
 pub(super) const ELECTION_TICKS: u64 = 10;
-/// How long a cluster that is whole again may take until all members agree and serve.
+/// How long a healed cluster may take until all members agree and serve.
 pub(super) const CALM_MS: u64 = 25_000;
-/// How long it is watched at least.
+/// The shortest time for which the healed cluster is observed.
 pub(super) const CALM_MIN_MS: u64 = 3_000;
-/// How long clients and faults are at work.
+/// How long clients and faults are active.
 const STORM_MS: u64 = 20_000;
 
-/// The operator's pauses, and how many of a thousand steps are about the plugin: on most days, and on one on which policies
-/// are worked at.
+/// The operator's pauses, and how many steps in a thousand concern the plugin: in normal runs, and in runs that focus on
+/// policies.
 const OPERATOR: ((u64, u64), u64) = ((100_000, 2_000_000), 500);
 const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 
-/// The numbers of one run.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) members: u64,
@@ -27,7 +27,7 @@ pub(super) struct Plan {
     pub(super) storm_ms: u64,
     /// Longest pause of a client between two requests.
     pub(super) think_ms: u64,
-    /// Frames lost, sent twice, and much delayed, of a thousand.
+    /// Frames that are lost, duplicated, and slow, per thousand.
     pub(super) loss_permille: u64,
     pub(super) twice_permille: u64,
     pub(super) slow_permille: u64,
@@ -38,7 +38,7 @@ pub(super) struct Plan {
     pub(super) changes_members: bool,
     /// Shortest and longest pause of the operator between two steps, in microseconds.
     pub(super) operator_us: (u64, u64),
-    /// How many of a thousand of its steps are about the plugin.
+    /// How many operator steps in a thousand concern the plugin.
     pub(super) plugins_permille: u64,
     pub(super) snapshot_entries: u64,
     pub(super) catch_up_entries: u64,
@@ -47,9 +47,9 @@ pub(super) struct Plan {
     pub(super) stream_bytes: usize,
     /// How often the store is made durable.
     pub(super) persist_ms: u64,
-    /// How often what is left of leases is noted for the next leader; 0: never.
+    /// The interval of lease checkpoints; 0 disables them.
     pub(super) checkpoint_ms: u64,
-    /// Memory for entries that members lack, before those are read from the disk.
+    /// The memory for entries that followers lack. Beyond it they are read from the WAL.
     pub(super) lacked_bytes: u64,
 }
 
@@ -82,7 +82,7 @@ impl Plan {
         }
     }
 
-    /// Makes the operator do nothing but bring revisions of the plugin into force, and that many times a second.
+    /// Makes the operator only activate plugin revisions, many times a second.
     #[cfg(test)]
     pub(super) fn turn_to_policies(&mut self) {
         self.changes_members = false;

@@ -1,7 +1,7 @@
-//! What the log makes of the plugin that the operator changes, and of the members that have to prepare it: a part of the
-//! model in [`super::history`], which shares no code with the node.
+//! The reference model of the operator's plugin and of the members that must prepare it. It is part of [`super::history`], and
+//! shares no code with the server.
 //!
-//! It knows one plugin, whose components are of one piece each, and which is never removed.
+//! It models one plugin, whose components are one chunk each, and which is never removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{PluginMode, PrefixLimit, QuotaDecision, plugin_command};
 use kuorum_state::cluster::Change;
 
-/// Components that no revision refers to.
+/// The most components that no revision refers to.
 const UNUSED_MAX: usize = 4;
 
 #[derive(Clone)]
@@ -24,7 +24,7 @@ struct PluginRevision {
 #[derive(Default)]
 pub(super) struct Policies {
     pub(super) epoch: u64,
-    /// Whether each is a learner.
+    /// Whether each member is a learner.
     members: BTreeMap<u64, bool>,
     removed: BTreeSet<u64>,
     /// Oldest first.
@@ -40,7 +40,7 @@ pub(super) struct Policies {
 /// The length of each key together with its value.
 pub(super) type Pairs = BTreeMap<Bytes, u64>;
 
-/// Every member refuses it.
+/// A deterministic refusal by apply.
 pub(super) struct Refused;
 
 impl Policies {
@@ -76,7 +76,7 @@ impl Policies {
         Ok(())
     }
 
-    /// Whether a member is ready for what is enforced.
+    /// Whether a member has prepared the enforced revision.
     fn has_prepared(&self, member: u64) -> bool {
         let is_ready = |kept: &PluginRevision| kept.acks.get(&member) == Some(&true);
         self.current.as_ref().is_none_or(|current| current.mode != PluginMode::Enforce || is_ready(current))
@@ -123,7 +123,7 @@ impl Policies {
         Ok(())
     }
 
-    /// The plugin decides about the quota.
+    /// Applies the plugin's quota decision.
     pub(super) fn decide(&mut self, decision: &QuotaDecision) -> Result<(), Refused> {
         if self.enforced() != Some(decision.revision) {
             return Err(Refused);
@@ -132,7 +132,7 @@ impl Policies {
         Ok(())
     }
 
-    /// Whether a request that makes these pairs of those goes beyond a limit.
+    /// Whether the change from `before` to `after` exceeds a limit.
     pub(super) fn forbids(&self, before: &Pairs, after: &Pairs) -> bool {
         self.limits.iter().any(|PrefixLimit { prefix, max_keys, max_bytes }| {
             let below = |pairs: &Pairs| {
@@ -181,7 +181,7 @@ impl Policies {
             return Ok(());
         }
         if self.current.as_ref().is_some_and(is_same) {
-            // Whoever loads the current one again has decided against the candidate.
+            // Loading the current revision again discards the candidate.
             let dropped = self.candidate.take_if(|candidate| candidate.mode == PluginMode::Off);
             self.forget(dropped);
             return Ok(());
@@ -194,7 +194,7 @@ impl Policies {
         Ok(())
     }
 
-    /// A revision is kept no more; its component goes with it, unless another needs it.
+    /// Drops a revision, and its component unless another revision uses it.
     fn forget(&mut self, revision: Option<PluginRevision>) {
         if let Some(revision) = revision
             && !self.is_used(&revision.component)

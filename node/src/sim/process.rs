@@ -1,8 +1,7 @@
-//! The process of a member: the node's own parts without their threads.
+//! A member's process: the server's own parts without their threads.
 //!
-//! What a thread of the node does between two waits is one call here: a [`Round`] of the raft thread, a write of the log
-//! thread, a turn of the apply and of the watch thread, a look of the clock and of the disk thread. The world decides in
-//! which order the calls come.
+//! One call here is what a server thread does between two waits: a [`Round`] of the raft thread, a write of the WAL thread, or a
+//! step of the apply, watch, clock or disk thread. The world decides the order of the calls.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,14 +42,14 @@ use crate::sim::random::Random;
 use crate::sim::rows::{self, Arrivals, Directory, Shipment};
 use crate::sim::surroundings::{Done, Surroundings};
 
-/// Requests are small here; what matters is that the bounds are the node's own.
+/// Requests are small here. What matters is that the server's own checks apply the limits.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 const TXN_OPERATIONS_MAX: usize = 128;
 const FEED_BYTES_MAX: usize = 2_000;
 /// More than clients here ever leave unread.
 const CLIENT_BYTES_MAX: usize = 1 << 20;
 const PROGRESS_INTERVAL_MS: u64 = 1_500;
-/// How often a member is told that it was removed before it believes that, as in the inlet.
+/// How often a member must be told of its removal before it accepts that, as in the peer message handler.
 const REMOVALS_TOLD_MAX: u64 = 40;
 
 /// The parts that a start recovered.
@@ -82,19 +81,19 @@ pub(super) struct Process {
     pub(super) hub: Hub,
     watch: Turns,
     members: Members,
-    /// Told when this member has applied its own removal.
+    /// Set when this member has applied its own removal.
     departed: Arc<AtomicBool>,
     /// How often others have refused this member as removed.
     removals_told: AtomicU64,
     marker: Marker,
     durability: Receiver<()>,
     compactions: Compactions,
-    /// When this process was started, in the world's time.
+    /// When this process was started, in simulated time.
     started_ms: u64,
     next_persist_ms: u64,
 }
 
-/// Nobody asks the leader anything over this network: the clients of the simulation go to it themselves.
+/// The simulation has no peer RPCs, since its clients go to the leader directly.
 struct NoQuestions;
 
 impl Questions for NoQuestions {
@@ -116,7 +115,7 @@ fn watch_options(plan: &Plan) -> watch::Options {
     }
 }
 
-/// Makes the function to call after a change of the members, as `server` does.
+/// Returns the callback for membership changes, as `server` does.
 fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<dyn Fn() + Send> {
     Box::new(move || {
         if members.was_removed(MemberId(id)) {
@@ -149,14 +148,14 @@ impl Process {
             applied,
             raft: Arc::clone(&inbox),
             members_changed: members_changed(id, members.clone(), Arc::clone(&departed)),
-            // Nobody prepares plugins here by himself; the operator says so for all.
+            // Members prepare no plugins here. The operator acknowledges for all of them.
             plugins_changed: Box::new(|| ()),
             install: rows::install(directory, current.clone(), Arc::clone(&arrivals)),
             failed: Box::new(|_| ()),
             sizes: sizes.clone(),
             slow: Duration::MAX,
         });
-        // Rows come another way here.
+        // Raft snapshots take another path here.
         let receiver =
             catch_up::Receiver::new(PathBuf::new(), identity(id), 0, Arc::clone(&shared), Arc::clone(&inbox));
         let room = space::Room::default();
@@ -199,7 +198,7 @@ impl Process {
         }
     }
 
-    // ---- what clients and other members ask
+    // ---- requests of clients and other members
 
     pub(super) fn propose(&self, command: Admitted, number: u64) -> Receiver<Answer> {
         let (sender, answer) = bounded(1);
@@ -234,7 +233,7 @@ impl Process {
         assert!(self.inbox.offer(event, 0).is_ok(), "a few clients fill no inbox");
     }
 
-    /// Whether this member takes frames of the other, as `transport` decides.
+    /// Whether this member accepts the other's frames, by the rules of `transport`.
     pub(super) fn admits(&mut self, from: u64) -> bool {
         let removed = self.members.was_removed(MemberId(from));
         if !removed && self.members.get(MemberId(from)).is_none() {
@@ -243,8 +242,8 @@ impl Process {
         !removed
     }
 
-    /// Another member refuses this one as removed. Returns whether it is to believe that, as `transport` and
-    /// `consensus::inlet` decide.
+    /// Another member refuses this one as removed. Returns whether this one accepts that, by the rules of `transport` and
+    /// `consensus::inlet`.
     pub(super) fn is_told_of_removal(&self, by: u64) -> bool {
         let is_member = self.members.get(MemberId(by)).is_some();
         is_member && self.removals_told.fetch_add(1, Ordering::Relaxed) >= REMOVALS_TOLD_MAX
@@ -261,10 +260,10 @@ impl Process {
     /// Whether raft and the store agree on who votes.
     ///
     /// # Errors
-    /// What they differ in.
+    /// A description of the difference.
     pub(super) fn check_in_force(&self) -> Result<(), String> {
         let Some(mut in_force) = self.round.driver().in_force() else { return Ok(()) };
-        // A leader that was removed leads on as if it learned, to itself alone.
+        // A removed leader keeps itself in its own configuration as a learner.
         in_force.1.retain(|id| !self.members.was_removed(MemberId(*id)));
         let (learners, voters): (Vec<_>, Vec<_>) =
             self.members.list().into_iter().partition(|member| member.is_learner);
@@ -276,37 +275,37 @@ impl Process {
         Err(format!("raft counts voters and learners {in_force:?}, the store says {stored:?}"))
     }
 
-    /// A frame of another member.
+    /// Handles a frame from another member.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the frame is malformed.
     pub(super) fn frame(&self, from: u64, kind: Kind, payload: &[u8]) -> Result<(), String> {
         self.inlet.frame(MemberId(from), kind, payload)
     }
 
-    /// A frame never left.
+    /// Reports that a frame was never sent.
     pub(super) fn unsent(&self, to: u64, kind: Kind, payload: &[u8]) {
         self.inlet.unsent(MemberId(to), kind, payload);
     }
 
-    /// There is a connection to this member.
+    /// Reports that a connection to this member is established.
     pub(super) fn reached(&self, member: u64) {
         self.inlet.reached(MemberId(member));
     }
 
-    /// There is no connection to this member.
+    /// Reports that the connection to this member is lost.
     pub(super) fn lost(&self, member: u64) {
         self.inlet.lost(MemberId(member));
     }
 
-    /// Nobody answers where this member was.
+    /// Reports that this member's address refuses connections.
     pub(super) fn gone(&self, member: u64) {
         self.inlet.gone(MemberId(member));
     }
 
-    // ---- rows between members
+    // ---- snapshot transfer
 
-    /// Rows of another member are here whole. Returns whether this one has a use for them.
+    /// Handles a completely received Raft snapshot. Returns whether this member needs it.
     pub(super) fn rows_arrived(&self, from: u64, term: Term, rows: Shipment) -> bool {
         if rows.mark.index <= self.applied() {
             return false;
@@ -318,12 +317,12 @@ impl Process {
         true
     }
 
-    /// Tells raft what became of rows sent to a member.
+    /// Reports the result of a snapshot transfer to Raft.
     pub(super) fn rows_sent(&mut self, to: u64, arrived: bool) {
         self.round.outside_mut().rows_sent(Some(MemberId(to)), arrived);
     }
 
-    // ---- how it stands
+    // ---- status
 
     pub(super) fn store(&self) -> Store {
         self.store.get()
@@ -343,7 +342,7 @@ impl Process {
         status.is_leader.then_some(status.term)
     }
 
-    /// Whether the log waits for room on the disk.
+    /// Whether the WAL is waiting for free disk space.
     pub(super) fn log_waits(&self) -> bool {
         self.round.outside().writer.waits_for_room()
     }
@@ -365,14 +364,14 @@ impl Process {
         self.watch.is_due()
     }
 
-    /// Whether the log thread has something to begin with.
+    /// Whether the WAL thread has a job to start.
     pub(super) fn write_is_due(&self) -> bool {
         self.round.outside().write_is_due()
     }
 
-    // ---- the raft thread and the log thread
+    // ---- the raft thread and the WAL thread
 
-    /// One round: what has arrived, the ticks that are due, and what comes of them.
+    /// Runs one round over the queued events and due ticks. Returns its effects.
     pub(super) fn raft_round(&mut self, now_ms: u64) -> Done {
         let now = Duration::from_millis(self.clock_ms(now_ms));
         let mut events = Vec::new();
@@ -436,14 +435,14 @@ impl Process {
         self.store().defragment().expect("a store in memory takes everything");
     }
 
-    /// A stop in order: everything given to the log is written, with the newest commit index, and the store is durable.
+    /// Shuts down gracefully: writes all pending WAL jobs and the newest commit index, and makes the store durable.
     pub(super) fn stop(&mut self) {
         let last = self.round.last_append();
         let outside = self.round.outside_mut();
         if outside.write_all()
             && let Some(append) = last
         {
-            // Without room a restart finds the commit index again.
+            // If the disk is full, a restart recovers the commit index.
             outside.writer.write(&append).expect("the disk takes a write, or is full");
         }
         self.store().persist().expect("a store in memory is always synced");

@@ -1,11 +1,11 @@
-//! The only source of chance in a simulation: one sequence from one seed.
+//! The simulation's only source of randomness: one sequence from one seed.
 
 /// A sequence of numbers (splitmix64, Steele et al., 2014).
 pub(super) struct Random(u64);
 
 impl Random {
     pub(super) fn new(seed: u64) -> Random {
-        // Seeds lie close together; their sequences must not.
+        // Consecutive seeds must give unrelated sequences.
         let mut random = Random(seed ^ 0x6b75_6f72_756d_2e31);
         random.next();
         random
@@ -29,7 +29,7 @@ impl Random {
         low + self.below(high - low + 1)
     }
 
-    /// A place in a list of so many, which is not empty.
+    /// An index into a non-empty list of this length.
     pub(super) fn place(&mut self, count: usize) -> usize {
         usize::try_from(self.below(count as u64)).expect("below a usize")
     }
@@ -38,7 +38,7 @@ impl Random {
         from[self.place(from.len())]
     }
 
-    /// True so many times in a thousand.
+    /// True with a probability of `times` in a thousand.
     pub(super) fn permille(&mut self, times: u64) -> bool {
         self.below(1_000) < times
     }

@@ -1,4 +1,4 @@
-//! A member's whole store on its way to another: what `catch_up` does with threads, files and a connection of its own.
+//! Simulated snapshot transfer: what `catch_up` does with threads, files and a dedicated connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use kuorum_store::storage::{Row, Space, Storage, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
 
-/// Rows removed by a compaction in one batch: few, so that a crash meets a compaction half done.
+/// The records that a compaction removes in one batch. Few, so that crashes hit half-done compactions.
 const COMPACTION_ROWS_MAX: usize = 5;
 
-/// The last stores that arrived, as in `catch_up`: one, and the one before.
+/// The received snapshots that are kept, as in `catch_up`: the newest and the one before.
 const ARRIVALS_MAX: usize = 2;
 
-/// The store in use of a member's directory, as the file `current` names it. Outlives processes.
-// A lock, since the member and the apply turn of its process hold it.
+/// A member's store in use, as the file `current` names it. Outlives processes.
+// A lock, since both the member and its process's apply step hold it.
 #[derive(Clone, Default)]
 pub(super) struct Directory(Arc<Mutex<(Memory, Option<SnapshotMark>)>>);
 
@@ -29,13 +29,13 @@ impl Directory {
         self.0.lock().0.clone()
     }
 
-    /// The entry that a store which came from another member stands for.
+    /// The Raft snapshot that the store was made from, if any.
     pub(super) fn mark(&self) -> Option<SnapshotMark> {
         self.0.lock().1.clone()
     }
 }
 
-/// A store made of another member's rows, durable and open, that waits for raft's word.
+/// A store made from a received snapshot, durable and open, that waits for Raft to accept it.
 pub(super) struct Arrival {
     mark: SnapshotMark,
     rows: Memory,
@@ -44,14 +44,14 @@ pub(super) struct Arrival {
     applied: AppliedMark,
 }
 
-/// Rows that are ready for a member, or on their way.
+/// A Raft snapshot that is ready to be sent, or in transit.
 pub(super) struct Shipment {
     pub(super) mark: SnapshotMark,
     rows: Vec<(Space, Row)>,
 }
 
 impl Shipment {
-    /// The rows of a store as of its last commit.
+    /// The records of a store as of its last commit.
     pub(super) fn of(store: &Store) -> Result<Shipment, StorageError> {
         let export = store.export()?;
         let members = export.sys_get(cluster::MEMBERS_ROW)?.unwrap_or_default();
@@ -60,7 +60,7 @@ impl Shipment {
         Ok(Shipment { mark, rows: export.into_rows().collect::<Result<_, _>>()? })
     }
 
-    /// Makes a store of the rows, with this member's own identity.
+    /// Builds a store from the records, with the receiving member's identity.
     pub(super) fn unpack(self, identity: Vec<u8>) -> Result<Arrival, StorageError> {
         let rows = Memory::default();
         let floor = Floor::new();
@@ -77,10 +77,10 @@ impl Shipment {
     }
 }
 
-/// Where rows wait between their arrival and raft's word.
+/// The received snapshots that wait for Raft to accept them.
 pub(super) type Arrivals = Arc<Mutex<Vec<Arrival>>>;
 
-/// Keeps what arrived, and the one before it, which raft may have taken just now.
+/// Keeps the received snapshot and the previous one, which Raft may have just accepted.
 pub(super) fn keep(arrivals: &Arrivals, arrival: Arrival) {
     let mut arrivals = arrivals.lock();
     arrivals.retain(|earlier| earlier.mark.index != arrival.mark.index);
@@ -90,7 +90,7 @@ pub(super) fn keep(arrivals: &Arrivals, arrival: Arrival) {
     }
 }
 
-/// Puts the store that arrived in the place of the one in use, durably, as `server` does.
+/// Returns the callback that durably replaces the store with a received snapshot, as `server` does.
 pub(super) fn install(
     directory: Directory,
     current: CurrentStore,
@@ -114,6 +114,6 @@ pub(super) fn open(directory: &Directory) -> Result<(Store, Writer, AppliedMark)
 }
 
 fn options() -> MvccOptions {
-    // No dump of the index: it is a file, and only a shortcut.
+    // No index checkpoint: it is a file, and only an optimization.
     MvccOptions::new(PathBuf::new(), COMPACTION_ROWS_MAX)
 }

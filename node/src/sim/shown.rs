@@ -1,6 +1,6 @@
-//! What a write shows beside its outcome: the key-values that it replaced, and the ranges of a transaction.
+//! Checks the data in a write's reply: the previous KV pairs, and the ranges of a transaction.
 //!
-//! A member reads much of it long after it carried the write out, so it must not see what happened since.
+//! A member reads much of that data long after it applied the write, and must not see later changes.
 
 use kuorum_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, request_op,
@@ -14,7 +14,7 @@ use kuorum_wal::Index;
 use crate::sim::checker::{Violation, show};
 use crate::sim::history::History;
 
-/// Compares what the answer to an entry shows with what was there.
+/// Compares the reply to an entry with the model.
 pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<(), Violation> {
     let entry = history.entry(index);
     let revision = |index| history.after(index).map_or(0, |(revision, _)| revision);
@@ -65,7 +65,7 @@ impl Rules<'_> {
         self.same(&answer.prev_kvs, if delete.prev_kv { &all } else { &[] })
     }
 
-    /// The clients' transactions read first, before anything is written, or last.
+    /// The clients' transactions read either before all their writes or after them.
     fn range(&self, range: &RangeRequest, answer: &RangeResponse, first: bool) -> Result<(), Violation> {
         let at = if first { self.before } else { self.after };
         self.same(&answer.kvs, &self.history.range(&range.key, &range.range_end, at))

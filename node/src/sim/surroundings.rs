@@ -1,4 +1,4 @@
-//! What lies around a round of a simulated member: frames on their way out, the log thread, rows for other members.
+//! The environment of a simulated member's Raft round: outgoing frames, the WAL thread, and outgoing Raft snapshots.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use kuorum_wal::{LogEntry, MemDisk, Reader};
 use crate::sim::random::Random;
 use crate::sim::rows::Shipment;
 
-/// How long rows are held ready for raft to ask for them, as in `catch_up`.
+/// How long a prepared snapshot is held for Raft to request it, as in `catch_up`.
 const READY_PATIENCE_MS: u64 = 10_000;
 
-/// The part of a round that others see.
+/// The externally visible effects of a round.
 #[derive(Default)]
 pub(super) struct Done {
     pub(super) frames: Vec<(Frame, Vec<u8>)>,
     pub(super) committed: Vec<LogEntry>,
     pub(super) promises: Vec<Promise>,
-    /// Rows on their way to a member.
+    /// A Raft snapshot to send.
     pub(super) rows: Option<(SendSnapshot, Shipment)>,
     pub(super) dead: Option<String>,
 }
@@ -35,22 +35,22 @@ pub(super) struct Surroundings {
     pub(super) writer: LogWriter,
     reader: Reader,
     jobs: VecDeque<Job>,
-    /// The write that the log thread has begun.
+    /// The write that the WAL thread has started.
     writing: Option<Append>,
     inbox: Arc<Inbox<Event>>,
     store: CurrentStore,
     members: Members,
-    /// Members that called without being known here.
+    /// Unknown members that have connected to this one.
     guests: BTreeSet<u64>,
-    /// Rows for another member, until they are there or nobody wants them.
+    /// The outgoing snapshot, until it has arrived or is no longer wanted.
     outgoing: Option<Outward>,
     now_ms: u64,
     done: Done,
 }
 
-/// Rows for another member.
+/// The state of an outgoing Raft snapshot.
 enum Outward {
-    /// Until raft asks for them, or this time has come.
+    /// Held until Raft requests it, or until this time.
     Ready(Shipment, u64),
     OnTheirWay,
 }
@@ -90,31 +90,31 @@ impl Surroundings {
         std::mem::take(&mut self.done)
     }
 
-    /// Takes frames of this member from now on, although it may not be known.
+    /// Accepts this member's frames from now on, even if it is unknown.
     pub(super) fn meet(&mut self, guest: u64) {
         self.guests.insert(guest);
     }
 
-    /// Whether this member keeps a connection to the other: one that it knows, or that has called.
+    /// Whether this member has a connection to the other, which must be known or have connected first.
     fn reaches(&self, to: MemberId) -> bool {
         let known = self.members.get(to).is_some() || self.guests.contains(&to.0);
         known && !self.members.was_removed(to)
     }
 
-    /// Tells raft what became of rows sent to a member.
+    /// Reports the result of a snapshot transfer to Raft.
     pub(super) fn rows_sent(&mut self, to: Option<MemberId>, arrived: bool) {
         self.outgoing = None;
         self.inbox.push(Event::SnapshotSent { to, arrived });
     }
 
-    // ---- the log thread
+    // ---- the WAL thread
 
-    /// Whether the log thread has something to begin with.
+    /// Whether the WAL thread has a job to start.
     pub(super) fn write_is_due(&self) -> bool {
         self.writing.is_none() && !self.jobs.is_empty()
     }
 
-    /// Takes up the next job. Returns the bytes to write, and nothing for a release, which is carried out at once.
+    /// Starts the next job. Returns the bytes to write, or `None` for a release, which is executed at once.
     pub(super) fn begin_write(&mut self) -> Option<usize> {
         match self.jobs.pop_front()? {
             Job::Append(mut append) => {
@@ -132,7 +132,7 @@ impl Surroundings {
         }
     }
 
-    /// The write under way reaches the disk. Returns false when there is no room: it is to be tried again.
+    /// Completes the current write. Returns false if the disk is full, and the write must be retried.
     pub(super) fn end_write(&mut self) -> bool {
         let Some(append) = self.writing.take() else { return true };
         if !self.write(&append) {
@@ -143,7 +143,7 @@ impl Surroundings {
         true
     }
 
-    /// Does all that the log thread was given, for a stop in order. Returns false when there was no room for it.
+    /// Completes all WAL jobs, for a graceful shutdown. Returns false if the disk is full.
     pub(super) fn write_all(&mut self) -> bool {
         while self.end_write() {
             if self.jobs.is_empty() {
@@ -154,17 +154,17 @@ impl Surroundings {
         false
     }
 
-    /// The process ends in the middle of a write: its bytes are given to the disk, and not synced.
+    /// Ends the process in the middle of a write: the bytes are written but not synced.
     pub(super) fn break_off_write(&mut self, disk: &MemDisk, random: &mut Random) {
         let Some(append) = self.writing.take() else { return };
         let mut log = self.writer.log();
         let begins_anew = append.mark.as_ref().filter(|_| random.permille(500));
         if let Some(mark) = begins_anew {
-            // Without room nothing of it is there.
+            // On a full disk nothing is written.
             log.restart_at(mark, append.hard_state.as_ref()).ok();
         }
         disk.fail_syncs(1);
-        // Fails at the sync, as meant.
+        // These fail at the sync, as intended.
         if let Some(mark) = append.mark.as_ref().filter(|_| begins_anew.is_none()) {
             log.restart_at(mark, append.hard_state.as_ref()).err();
         }
@@ -200,7 +200,7 @@ impl Outside for Surroundings {
         self.inbox.push(Event::Reread(lacked.read(&mut self.reader)));
     }
 
-    /// Rows are made ready, unless a transfer is under way.
+    /// Prepares a Raft snapshot, unless a transfer is in progress.
     fn prepare_rows(&mut self) {
         if self.outgoing.is_none() {
             let rows = Shipment::of(&self.store.get()).expect("a store in memory can be read");

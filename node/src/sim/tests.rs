@@ -1,4 +1,4 @@
-//! The simulation at work, and the proof that it sees what is wrong.
+//! Runs the simulation, and verifies that it detects injected bugs.
 
 use kuorum_base::sabotage::{self, Sabotage};
 
@@ -7,10 +7,10 @@ use super::*;
 /// Seeds that every change of the node has to pass.
 const SEEDS: u64 = 500;
 
-/// Changes of what is enforced.
+/// The number of changes to the enforced policy.
 const ACTIVATIONS: u64 = 1_000;
 
-/// Each fault, and the seeds within which it has to be found.
+/// Each failpoint, and the number of seeds within which it must be detected.
 const FAULTS: [(Sabotage, u64); 14] = [
     (Sabotage::VoteWithoutFsync, 200),
     (Sabotage::ReusedReadContext, 600),
@@ -43,7 +43,7 @@ fn the_odd_seeds_pass() {
     (1..SEEDS).step_by(2).for_each(check);
 }
 
-/// Policies come into force and are taken back while leaders die, links fail and disks lose power.
+/// Policies are activated and rolled back while leaders die, links fail and disks lose power.
 #[test]
 fn a_thousand_activations_keep_every_rule() {
     let (mut activations, mut seeds) = (0, 0);
@@ -70,7 +70,7 @@ fn a_seed_replays_to_the_byte() {
 fn each_fault_is_found() {
     for (fault, seeds) in FAULTS {
         sabotage::switch(Some(fault));
-        // Not the seed that is lucky today: a change of the node deals the cards anew.
+        // A range, not a fixed seed: any change to the server changes which seeds find the bug.
         let found = (0..seeds).find_map(|seed| run(seed, false).violation.map(|violation| (seed, violation)));
         sabotage::switch(None);
         println!("{fault:?}: {found:?}");

@@ -1,4 +1,4 @@
-//! A client that watches: over one stream to one member at a time, going on elsewhere when that is gone.
+//! A simulated watch client: uses one stream to one member at a time, and resumes on another member if that one fails.
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -31,9 +31,9 @@ pub(super) struct Watch {
     key: Bytes,
     end: Bytes,
     previous: bool,
-    /// The first revision that it may still be owed changes of; 0 until it is created from now on.
+    /// The first revision whose changes may still be undelivered; 0 until the watch is created at the current revision.
     owed_from: i64,
-    /// The first change of the history that was not looked at.
+    /// The index of the first change in the history that is not checked yet.
     place: usize,
     is_created: bool,
 }
@@ -45,22 +45,22 @@ impl Watcher {
             Watch::new(key, end, random.permille(500))
         };
         let mut watches: Vec<Watch> = (0..random.between(1, WATCHES_MAX)).map(|_| watch(random)).collect();
-        // A range that ends before it begins is refused; clients know better.
+        // An inverted range is refused, so clients do not send one.
         watches.retain(|watch| watch.end.is_empty() || *watch.end == [0] || watch.key < watch.end);
         Watcher { stream: None, watches }
     }
 
-    /// The member that it has a stream to, and the process.
+    /// The member and the process that the stream is connected to.
     pub(super) fn on(&self) -> Option<(u64, u64)> {
         self.stream.as_ref().map(|stream| (stream.member, stream.boot))
     }
 
-    /// Leaves the stream, whose member may be gone.
+    /// Drops the stream, whose member may be gone.
     pub(super) fn leave(&mut self) {
         self.stream = None;
     }
 
-    /// Opens a stream to a member, and goes on there.
+    /// Opens a stream to a member, and resumes the watches there.
     pub(super) fn open(&mut self, peer: &Peer<'_>, history: &History, random: &mut Random) {
         let (requests, responses) = peer.process.hub.open();
         for (number, watch) in (1..).zip(&mut self.watches) {
@@ -81,14 +81,14 @@ impl Watcher {
         self.stream = Some(Stream { member: peer.member, boot: peer.boot, requests, responses });
     }
 
-    /// Asks where the stream stands.
+    /// Requests a progress notification.
     pub(super) fn ask_progress(&self) {
         if let Some(stream) = &self.stream {
             stream.requests.ask_progress();
         }
     }
 
-    /// Takes in up to so many responses.
+    /// Receives and checks up to `most` responses.
     pub(super) fn look(&mut self, most: usize, history: &History) -> Result<(), Violation> {
         for _ in 0..most {
             let Some(stream) = &mut self.stream else { return Ok(()) };
@@ -107,7 +107,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Nothing is owed any more.
+    /// Checks that all changes have been delivered.
     pub(super) fn check_complete(&self, history: &History) -> Result<(), Violation> {
         let Some(stream) = &self.stream else { return Ok(()) };
         let owed = self.watches.iter().filter(|watch| watch.is_created).find_map(|watch| watch.next(history));
@@ -171,7 +171,7 @@ impl Watch {
         Ok(())
     }
 
-    /// No change up to here is still to come.
+    /// Checks a progress notification: every change up to its revision must have been delivered.
     fn progress(&mut self, revision: i64, history: &History) -> Result<(), Violation> {
         if let Some(owed) = self.next(history).map(|place| &history.changes[place])
             && owed.revision <= revision
@@ -207,7 +207,7 @@ impl Watch {
         }
     }
 
-    /// Where the next change stands that it is owed.
+    /// The index of the next change that this watch must receive.
     fn next(&self, history: &History) -> Option<usize> {
         let rest = history.changes.iter().enumerate().skip(self.place);
         rest.into_iter().find(|(_, change)| is_in(&change.key, &self.key, &self.end)).map(|(place, _)| place)

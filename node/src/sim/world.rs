@@ -1,8 +1,8 @@
-//! The world: members, network, clients and faults on one line of time.
+//! The world: members, network, clients and faults on one timeline.
 //!
-//! What happens is a queue of [`Happening`]s, each at a microsecond; the order is the seed's. After each one whoever has
-//! work now gets a turn a moment later, and the checker looks at what has changed. Nothing waits, nothing runs beside
-//! it.
+//! It is a queue of [`Happening`]s, each due at some microsecond, in an order that the seed determines. After each one, every
+//! thread with pending work is scheduled a moment later, and the checker verifies what has changed. Nothing blocks or runs
+//! concurrently.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,40 +29,40 @@ use crate::sim::rows::Shipment;
 use crate::sim::surroundings::Done;
 use crate::sim::watching::Watcher;
 
-/// How soon a thread that has work is awake, in microseconds.
+/// The wakeup latency of a thread with work, in microseconds.
 const WAKE_US: (u64, u64) = (10, 400);
-/// A thread that gets no core for a while.
+/// The latency of a thread that gets no CPU for a while.
 const LATE_US: (u64, u64) = (1_000, 300_000);
 const LATE_PERMILLE: u64 = 10;
-/// How long a write takes on a good day, and on a bad one.
+/// The duration of a normal write, and of a slow one.
 const WRITE_US: (u64, u64) = (100, 4_000);
 const SLOW_WRITE_US: (u64, u64) = (20_000, 400_000);
 const SLOW_WRITE_PERMILLE: u64 = 15;
-/// How often the clock thread and the disk thread look.
+/// The tick interval of the clock thread and the disk thread.
 const LOOK_US: u64 = 100_000;
-/// A member joins, and a removed one leaves, so long after that was decided.
+/// The delays after which an added member starts, and a removed one exits.
 const JOIN_US: (u64, u64) = (10_000, 1_500_000);
 const DEPART_US: u64 = 2 * ELECTION_TICKS * TICK_MS * 1_000;
-/// How often a removed member looks whether another leads.
+/// How often a removed member checks whether it still leads.
 pub(super) const DEPART_POLL_US: u64 = 10_000;
-/// How soon others notice that a process has ended, and how many of a thousand do not.
+/// How soon others notice that a process has exited, and how many in a thousand do not notice.
 const GONE_US: (u64, u64) = (200, 20_000);
 const GONE_UNNOTICED_PERMILLE: u64 = 100;
-/// How long the calm lasts before one member is told that the leader is gone: what was sent twice before has arrived.
+/// The delay after healing before one member is told that the leader is gone. Duplicated frames have arrived by then.
 const LONELY_AFTER_MS: u64 = 2_000;
 const WATCHER_LOOK_US: (u64, u64) = (5_000, 200_000);
-/// How long rows take to another member, and how many transfers of a thousand break off.
+/// The duration of a snapshot transfer, and how many transfers in a thousand fail.
 const ROWS_US: (u64, u64) = (5_000, 1_200_000);
 const ROWS_LOST_PERMILLE: u64 = 100;
-/// Prefixes below which each member has to count alike.
+/// The prefixes whose usage every member must count correctly.
 const USAGE_PREFIXES: [&[u8]; 3] = [b"", b"k1", b"k3"];
-/// Every so many entries the stores of all members are compared.
+/// The members' hashes are compared at every index that is a multiple of this.
 const HASH_ENTRIES: u64 = 8;
 
 pub(super) enum Happening {
-    /// A process's thread does what is due. With the number of the process, as all below.
+    /// A thread of a process takes a step. Has the member id and the boot number, like the variants below.
     Turn(Thread, u64, u64),
-    /// The disk has written what the log thread gave it.
+    /// A write of the WAL thread completes.
     Written(u64, u64),
     /// A frame arrives at a process.
     Frame {
@@ -72,21 +72,21 @@ pub(super) enum Happening {
         kind: Kind,
         payload: Vec<u8>,
     },
-    /// A member's rows are at another, each with its process.
+    /// A Raft snapshot arrives. Sender and receiver are (member id, boot number).
     Rows {
         from: (u64, u64),
         to: (u64, u64),
         term: Term,
         rows: Shipment,
     },
-    /// Their sender hears what became of them.
+    /// The sender of a snapshot learns the result.
     RowsSent {
         from: u64,
         boot: u64,
         to: u64,
         arrived: bool,
     },
-    /// A process finds nobody where this member was.
+    /// A process finds that this member's address refuses connections.
     Gone {
         id: u64,
         boot: u64,
@@ -99,7 +99,7 @@ pub(super) enum Happening {
     NextFault,
 }
 
-/// The threads that wake when there is work, and those that look at the time.
+/// The simulated threads: those that wake for work, and the periodic ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Thread {
     Tick,
@@ -118,9 +118,9 @@ pub(super) struct World {
     pub(super) queue: BTreeMap<(u64, u64), Happening>,
     happenings: u64,
     pub(super) members: BTreeMap<u64, Member>,
-    /// Turns that are in the queue, so that each is there once.
+    /// The thread steps that are queued, so that none is queued twice.
     due: BTreeMap<(u64, Thread), ()>,
-    /// Members that stand still until then, and disks.
+    /// When each paused member, and each stalled disk, resumes.
     pub(super) paused_until_us: BTreeMap<u64, u64>,
     pub(super) disk_stalled_until_us: BTreeMap<u64, u64>,
     pub(super) network: Network,
@@ -128,20 +128,20 @@ pub(super) struct World {
     watchers: Vec<Watcher>,
     operator: Operator,
     pub(super) checker: Checker,
-    /// Faults are over, and clients too.
+    /// Whether faults and client requests have ended.
     is_calm: bool,
-    /// The events, if anyone wants to read them.
+    /// The event trace, if it was requested.
     trace: Option<String>,
 }
 
 impl World {
-    /// Before it runs: see [`Plan::turn_to_policies`].
+    /// Call this before the run: see [`Plan::turn_to_policies`].
     #[cfg(test)]
     pub(super) fn turn_to_policies(&mut self) {
         self.plan.turn_to_policies();
     }
 
-    /// The policy epoch that all that was agreed on has led to.
+    /// The policy epoch after all committed entries.
     #[cfg(test)]
     pub(super) fn policy_epoch(&self) -> u64 {
         self.checker.history.policy_epoch()
@@ -171,10 +171,10 @@ impl World {
         }
     }
 
-    /// Lives through the storm and the calm after it.
+    /// Runs the fault phase and the recovery phase.
     ///
     /// # Errors
-    /// The first rule that was broken.
+    /// The first violation.
     pub(super) fn run(&mut self) -> Result<(), Violation> {
         let plan = self.plan.clone();
         self.note(format_args!("{plan:?}"));
@@ -195,7 +195,7 @@ impl World {
         self.later(3_000_000, Happening::Operator);
         self.run_until(self.plan.storm_ms)?;
         self.calm()?;
-        // Until all is as it should be, and a while at least.
+        // Run until the cluster has converged, and for at least `CALM_MIN_MS`.
         let end_ms = self.plan.storm_ms + CALM_MS;
         let mut until_ms = self.plan.storm_ms + CALM_MIN_MS;
         loop {
@@ -242,7 +242,7 @@ impl World {
                 }
                 Ok(())
             }
-            // Where it runs again, it answers.
+            // A member that has restarted accepts connections again.
             Happening::Gone { id, boot, member } if self.member(member).process.is_none() => {
                 if let Some(process) = self.process(id, boot) {
                     process.gone(member);
@@ -294,18 +294,18 @@ impl World {
         self.members.get_mut(&id).expect("whoever names a member has seen it")
     }
 
-    /// Every member that there ever was and that is not gone.
+    /// The ids of all members that are not permanently gone.
     pub(super) fn ids(&self) -> Vec<u64> {
         self.members.values().filter(|member| !member.is_gone).map(|member| member.id).collect()
     }
 
-    /// Any of them.
+    /// A random member.
     pub(super) fn any(&mut self) -> u64 {
         let ids = self.ids();
         self.random.pick(&ids)
     }
 
-    /// A process that is still the one meant.
+    /// The member's process, if it has not restarted since `boot`.
     fn process(&mut self, id: u64, boot: u64) -> Option<&mut Process> {
         let member = self.member(id);
         if member.boots == boot { member.process.as_mut() } else { None }
@@ -340,7 +340,7 @@ impl World {
         }
     }
 
-    /// The system closes the connections of a process that has ended.
+    /// The OS closes the connections of a process that has exited.
     fn tell_of_end(&mut self, member: u64) {
         for id in self.ids().into_iter().filter(|id| *id != member) {
             if !self.network.is_cut(member, id) && !self.random.permille(GONE_UNNOTICED_PERMILLE) {
@@ -421,7 +421,7 @@ impl World {
         }
     }
 
-    /// Takes in the results of a round of the raft thread.
+    /// Handles the effects of a Raft round.
     fn take_in(&mut self, id: u64, done: Done) -> Result<(), Violation> {
         if let Some(why) = done.dead {
             return Err(format!("m{id} must not go on: {why}"));
@@ -470,7 +470,7 @@ impl World {
             let payload = payload.to_vec();
             self.later(at_us - self.now_us, Happening::Frame { from, to, boot, kind, payload });
         }
-        // Whoever sends learns of some losses.
+        // The sender learns of some losses.
         if is_lost && self.random.permille(500) {
             let process = self.member(from).process.as_ref();
             match process {
@@ -481,7 +481,7 @@ impl World {
         }
     }
 
-    /// Rows go their way on a connection of their own, which breaks now and then.
+    /// Sends a Raft snapshot on its own connection, which sometimes fails.
     fn send_rows(&mut self, from: u64, order: SendSnapshot, rows: Shipment) {
         let (to, term) = (order.to.0, order.term);
         self.note(format_args!("m{from} sends m{to} its rows as of {}", rows.mark.index));
@@ -525,7 +525,7 @@ impl World {
         self.look_after(to)
     }
 
-    /// Wakes whoever has work now, in the member and at its clients.
+    /// Schedules the member's threads that have work, and polls its clients.
     pub(super) fn look_after(&mut self, id: u64) -> Result<(), Violation> {
         let Some(process) = &self.member(id).process else { return Ok(()) };
         let due = [
@@ -551,7 +551,7 @@ impl World {
         Ok(())
     }
 
-    /// A member that is added starts when the operator has heard of it.
+    /// Schedules the start of a member that this entry adds.
     fn meet_joining(&mut self, entry: &LogEntry) {
         if entry.kind == EntryKind::ConfChange
             && let Ok(Change::Add { id, .. }) = Change::decode(&entry.data)
@@ -715,7 +715,7 @@ impl World {
 
     // ---- the end
 
-    /// Everything works again, and nobody asks for more.
+    /// Ends all faults and client requests.
     fn calm(&mut self) -> Result<(), Violation> {
         self.note(format_args!("calm"));
         self.is_calm = true;
@@ -734,9 +734,9 @@ impl World {
         Ok(())
     }
 
-    /// After the calm all members are alike, and watchers have seen everything.
+    /// Checks that all members have converged, and that watchers have seen every change.
     fn check_calm(&mut self) -> Result<(), Violation> {
-        // A write that was begun on a disk that stands still may last into the calm.
+        // A write that started on a stalled disk may last into the recovery phase.
         if self.leader().is_none() {
             return Err(format!("nobody leads after {CALM_MS} ms of calm"));
         }
@@ -759,7 +759,7 @@ impl World {
         Ok(())
     }
 
-    /// One member alone takes the leader to be gone: that must not cost the others their leader.
+    /// Checks that the leader stays when a single member believes that it is gone.
     fn check_lonely(&mut self, from_ms: u64) -> Result<(), Violation> {
         self.run_until(from_ms)?;
         let Some((term, leader)) = self.leader() else { return Err("nobody leads after the calm".to_owned()) };
@@ -781,7 +781,7 @@ impl World {
         Err(format!("m{lonely} alone took m{leader} to be gone, and that ended its term {term}"))
     }
 
-    /// The members by the store of the one that has come furthest.
+    /// The member list of the member with the highest applied index.
     fn current_members(&self) -> Vec<cluster::Member> {
         let processes = self.members.values().filter_map(|member| member.process.as_ref());
         let furthest = processes.max_by_key(|process| process.applied());
@@ -789,7 +789,7 @@ impl World {
     }
 }
 
-/// The parts that a client's step may touch, beside the member.
+/// The parts of the world that a client's step may use, apart from the member.
 struct Side<'a> {
     clients: &'a mut Vec<Client>,
     watchers: &'a mut Vec<Watcher>,

@@ -1,4 +1,4 @@
-//! The roster: the plugins that this member asks, and how far each of them is prepared here.
+//! The loaded plugins: the plugins that this member calls, and how far each is prepared locally.
 //!
 //! ```text
 //!   registry (replicated: revisions, modes, epoch) --+
@@ -6,10 +6,9 @@
 //!   prepare thread (local: scopes, what is ready) ---+
 //! ```
 //!
-//! The table changes in the same step as the registry, before the policy epoch does. A caller that reads the epoch
-//! first and the table second thus judges by the policies of that epoch or by later ones. Apply refuses a write that
-//! later ones have to judge. A plugin in force that is not ready here stands in the table all the same, so that no
-//! request slips past it.
+//! The table changes in the same step as the registry, before the policy epoch does. So a caller that reads the epoch first
+//! and the table second applies the policies of that epoch or of a later one. Apply refuses a write that later policies have
+//! to check. An active plugin is in the table even if it is not ready here, so that no request bypasses it.
 
 pub mod judge;
 pub mod reader;
@@ -36,8 +35,8 @@ use parking_lot::{Mutex, RwLock};
 use recorder::Recorders;
 use tail::Broadcaster;
 
-/// The part of a question that is the same for all kinds of plugins: the moment, and the member that asks. `seed` must
-/// be a number that nobody can foretell. The host sets the deadline.
+/// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be unpredictable. The
+/// host sets the deadline.
 pub fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Registry, seed: u64) -> Ctx {
     Ctx {
         now_ms: clock::unix_ms(),
@@ -56,13 +55,12 @@ pub fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Re
 /// How far this member has prepared a revision.
 #[derive(Clone, Default)]
 struct Made {
-    /// The requests that the plugin wants to judge. `None` until its manifest was read. Until then every request may
-    /// concern it.
+    /// The requests that the plugin matches. `None` until its manifest is read; until then every request counts as matching.
     scope: Option<Arc<Scope>>,
     outcome: Option<Result<Prepared, String>>,
-    /// Why there is no outcome yet, if the trouble is this member's own, such as a lack of memory.
+    /// Why there is no outcome yet, if the cause is local to this member, such as a lack of memory.
     hindrance: Option<Arc<str>>,
-    /// Runs since the first request found the revision not ready.
+    /// Started when a request first finds the revision not ready.
     missed: Arc<OnceLock<Stopwatch>>,
 }
 
@@ -70,21 +68,21 @@ struct Made {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Weight {
     Enforced,
-    /// The answer is counted and logged, but not followed.
+    /// The answer is counted and logged, but has no effect.
     Shadow,
 }
 
-/// How far a plugin in force is prepared on this member.
+/// How far an active plugin is prepared on this member.
 pub enum Readiness<'a> {
     Ready(&'a Prepared),
     /// It could not be prepared. The text says why.
     Failed(&'a str),
-    /// This member has trouble of its own, which the text names. It will try again.
+    /// A local problem, which the text names, prevented the preparation. The member will retry.
     Hindered(&'a str),
     Preparing,
 }
 
-/// A plugin in force, as this member has it.
+/// An active plugin, with its local state.
 pub struct Asked {
     pub name: String,
     pub revision: u64,
@@ -101,7 +99,7 @@ impl Asked {
         }
     }
 
-    /// Whether the plugin has to judge a request with this operation.
+    /// Whether the plugin must check a request with this operation.
     #[inline]
     pub(crate) fn concerns(&self, op: &Op<'_>) -> bool {
         match (&self.made.outcome, &self.made.scope) {
@@ -111,12 +109,12 @@ impl Asked {
         }
     }
 
-    /// Whether requests pass that the plugin can't judge. They do not while its manifest is unknown.
+    /// Whether requests pass when the plugin can't check them. They do not while its manifest is unknown.
     pub fn fails_open(&self) -> bool {
         self.made.scope.as_ref().is_some_and(|scope| scope.fails_open())
     }
 
-    /// How long requests have missed the plugin. Clients that give up early count too.
+    /// The time since a request first found the plugin not ready, even if that client has given up since.
     fn missed_for(&self) -> Duration {
         self.made.missed.get_or_init(Stopwatch::start).elapsed()
     }
@@ -129,14 +127,14 @@ impl Asked {
         match (&self.made.outcome, &self.made.scope) {
             (Some(Ok(prepared)), _) => prepared.kinds().contains(&kind),
             (_, Some(scope)) => scope.may_answer(kind),
-            // What can't be read must not keep others from deciding. Requests may need it.
+            // An unreadable plugin must not keep other plugins from deciding. But it may be needed for admission.
             (Some(Err(_)), None) => kind == Kind::Admission,
             (None, None) => true,
         }
     }
 }
 
-/// The plugins in force by kind. Enforced ones come first, then those in shadow, each sorted by name.
+/// The active plugins by kind. Enforced ones come first, then those in shadow mode, each sorted by name.
 #[derive(Default)]
 pub struct Table([Vec<Arc<Asked>>; Kind::ALL.len()]);
 
@@ -145,28 +143,28 @@ impl Table {
         &self.0[kind as usize]
     }
 
-    /// The enforced plugin that decides for its kind alone, which is the first by name.
+    /// The enforced plugin that alone decides for its kind: the first by name.
     pub(crate) fn decider(&self, kind: Kind) -> Option<&Arc<Asked>> {
         self.of(kind).first().filter(|asked| asked.weight == Weight::Enforced)
     }
 
-    /// Every plugin, once for each kind that it answers.
+    /// Every plugin, once for each kind that it implements.
     fn all(&self) -> impl Iterator<Item = &Arc<Asked>> {
         self.0.iter().flatten()
     }
 }
 
-/// The plugins that this member asks. Cheap to clone.
+/// The plugins that this member calls. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Roster(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    /// How far each revision is prepared, by identity. A lock, since apply and the prepare thread both make the table.
+    /// How far each revision is prepared, by identity. A lock, since both apply and the prepare thread rebuild the table.
     made: Mutex<BTreeMap<Bytes, Made>>,
-    /// Replaced as a whole. The lock is held for the copy of a pointer.
+    /// Replaced as a whole. The lock is held only to copy the pointer.
     table: RwLock<Arc<Table>>,
-    /// Whether the table has a plugin of admission. Every request reads this, without a lock.
+    /// Whether the table has an admission plugin. Every request reads this, without a lock.
     has_admission: AtomicBool,
     broadcaster: Broadcaster,
     recorders: Recorders,
@@ -179,13 +177,13 @@ impl Roster {
         registry.observe(move |in_force| roster.make_table(in_force));
     }
 
-    /// Whether a plugin of admission is in force.
+    /// Whether an admission plugin is active.
     #[inline]
     pub fn has_admission(&self) -> bool {
         self.0.has_admission.load(Ordering::Acquire)
     }
 
-    /// The table. `None` if no plugin of admission is in force.
+    /// The table, or `None` if no admission plugin is active.
     #[inline]
     pub fn admission(&self) -> Option<Arc<Table>> {
         self.has_admission().then(|| self.table())
@@ -195,25 +193,25 @@ impl Roster {
         Arc::clone(&self.0.table.read())
     }
 
-    /// The live lines about what plugins decide.
+    /// The live feed of the plugins' decisions.
     pub fn broadcaster(&self) -> &Broadcaster {
         &self.0.broadcaster
     }
 
-    /// Those who record what plugins are asked.
+    /// The recorders of plugin calls.
     pub fn recorders(&self) -> &Recorders {
         &self.0.recorders
     }
 
     // ---- the prepare thread
 
-    /// Notes which requests a revision wants to judge.
+    /// Records which requests a revision matches.
     pub(crate) fn set_scope(&self, registry: &Registry, identity: &Bytes, scope: Scope) {
         self.0.made.lock().entry(identity.clone()).or_default().scope = Some(Arc::new(scope));
         registry.notify_observer();
     }
 
-    /// Notes that a revision is ready, or why it can't be.
+    /// Records that a revision is ready, or why it failed.
     pub(crate) fn set_outcome(&self, registry: &Registry, identity: &Bytes, outcome: Result<Prepared, String>) {
         let mut made = self.0.made.lock();
         let entry = made.entry(identity.clone()).or_default();
@@ -222,7 +220,7 @@ impl Roster {
         registry.notify_observer();
     }
 
-    /// Notes why a revision can't be made ready for now.
+    /// Records why a revision can't be prepared for now.
     pub(crate) fn set_hindrance(&self, registry: &Registry, identity: &Bytes, hindrance: &str) {
         self.0.made.lock().entry(identity.clone()).or_default().hindrance = Some(hindrance.into());
         registry.notify_observer();
@@ -253,7 +251,7 @@ impl Roster {
         drop(gone);
     }
 
-    /// Frees the spare warm instances of plugins that are off.
+    /// Frees the spare instances of plugins that are off.
     pub(crate) fn free_spares<'a>(&self, off: impl Iterator<Item = &'a Bytes>) {
         for identity in off {
             let prepared = match self.0.made.lock().get(identity).and_then(|made| made.outcome.clone()) {

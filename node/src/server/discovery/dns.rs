@@ -1,4 +1,4 @@
-//! Members that SRV records name: `_etcd-server-ssl._tcp` of a domain for those that speak TLS, `_etcd-server._tcp` for others.
+//! DNS discovery by SRV records: `_etcd-server-ssl._tcp` for members with TLS, `_etcd-server._tcp` for the others.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -8,10 +8,10 @@ use kuorum_base::warn;
 use kuorum_config::{DnsConfig, Scheme, Url};
 use kuorum_net::dns;
 
-/// Names of services, and the scheme of the URLs that their records stand for.
+/// The SRV service names, each with the URL scheme that it implies.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
 
-/// A member that a record names.
+/// A member named by an SRV record.
 struct Found {
     scheme: &'static str,
     /// Host and port.
@@ -19,10 +19,10 @@ struct Found {
     addresses: Vec<SocketAddr>,
 }
 
-/// Asks for the members. Returns them as `--initial-cluster` has them.
+/// Looks up the members. Returns them in the format of `--initial-cluster`.
 ///
 /// # Errors
-/// When there is no such record, or none leads to this member.
+/// If there is no SRV record, or none resolves to this member.
 pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Result<String> {
     let mut found = Vec::new();
     let mut last = None;
@@ -61,7 +61,7 @@ fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
     (host, port).to_socket_addrs().map_or_else(|_| Vec::new(), Iterator::collect)
 }
 
-/// Gives the members names, since the records have none. This member is the one at its own address.
+/// Names the members, since SRV records carry no names. This member is identified by its address.
 fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::Result<String> {
     let mut listed = BTreeSet::new();
     let mut has_own = false;
@@ -74,7 +74,7 @@ fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::
                 has_own = true;
                 listed.insert(format!("{name}={scheme}://{place}"));
             }
-            // The other service may have the right one.
+            // The other service may have a record with the right scheme.
             Some(_) => {
                 warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = place)
             }

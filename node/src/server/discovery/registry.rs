@@ -1,8 +1,8 @@
-//! Members that find each other at another cluster, under a token that they share.
+//! etcd's v3 discovery: members register at another cluster under a shared token.
 //!
 //! ```text
-//! /_etcd/registry/TOKEN/_config/size    how many members there will be; the operator writes it
-//! /_etcd/registry/TOKEN/members/ID      NAME=URL,... of a member; the first to come are the cluster
+//! /_etcd/registry/TOKEN/_config/size    the cluster size, written by the operator
+//! /_etcd/registry/TOKEN/members/ID      NAME=URL,... of a member; the first to register form the cluster
 //! ```
 
 use std::time::Duration;
@@ -18,13 +18,13 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::cluster::MemberId;
 use tokio::time::{sleep, timeout};
 
-/// The pause before others are looked for again.
+/// How often the registry is polled for the other members.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Pauses after a registry did not answer.
+/// The bounds of the backoff after the registry did not answer.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Why this member has no cluster yet.
+/// Why discovery did not succeed.
 enum Failure {
     /// Trying again will not help.
     Refused(String),
@@ -37,11 +37,11 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Registers this member, and waits until all others have done so. Returns the members as `--initial-cluster` has them. A
-/// registry that does not answer is asked again and again, as in etcd.
+/// Registers this member, and waits until all others have registered. Returns the members in the format of
+/// `--initial-cluster`. An unreachable registry is retried forever, as in etcd.
 ///
 /// # Errors
-/// When the operator has not prepared the token, or a cluster was made with it before.
+/// If the operator has not prepared the token, or another cluster has used it.
 pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str) -> anyhow::Result<String> {
     let mut pause = PAUSE_MIN;
     loop {
@@ -87,7 +87,7 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
             let members = members.iter().take(size).map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
             let members: Vec<String> = members.collect();
             return match name_of_two(&members) {
-                // Each of them would take the others for itself, and found a cluster alone.
+                // Each would mistake the other for itself, and bootstrap a cluster alone.
                 Some(name) => Err(Failure::Refused(format!(
                     "two members call themselves {name}: give each its own --name, and use a new token"
                 ))),
@@ -102,14 +102,14 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
     }
 }
 
-/// A name that two members have. Each of them is written as `NAME=URL`, once for each URL.
+/// Finds a name that two members share. Each member is a list of `NAME=URL`, one for each URL.
 fn name_of_two(members: &[String]) -> Option<&str> {
     let mut names: Vec<&str> = members.iter().filter_map(|member| Some(member.split_once('=')?.0)).collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
 }
 
-/// The number of members that the operator has written.
+/// Parses the cluster size that the operator has written.
 fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, Failure> {
     let key = format!("{prefix}/_config/size");
     let kv = kv.ok_or_else(|| {
@@ -121,7 +121,7 @@ fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, Failure> {
     })
 }
 
-/// The registry, in this member's name there.
+/// An authenticated client of the registry.
 struct Client {
     kv: KvClient<channel::LoggedIn>,
     patience: Duration,
@@ -145,11 +145,11 @@ impl Client {
         Ok(Client { kv: KvClient::with_interceptor(channel, login), patience: registry.request_timeout })
     }
 
-    /// Reads a key, or all that begin with it, in the order in which they were made.
+    /// Reads a key or a prefix, sorted by create revision.
     async fn get(&mut self, key: &str, is_prefix: bool) -> anyhow::Result<RangeResponse> {
         let mut range_end = Vec::new();
         if is_prefix {
-            // All prefixes end with a slash, behind which stands a zero.
+            // All prefixes end with a slash, and `0` is the next byte.
             range_end = [key.trim_end_matches('/').as_bytes(), b"0"].concat();
         }
         let request = RangeRequest {

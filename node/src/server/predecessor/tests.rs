@@ -1,4 +1,4 @@
-//! Lays out directories by hand, and looks where their files end up. `tests/cluster` has the same with real data.
+//! Builds directories from fake files, and checks where the files end up. `tests/cluster` does the same with real data.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The clock thread. Ten times a second it does what has become due, and checks that disk and store still work.
+//! The clock thread. Ten times a second it expires leases, proposes what is due, and checks free space and stuck commits.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,35 +29,35 @@ use kuorum_wal::Index;
 
 use crate::roster::Roster;
 
-/// How often the thread looks. A lease ends at most this much too late, a twentieth of the shortest TTL.
+/// The tick interval. A lease expires at most this late, which is a twentieth of the shortest TTL.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// A pause between two looks that is longer than this means that the process or the whole machine stood still. A busy
-/// machine does not delay a look that much.
+/// A longer gap between two ticks means that the process or the machine was suspended. Load alone does not delay a tick that
+/// much.
 const STOOD_STILL_MS: u64 = 1_000;
-/// Free space on the disk below which writes are refused. Requests that were admitted before still need it, for the next
-/// segment of the log and for rows of the store that are only in memory yet.
+/// The free disk space below which writes are refused. Requests that are already admitted need it for the next WAL segment and
+/// for flushing memtables.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 192 << 20;
-/// The engine needs room to merge tables, and ends for good if it finds none. It is so much more reserve for a large store: one part
-/// in so many of the store, up to a bound.
+/// The engine needs free space to merge tables, and fails permanently without it. So the reserve grows by 1/N of the store's
+/// size, up to a limit.
 const MERGE_DIVISOR: u64 = 8;
 const MERGE_BYTES_MAX: u64 = 768 << 20;
-/// The reserve on a small disk: one part in so many of the disk.
+/// On a small disk the reserve is at most 1/N of its size.
 const DISK_RESERVE_DIVISOR: u64 = 3;
-/// A commit of the store that takes longer gets a line in the log (fjall#257 once hung for good).
+/// A store commit that takes longer is logged (see fjall#257 for a commit that hangs forever).
 const STUCK_COMMIT_MS: u64 = 10_000;
-/// A commit that takes longer ends the process. When a worker of the storage engine fails, writers wait for ever, and only
-/// a restart helps. The time is twice what a flush may take before it counts as hanging.
+/// A commit that takes longer ends the process. When an engine worker fails, writers wait forever, and only a restart helps.
+/// The limit is twice the time after which a flush counts as hung.
 const STUCK_COMMIT_STOP_MS: u64 = 120_000;
-/// The file that is written to find out whether the disk answers.
+/// The probe file that is written to test whether the disk responds.
 const DISK_TEST_NAME: &str = "disk-test";
 
-/// By how much leases are extended at most while entries are applied slowly.
+/// The most by which leases are extended while apply lags.
 const EXTENDED_MS_MAX: u64 = 300_000;
-/// How long a compaction that was proposed may take to be agreed on.
+/// How long a proposed compaction may take to be applied.
 const COMPACTION_PATIENCE_MS: u64 = 10_000;
 /// How often the leader checks whether the cluster version has to change (etcd: monitorVersionInterval).
 const VERSION_LOOK_MS: u64 = 4_000;
-/// How often writes are counted. Plugins get the pace of writes with their questions.
+/// How often the write rate is sampled. It is part of the plugins' input.
 const PACE_LOOK_MS: u64 = 1_000;
 #[expect(clippy::cast_possible_truncation, reason = "ten seconds")]
 const SLICE_MS: u64 = metrics::SLICE.as_millis() as u64;
@@ -68,20 +68,20 @@ pub struct Parts {
     pub consensus: Handle,
     pub gate: Gate,
     pub leases: Leases,
-    /// The tokens of users who have logged in. `None` where members keep no tokens.
+    /// The tokens of logged-in users. `None` if members keep no tokens.
     pub tokens: Option<Tokens>,
     pub sizes: Sizes,
     pub schedule: Schedule,
-    /// Tells whether a plugin of compaction is enforced. Then `schedule` applies only while `stand_in` says so.
+    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `stand_in` signals.
     pub roster: Roster,
     pub stand_in: StandIn,
     pub registry: Registry,
     pub members: Members,
-    /// The directories of the store and of the log, which may lie on different disks.
+    /// The directories of the store and of the WAL, which may be on different disks.
     pub dirs: [PathBuf; 2],
-    /// Told when the disk is nearly full.
+    /// Receives the free disk space.
     pub room: Room,
-    /// The start of monotonic time in this process.
+    /// The origin of monotonic time in this process.
     pub started: Instant,
     /// Closed when the node stops.
     pub stop: Receiver<()>,
@@ -111,30 +111,30 @@ pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
 struct ClockThread {
     parts: Parts,
     commit: Commit,
-    /// False after a commit was found stuck, until the disk has taken a write again.
+    /// False after a commit was found stuck, until a probe write to the disk has returned.
     disk_answers: Arc<AtomicBool>,
     marker: Marker,
     notes: Notes,
-    /// The revision of the last compaction that was proposed, and when it has to be done.
+    /// The revision of the last proposed compaction, and its deadline.
     compacting: Option<(Revision, u64)>,
-    /// When the thread last looked.
+    /// The time of the last tick.
     looked_ms: u64,
     applying: Applying,
 }
 
-/// An entry that was committed, and may not be applied yet. Renewals wait for it.
+/// Tracks apply lag through one committed entry that may not be applied yet. Lease renewals wait for that entry.
 #[derive(Default)]
 struct Applying {
     index: Index,
-    /// Since when it is waited for, without the time by which leases were extended.
+    /// When the wait began, excluding the time by which leases were extended.
     since_ms: u64,
     /// Whether leases were extended.
     is_late: bool,
-    /// The time by which they were, without a moment in which renewals got through.
+    /// The total extension since renewals last got through in time.
     extended_ms: u64,
 }
 
-/// Recent figures that plugins are told, and the times of the next looks.
+/// The rates that plugins receive, and the due times of the slower periodic tasks.
 struct Notes {
     writes: Pace,
     growth: Pace,
@@ -143,7 +143,7 @@ struct Notes {
     version_due_ms: u64,
 }
 
-/// The store's commit under way, as last seen.
+/// The store's running commit, as last seen.
 #[derive(Default)]
 struct Commit {
     sequence: u64,
@@ -157,7 +157,7 @@ enum Progress {
     Good,
     /// The commit takes long. Reported once for each commit.
     Stuck,
-    /// The commit will never end.
+    /// The commit will never finish.
     Hopeless,
 }
 
@@ -189,7 +189,7 @@ impl ClockThread {
         }
     }
 
-    /// Waits for the next look. Returns false when the node stops.
+    /// Waits for the next tick. Returns false when the node stops.
     fn waits(&mut self) -> bool {
         if self.parts.stop.recv_timeout(LOOK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return false;
@@ -205,13 +205,13 @@ impl ClockThread {
         true
     }
 
-    /// Whether renewals get through. They wait until all is applied that was committed before them, and one large deletion may
-    /// take longer than a lease lasts.
+    /// Whether lease renewals get through. They wait until all earlier entries are applied, and one large deletion may take
+    /// longer than a TTL.
     fn hears_renewals(&mut self, now_ms: u64) -> bool {
         let status = self.parts.consensus.status();
         let (extend_ms, hears) = self.applying.look((status.applied, status.committed), now_ms);
         if extend_ms > 0 {
-            // At once, so that those who renew afterwards still find them.
+            // Extend at once, so that delayed renewals still find their leases.
             self.parts.leases.extend(extend_ms);
         }
         hears
@@ -221,7 +221,7 @@ impl ClockThread {
         if let Some((revision, _)) = self.compacting.take_if(|(_, due_ms)| now_ms >= *due_ms)
             && self.parts.store.get().compacted() < revision
         {
-            // The proposal was lost, as when the leader changes.
+            // The proposal was lost, for example in a leader change.
             self.parts.schedule.put_off();
         }
         let Some(revision) = self.parts.schedule.due(now_ms, self.parts.store.get().revision()) else { return };
@@ -247,7 +247,7 @@ impl ClockThread {
         }
     }
 
-    /// Proposes another cluster version if this member leads and the members' versions ask for it.
+    /// Proposes a new cluster version if this member leads and the members' versions call for it.
     fn keep_version(&mut self, now_ms: u64) {
         if now_ms < self.notes.version_due_ms {
             return;
@@ -255,7 +255,7 @@ impl ClockThread {
         self.notes.version_due_ms = now_ms + VERSION_LOOK_MS;
         let status = self.parts.consensus.status();
         if let Some(version) = self.parts.members.versions().due().filter(|_| status.is_settled) {
-            // Refused or lost: the next look finds the same.
+            // If the proposal is refused or lost, the next check repeats it.
             self.parts.consensus.propose_in_term(Gate::version(VersionChange::Cluster(version)), status.term).ok();
         }
     }
@@ -286,13 +286,13 @@ impl Parts {
         self.sizes.set_allocated_bytes(allocated_bytes);
         let merge_bytes = (allocated_bytes / MERGE_DIVISOR).min(MERGE_BYTES_MAX);
         let looks = self.dirs.iter().enumerate().filter_map(|(place, dir)| {
-            // Some file systems tell no sizes.
+            // Some file systems report no sizes.
             let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
             let (free, whole) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
             let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(whole / DISK_RESERVE_DIVISOR);
-            // The store's comes first.
+            // The store's directory is the first.
             if place == 0 {
-                // 0 is for a disk that nobody has looked at.
+                // 0 means "not measured yet".
                 self.sizes.set_disk_free_bytes(free.max(1));
                 room::keep(dir, reserve);
             }
@@ -306,12 +306,12 @@ impl Parts {
 }
 
 impl Applying {
-    /// Takes in how far entries are applied and committed. Returns by how much leases have to be extended, and whether renewals get
+    /// Updates the state from the applied and the commit index. Returns by how much to extend leases, and whether renewals get
     /// through.
     fn look(&mut self, (applied, committed): (Index, Index), now_ms: u64) -> (u64, bool) {
         let waited_ms = now_ms - self.since_ms;
         let is_slow = self.is_late || waited_ms > STOOD_STILL_MS;
-        // A holder that has gone has to lose its leases some day, also where apply is always behind.
+        // The leases of a dead holder must expire eventually, even if apply always lags.
         let extend_ms = if is_slow && self.extended_ms < EXTENDED_MS_MAX { waited_ms } else { 0 };
         if extend_ms > 0 {
             self.extended_ms += extend_ms;
@@ -349,8 +349,8 @@ impl Notes {
 }
 
 impl Commit {
-    /// Judges the commit that is under way now, if any. While the disk does not answer, a commit is never hopeless. The
-    /// engine is not to blame then, and a restart would wait for the disk as well.
+    /// Classifies the running commit, if any. While the disk does not respond, a commit is never hopeless: the engine is not at
+    /// fault, and a restart would wait for the disk too.
     fn look(&mut self, under_way: Option<u64>, disk_answers: bool, now_ms: u64) -> Progress {
         if under_way != Some(self.sequence) {
             *self = Commit { sequence: under_way.unwrap_or(0), since_ms: now_ms, reported: false };
@@ -371,7 +371,7 @@ impl Commit {
     }
 }
 
-/// Writes a file on a thread of its own. The returned flag becomes true when the write has ended, well or not.
+/// Writes a probe file on its own thread. The returned flag becomes true when the write returns, even with an error.
 fn ask_disk(dir: &Path) -> Arc<AtomicBool> {
     let answers = Arc::new(AtomicBool::new(false));
     let (path, answered) = (dir.join(DISK_TEST_NAME), Arc::clone(&answers));
@@ -386,7 +386,7 @@ fn ask_disk(dir: &Path) -> Arc<AtomicBool> {
     answers
 }
 
-/// Proposes to revoke leases that have run out, if this member leads. A new leader first applies everything that earlier
+/// Proposes to revoke expired leases, if this member leads. A new leader first applies everything that earlier
 /// leaders committed, since a renewal may be among it.
 pub fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u64) {
     let status = consensus.status();
@@ -396,28 +396,27 @@ pub fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u
     for id in leases.expire(now_ms, status.term) {
         metrics::get().lease.expired.increment(1);
         let revoke = gate.lease_revoke(LeaseRevokeRequest { id: id.0 }).map(|command| command.by(Author::cluster()));
-        // Refused under overload: the lease is given out again for revocation.
+        // If overload refuses the proposal, `expire` returns the lease again.
         if let Err(refusal) = revoke.and_then(|command| consensus.propose_in_term(command, status.term)) {
             warn!("an expired lease is not revoked yet", id = id.0, error = refusal.to_string());
         }
     }
 }
 
-/// Proposes to note the remaining time of long leases, so that the next leader knows it.
+/// Proposes checkpoints of the remaining TTL of long leases, so that the next leader knows it.
 pub fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64) {
     let status = consensus.status();
     if !status.is_settled {
         return;
     }
     let due = leases.checkpoints_due(now_ms, status.term);
-    // Refused under overload or lost: the next one notes it.
+    // If the proposal is refused or lost, the next checkpoint replaces it.
     if !due.is_empty() {
         consensus.propose_in_term(Gate::lease_checkpoints(due), status.term).ok();
     }
 }
 
-/// Proposes a mark of the timeline when one is due, if this member leads. `now_ms` is the process' clock, `unix_ms` the
-/// time of day.
+/// Proposes a timeline mark when one is due, if this member leads. `now_ms` is monotonic time, `unix_ms` wall-clock time.
 pub fn mark_time(
     consensus: &Handle,
     timeline: &Timeline,
@@ -429,7 +428,7 @@ pub fn mark_time(
     if !status.is_settled {
         return;
     }
-    // Refused under overload or lost: the next one says as much.
+    // If the proposal is refused or lost, the next mark replaces it.
     if let Some(mark) = marker.due(timeline, current, now_ms, unix_ms) {
         consensus.propose_in_term(Gate::mark(mark), status.term).ok();
     }
@@ -470,7 +469,7 @@ mod tests {
         shared.publish(leads(false));
         expire_leases(&consensus, &leases, &gate, 0);
         checkpoint_leases(&consensus, &leases, 0);
-        // The end of the log: a renewal took back what was noted.
+        // The last entry of the Raft log: a renewal cleared the checkpoint.
         leases.checkpoint(id, 0);
         shared.publish(leads(true));
         expire_leases(&consensus, &leases, &gate, 100);
@@ -512,7 +511,7 @@ mod tests {
         for now_ms in (STUCK_COMMIT_MS + 2..=back_ms).step_by(1_000) {
             assert_eq!(commit.look(Some(1), false, now_ms), Progress::Good);
         }
-        // The disk is back, and the commit has its time.
+        // The disk responds again, and the commit gets its full timeout.
         assert_eq!(commit.look(Some(1), true, back_ms), Progress::Good);
         assert_eq!(commit.look(Some(1), true, back_ms + STUCK_COMMIT_STOP_MS), Progress::Hopeless);
     }

@@ -1,4 +1,4 @@
-//! The disk thread: long work on the store, one thing at a time.
+//! The disk thread: runs physical compactions and defragmentations, one at a time.
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,15 +18,14 @@ use tokio::sync::watch;
 
 use crate::maintenance::{Job, keeping};
 
-/// How long a compaction waits for reads of the history that it removes, and how often it looks. A read that takes longer
-/// ends with an error.
+/// How long a compaction waits for reads of the history that it removes, and how often it polls. A slower read fails.
 const READERS_PATIENCE: Duration = Duration::from_secs(30);
 const READERS_POLL: Duration = Duration::from_millis(20);
 
-/// How often a compaction that found the disk full looks for room again.
+/// How often a compaction that found the disk full is retried.
 const ROOM_LOOK: Duration = Duration::from_secs(1);
 
-/// A compaction defragments only if that frees at least one part in so many of the store. All the rest is written anew for it.
+/// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
 const SUPERFLUOUS_DIVISOR: u64 = 16;
 
 /// Everything the disk thread works with.
@@ -38,7 +37,7 @@ pub struct Parts {
     pub consensus: Handle,
     pub jobs: Receiver<Job>,
     pub compactions: Compactions,
-    /// Requests of the raft thread to make the store durable, so that the log's head can go.
+    /// Requests of the raft thread to make the store durable, so that old WAL segments can be released.
     pub durability: Receiver<()>,
     /// Closed when the node stops.
     pub stop: Receiver<()>,
@@ -47,7 +46,7 @@ pub struct Parts {
     pub compaction_pause: Duration,
 }
 
-/// Starts the disk thread, which starts the keeping thread. Both end when the stop channel closes, the disk thread last.
+/// Starts the disk thread and the checkpoint thread. Both end when the stop channel closes, the disk thread last.
 pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let keeping = keeping::start(keeping::Parts {
         store: parts.store.clone(),
@@ -57,14 +56,14 @@ pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     })?;
     std::thread::Builder::new().name("disk".into()).spawn(move || {
         run(&parts);
-        // It panics only where the process ends anyway.
+        // A panic in that thread ends the process anyway.
         drop(keeping.join());
     })
 }
 
 fn run(parts: &Parts) {
     rest::be_nice(rest::NICENESS);
-    // The compaction that waits for room on the disk.
+    // The compaction that waits for free disk space.
     let mut waiting = None;
     loop {
         let room_look = if waiting.is_some() { after(ROOM_LOOK) } else { never() };
@@ -72,7 +71,7 @@ fn run(parts: &Parts) {
             recv(parts.stop) -> _ => break,
             recv(parts.jobs) -> job => match job {
                 Ok(Job::Defragment(done, _defragmenting)) => {
-                    // The client may have gone; the store is smaller all the same.
+                    // The client may have disconnected. The store is defragmented regardless.
                     drop(done.send(defragment(parts)));
                 }
                 Err(_) => break,
@@ -86,9 +85,9 @@ fn run(parts: &Parts) {
     }
 }
 
-/// Carries out a compaction. Returns its revision if there is no room on the disk, so that it is tried again. `before` is
-/// the compaction that waited for room already.
-#[expect(clippy::disallowed_methods, reason = "the clock seam of upkeep: durations for logs and metrics")]
+/// Compacts the store physically. Returns the revision to retry if the disk is full. `before` is the compaction that was
+/// already waiting for free space.
+#[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
 fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revision> {
     if to.0 <= *parts.compacted.borrow() {
         return None;
@@ -123,11 +122,11 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
                 took = format!("{seconds:.3}s")
             );
             let superfluous_bytes = bytes_to_free(parts);
-            // They no longer count, so whoever waits for the compaction can write at once.
+            // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
             parts.sizes.set_superfluous_bytes(superfluous_bytes);
             parts.compacted.send_replace(to.0);
             if superfluous_bytes > 0 {
-                // A failure is in the log, and the next compaction tries it again.
+                // A failure is logged, and the next compaction retries.
                 defragment(parts).ok();
                 parts.sizes.set_superfluous_bytes(0);
             }
@@ -143,9 +142,9 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
     None
 }
 
-/// How many bytes a defragmentation has to free after a compaction. 0 while there is room below the quota. etcd writes into the
-/// pages that a compaction frees. The engine takes new room until it merges its tables, and would reach the quota with few rows
-/// in use.
+/// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the
+/// pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach the quota with
+/// little live data.
 fn bytes_to_free(parts: &Parts) -> u64 {
     let store = parts.store.get();
     let (allocated_bytes, superfluous_bytes) = (store.sizes().allocated_bytes, store.superfluous_bytes());
@@ -158,11 +157,11 @@ fn bytes_to_free(parts: &Parts) -> u64 {
 /// Whether the store may reach the quota before the next compaction.
 fn is_short(quota_bytes: u64, allocated_bytes: u64, superfluous_bytes: u64) -> bool {
     let left_bytes = quota_bytes.saturating_sub(allocated_bytes);
-    // More may be written until then than since the last one.
+    // More may be written before the next compaction than since the last one.
     superfluous_bytes > (left_bytes / 2).max(allocated_bytes / SUPERFLUOUS_DIVISOR)
 }
 
-#[expect(clippy::disallowed_methods, reason = "the clock seam of upkeep: durations for logs and metrics")]
+#[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
 fn defragment(parts: &Parts) -> Result<(), Refusal> {
     let begun = Instant::now();
     let metrics = &metrics::get().disk;
@@ -175,7 +174,7 @@ fn defragment(parts: &Parts) -> Result<(), Refusal> {
     match result {
         Ok(()) => {
             let after = parts.store.get().sizes().allocated_bytes;
-            // The quota has the room before the operator hears of it.
+            // The quota check sees the freed space before the operator gets the response.
             parts.sizes.set_allocated_bytes(after);
             info!(
                 "finished defragmenting",

@@ -1,9 +1,9 @@
-//! The preparation thread: makes every revision of a plugin ready on this member, and tells the cluster how that went.
+//! The preparation thread: compiles and starts each plugin revision on this member, and reports the result to the cluster.
 //!
-//! The thread is separate from apply, since a preparation may take many seconds. It wakes when plugins change, and
-//! reads its work from the rows of the store. So a restart, or a store that another member sent, needs no case of its
-//! own. The acknowledgements of this member are rows too. One that is missing or has become untrue is sent again.
-//! Prepared plugins go to the [`Roster`], where requests find them.
+//! It is separate from apply, since a preparation may take many seconds. It wakes when plugins change, and derives its work
+//! from the store's records, so a restart or a Raft snapshot needs no special case. This member's acknowledgements are records
+//! too: one that is missing or outdated is proposed again. Prepared plugins are published in the [`Roster`], where requests
+//! find them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use crate::roster::Roster;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Pause before an acknowledgement that was not committed is proposed again.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Pauses before this member tries again to prepare a plugin, if the trouble was its own. Each is twice the one before.
+/// The bounds of the exponential backoff after a preparation failed for a local, transient reason.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
@@ -51,15 +51,15 @@ pub struct Parts {
     pub reader: Arc<dyn KvReader>,
     /// The servers and directories that plugins can be granted.
     pub outside: Outside,
-    /// Told when plugins changed.
+    /// Signaled when plugins change.
     pub changed: Receiver<()>,
-    /// Called once the roster has something new.
+    /// Called after each update of the loaded plugins.
     pub readied: Box<dyn Fn() + Send>,
     /// Closed when the node stops.
     pub stop: Receiver<()>,
 }
 
-/// Starts the thread. It ends when the stop channel closes, after the preparation under way.
+/// Starts the thread. It ends when the stop channel closes, after the current preparation.
 pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     let thread = std::thread::Builder::new().name("prepare".into());
     thread.spawn(move || Preparation { parts, host: None, outcomes: BTreeMap::new() }.run())
@@ -69,16 +69,16 @@ struct Preparation {
     parts: Parts,
     /// Started with the first plugin, since most members have none.
     host: Option<Host>,
-    /// The outcome for each revision that is kept, by identity.
+    /// The outcome for each stored revision, by identity.
     outcomes: BTreeMap<Bytes, Outcome>,
 }
 
-/// How the preparation of a revision went in this process.
+/// The result of preparing a revision in this process.
 #[derive(Clone)]
 struct Outcome {
     /// Why the revision is not ready. Empty if it is.
     failure: String,
-    /// Whether it failed for a reason that may pass, such as a lack of memory.
+    /// Whether the failure may be transient, such as a lack of memory.
     may_pass: bool,
 }
 
@@ -87,7 +87,7 @@ struct Trouble {
     /// A sentence for the operator.
     text: String,
     may_pass: bool,
-    /// Whether requests wait until the plugin is ready, since the member is to blame.
+    /// Whether the cause is local to this member. Requests then wait until the plugin is ready.
     is_members: bool,
 }
 
@@ -104,7 +104,7 @@ impl Trouble {
 impl Preparation {
     fn run(mut self) {
         let (mut retry, mut retry_pause) = (None, RETRY_PAUSE_MIN);
-        // The revisions that are to be tried again.
+        // The revisions to retry.
         let mut hindered = BTreeSet::new();
         loop {
             let told = self.look().unwrap_or_else(|error| {
@@ -115,7 +115,7 @@ impl Preparation {
             let outcomes = self.outcomes.iter().filter(|(_, outcome)| outcome.may_pass);
             let hindered_now: BTreeSet<Bytes> = outcomes.map(|(identity, _)| identity.clone()).collect();
             if hindered_now.is_empty() || !hindered_now.is_subset(&hindered) {
-                // The pause of one that has failed for long is no reason for others to wait.
+                // A newly failed revision does not inherit the long backoff of another.
                 (retry, retry_pause) = (None, RETRY_PAUSE_MIN);
             }
             hindered = hindered_now;
@@ -145,7 +145,7 @@ impl Preparation {
         self.parts.roster.retain(is_kept);
         let off = kept.iter().filter(|(_, revision)| revision.mode() == PluginMode::Off);
         self.parts.roster.free_spares(off.map(|(_, revision)| &revision.identity));
-        // Revisions in force come first, since requests may be waiting for them.
+        // Active revisions come first, since requests may be waiting for them.
         kept.sort_by_key(|(_, revision)| match revision.mode() {
             PluginMode::Enforce => 0,
             PluginMode::Shadow => 1,
@@ -168,15 +168,15 @@ impl Preparation {
                 told &= self.acknowledge(name, revision, outcome.clone());
             }
             if is_new && !self.parts.changed.is_empty() {
-                // Another one may be in force now, and comes first.
+                // Another revision may have become active, and takes priority.
                 break;
             }
         }
         Ok(told)
     }
 
-    /// Reads which requests each plugin wants to judge, before any of them is compiled. All other requests then need not
-    /// wait, whichever revision comes into force.
+    /// Reads which requests each plugin matches, before any plugin is compiled. Other requests then need not wait, whichever
+    /// revision becomes active.
     fn find_scopes(&self, store: &Store, kept: &[(&str, &PluginRevision)]) -> Result<(), StorageError> {
         for (name, revision) in kept {
             if self.parts.roster.has_scope(&revision.identity) || self.outcomes.contains_key(&revision.identity) {
@@ -293,7 +293,7 @@ impl Preparation {
     }
 }
 
-/// Cuts a text to what an acknowledgement holds. Never returns an empty one, which would mean that the plugin is ready.
+/// Truncates a failure text to fit an acknowledgement. Never returns an empty text, which would mean that the plugin is ready.
 fn cut(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(FAILURE_BYTES_MAX));
     if text.is_empty() { "no reason was given".to_owned() } else { text }

@@ -1,7 +1,7 @@
-//! The scrub thread: reads all tables of the store once a day, so that damage on the disk is found early.
+//! The scrub thread: reads all tables of the store once a day, so that corruption on disk is found early.
 //!
-//! Each block of a table has a checksum, so a damaged block is never served. But its rows are lost to this member, and the
-//! store stops when a compaction meets the block.
+//! Each block of a table has a checksum, so a corrupt block is never served. But this member has lost the block's records, and
+//! the store fails when a compaction reaches it.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use kuorum_store::storage::StorageError;
 
 /// How often all tables are read. The first time is right after the start.
 const INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// How often the thread asks whether a read met damage. If so, it reads all tables at once.
+/// How often the thread checks whether a read has hit corruption. If so, it scrubs all tables at once.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes read in a second. A store of 2 GiB takes half a minute, and requests still find the disk free.
+/// The read rate. A store of 2 GiB takes half a minute, and leaves disk bandwidth for requests.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 
 pub struct Parts {
@@ -22,7 +22,7 @@ pub struct Parts {
     pub found: Box<Found>,
 }
 
-/// Called when a table of a store is damaged. May end the process.
+/// Called when a table is corrupt. May end the process.
 type Found = dyn Fn(&StorageError, &Store) + Send;
 
 /// Starts the thread, which runs for as long as the process does.

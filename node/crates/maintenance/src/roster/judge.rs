@@ -1,8 +1,8 @@
-//! Asks the plugins of admission that are in force about one request.
+//! Calls the active admission plugins for one request.
 //!
-//! Enforced plugins are asked first, in the order of their names, until one says no. The keys that they read travel
-//! with the request. Then the plugins in shadow are asked. Their verdicts are counted, compared and logged, and change
-//! nothing. A request that no plugin's rules match costs two comparisons for each plugin.
+//! Enforced plugins are called first, in name order, until one denies. The keys that they read travel with the request as its
+//! read set. Then the plugins in shadow mode are called. Their verdicts are counted, compared and logged, and have no effect.
+//! A request that matches no plugin's rules costs two comparisons per plugin.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,26 +19,26 @@ use kuorum_state::refusal::{Denial, DenialCode, Refusal, Unjudged};
 use super::tail::Broadcaster;
 use super::{Asked, Readiness, Table, Weight};
 
-/// Letters that a client is shown of a plugin's failure.
+/// How many characters of a plugin's failure a client sees.
 const FAILURE_SHOWN_CHARS_MAX: usize = 256;
-/// Why a plugin in shadow was not asked.
+/// Why a plugin in shadow mode was skipped.
 const SPARED: &str = "it may take long, and others would have to wait for it";
 
-/// The thread that plugins are asked on.
+/// The thread on which plugins are called.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Place {
-    /// A shard. Its other clients wait meanwhile, so plugins that may take long are not asked here.
+    /// An I/O worker. Its other clients wait meanwhile, so slow plugins are not called here.
     Shard,
-    /// A busy shard. Slow plugins in shadow are skipped, not asked on another thread.
+    /// A busy I/O worker. Slow plugins in shadow mode are skipped instead of being called on another thread.
     BusyShard,
-    /// The thread for plugins that may take long. Nobody else waits for it.
+    /// A thread of the pool for slow plugins, with nothing else queued.
     SlowLane,
-    /// The same while others wait for such a thread. Slow plugins in shadow are skipped.
+    /// The same while other requests are queued for the pool. Slow plugins in shadow mode are skipped.
     BusyLane,
 }
 
 impl Place {
-    /// Whether nobody else waits for the thread.
+    /// Whether the thread belongs to the pool for slow plugins.
     pub fn is_lane(self) -> bool {
         matches!(self, Place::SlowLane | Place::BusyLane)
     }
@@ -46,17 +46,17 @@ impl Place {
 
 /// The caller of the plugins.
 pub struct Asker<'a> {
-    /// Sends live lines about the verdicts.
+    /// Publishes the verdicts to `plugin tail`.
     pub broadcaster: &'a Broadcaster,
-    /// Whether the request has waited already for plugins that are being prepared. It does not wait again.
+    /// Whether the request has already waited for plugins that are being prepared. It does not wait again.
     pub has_waited: bool,
-    /// How long requests wait for a plugin that can't answer yet.
+    /// How long requests wait for a plugin that is not ready.
     pub patience: Duration,
     pub place: Place,
 }
 
-/// Values and leases that the puts of a request leave as they are (`ignore_value`, `ignore_lease`). Plugins are shown
-/// them as if they were written anew. Mostly empty.
+/// The values and leases that a request's puts leave unchanged (`ignore_value`, `ignore_lease`). Plugins see them as if they
+/// were written again. Usually empty.
 #[derive(Default)]
 pub struct Kept(HashMap<Bytes, KeyValue>);
 
@@ -64,14 +64,14 @@ impl Kept {
     /// Looks up the keys of these puts.
     ///
     /// # Errors
-    /// Those of `newest`, which reads a key as it is now.
+    /// The errors of `newest`, which reads a key's current version.
     pub fn of_puts<'a, E>(
         puts: impl IntoIterator<Item = &'a PutRequest>,
         mut newest: impl FnMut(&PutRequest) -> Result<Option<KeyValue>, E>,
     ) -> Result<Kept, E> {
         let mut kept = HashMap::new();
         for put in puts {
-            // Of two puts of a key, one in each branch, one may keep the lease alone.
+            // A key may be put in both branches, and one of the puts may keep only the lease.
             if put.ignore_value || !kept.contains_key(&put.key) {
                 // Such a put needs an existing key. Without one it fails, unless the key is created meanwhile.
                 kept.insert(put.key.clone(), newest(put)?.unwrap_or_default());
@@ -97,7 +97,7 @@ pub fn op_of_put<'a>(request: &'a PutRequest, kept: &'a Kept) -> Op<'a> {
     Op::Put { key: &request.key, value, lease, prev_kv: request.prev_kv }
 }
 
-/// Whether a put leaves the value or the lease of its key as it is.
+/// Whether a put leaves its key's value or lease unchanged.
 pub fn keeps(put: &PutRequest) -> bool {
     put.ignore_value || put.ignore_lease
 }
@@ -112,7 +112,7 @@ pub fn keeping_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
     puts
 }
 
-/// The operations of a transaction that plugins judge: puts and deletes of both branches, at any depth and in order.
+/// The operations of a transaction that plugins check: puts and deletes of both branches, at any depth and in order.
 /// The flag says whether compares decide between the branches. The list is empty if the transaction only deletes single
 /// keys, because no plugin may prevent that.
 pub fn ops_of_txn<'a>(request: &'a TxnRequest, kept: &'a Kept) -> (Vec<Op<'a>>, bool) {
@@ -131,8 +131,8 @@ pub fn ops_of_txn<'a>(request: &'a TxnRequest, kept: &'a Kept) -> (Vec<Op<'a>>, 
     (ops, conditional)
 }
 
-/// Calls `show` on the operations of both branches of a transaction, at any depth and in order. A nested transaction is
-/// opened, not shown. Sets `conditional` if compares decide between branches.
+/// Calls `show` on the operations of both branches of a transaction, in order, descending into nested transactions. Sets
+/// `conditional` if any transaction has compares.
 fn visit<'a>(request: &'a TxnRequest, conditional: &mut bool, show: &mut impl FnMut(&'a request_op::Request)) {
     *conditional |= !request.compare.is_empty();
     for operation in request.success.iter().chain(&request.failure) {
@@ -145,20 +145,20 @@ fn visit<'a>(request: &'a TxnRequest, conditional: &mut bool, show: &mut impl Fn
 }
 
 impl Table {
-    /// Whether any plugin has to judge one of these operations.
+    /// Whether any plugin must check one of these operations.
     #[inline]
     pub fn concern(&self, ops: &[Op<'_>]) -> bool {
         self.of(Kind::Admission).iter().any(|asked| ops.iter().any(|op| asked.concerns(op)))
     }
 
-    /// Whether an enforced plugin would have to judge more than so many operations.
+    /// Whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn is_too_much(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let concerned = |asked: &Arc<Asked>| ops.iter().filter(|op| asked.concerns(op)).count();
         let mut enforced = self.of(Kind::Admission).iter().filter(|asked| asked.weight == Weight::Enforced);
         ops.len() > ops_max && enforced.any(|asked| concerned(asked) > ops_max)
     }
 
-    /// Whether a plugin that has to judge these operations may take too long for this thread.
+    /// Whether a plugin that must check these operations may be too slow for this thread.
     #[inline]
     pub fn takes_too_long(&self, ops: &[Op<'_>], place: Place) -> bool {
         let is_slow = |asked: &Arc<Asked>| {
@@ -173,12 +173,12 @@ impl Table {
         of_weight.filter(move |asked| question.ops.iter().any(|op| asked.concerns(op)))
     }
 
-    /// Asks the enforced plugins that a request concerns. Returns the keys on which the verdicts depend: those that
-    /// plugins read, and those whose value or lease the request keeps.
+    /// Calls the enforced plugins that match a request. Returns the keys on which the verdicts depend: those that plugins read,
+    /// and those whose value or lease the request keeps.
     ///
     /// # Errors
-    /// `Denied` if a plugin says no. `Unjudged` if an enforced plugin did not answer. `SlowPolicy` if one has to be
-    /// asked on another thread.
+    /// `Denied` if a plugin denies the request. `Unjudged` if an enforced plugin gave no verdict. `SlowPolicy` if one must be
+    /// called on another thread.
     pub fn judge(&self, asker: &Asker<'_>, question: &Question<'_>, kept: &Kept) -> Result<ReadSet, Refusal> {
         let mut read_set = kept.read_set();
         for asked in self.concerned(Weight::Enforced, question) {
@@ -250,7 +250,7 @@ impl Table {
         }
     }
 
-    /// Asks an enforced plugin. Where memory is short, those in shadow give back theirs.
+    /// Calls an enforced plugin. If memory is short, frees the spare instances of plugins in shadow mode and retries.
     fn ask_enforced(
         &self,
         asked: &Asked,
@@ -272,7 +272,7 @@ impl Table {
         ask(prepared, question, place)
     }
 
-    /// Asks the plugins in shadow that a request concerns. `passes` says whether the enforced ones allowed it.
+    /// Calls the plugins in shadow mode that match a request. `passes` says whether the enforced ones allowed it.
     pub fn ask_shadows(&self, asker: &Asker<'_>, question: &Question<'_>, passes: bool) {
         for asked in self.concerned(Weight::Shadow, question) {
             ask_in_shadow(asked, question, asker, passes);
@@ -287,13 +287,13 @@ fn ask(prepared: &Prepared, question: &Question<'_>, place: Place) -> Result<Jud
     }
 }
 
-/// Asks a plugin in shadow, and notes if its verdict would have changed the outcome.
+/// Calls a plugin in shadow mode, and records whether its verdict would have changed the outcome.
 fn ask_in_shadow(asked: &Asked, question: &Question<'_>, asker: &Asker<'_>, passes: bool) {
     let broadcaster = asker.broadcaster;
     let Readiness::Ready(prepared) = asked.readiness() else { return };
     let outcome = match asker.place {
         Place::BusyShard | Place::BusyLane if prepared.may_take_long() => Err(Failure::StartsSlowly),
-        // A new instance must not keep the thread for long either.
+        // Starting a new instance must not occupy the thread for long either.
         Place::BusyLane => ask(prepared, question, Place::BusyShard),
         place => ask(prepared, question, place),
     };
@@ -324,7 +324,7 @@ fn ask_in_shadow(asked: &Asked, question: &Question<'_>, asker: &Asker<'_>, pass
     }
 }
 
-/// Writes a line to the log. It counts against the lines that the plugin may log.
+/// Writes a log line, which counts against the plugin's log rate limit.
 fn log_remark(prepared: &Prepared, asked: &Asked, what: &str, text: &str) {
     if prepared.may_log() {
         info!(what, plugin = asked.name.as_str(), revision = asked.revision, text = text);

@@ -1,4 +1,4 @@
-//! The store in use, as plugins read keys from it.
+//! Gives plugins read access to the current store.
 
 use bytes::Bytes;
 use kuorum_plugin_host::{KvError, KvReader, KvRow};
@@ -26,7 +26,7 @@ impl KvReader for Reader {
         keys_only: bool,
         revision: i64,
     ) -> Result<Vec<KvRow>, KvError> {
-        // The key that follows `after` is the same with a zero byte behind it.
+        // The next key after `after` is `after` plus a zero byte.
         let behind = after.filter(|after| *after >= prefix).map(|after| [after, b"\0"].concat());
         let from = behind.unwrap_or_else(|| prefix.to_vec());
         let end = prefix_end(prefix);
@@ -34,7 +34,7 @@ impl KvReader for Reader {
             return Ok(Vec::new());
         }
         let query = RangeQuery {
-            // The query takes an empty key for a missing one.
+            // The query treats an empty key as missing.
             key: if from.is_empty() { Bytes::from_static(&[0]) } else { from.into() },
             range_end: end.into(),
             limit: i64::try_from(limit).unwrap_or(i64::MAX),

@@ -1,4 +1,4 @@
-//! Requests as recordings keep them, and back again as questions to plugins.
+//! Converts requests to their recorded form, and recorded requests back to plugin input.
 
 use bytes::Bytes;
 use kuorum_plugin_host::{Code, Ctx, Op, Question, Space};
@@ -9,10 +9,10 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::refusal::{DenialCode, Refusal};
 
-/// The greatest length that a value gets back. No request is longer.
+/// The greatest length to which a value is restored. No request is larger.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 
-/// Makes the record of a request that was judged. Values are whole, and shared with the request.
+/// Builds the record of a checked request. Values are complete, and shared with the request.
 pub(super) fn record(question: &Question<'_>, refusal: Option<&Refusal>) -> PluginRecordedRequest {
     let Space { db_bytes, in_use_bytes, quota_bytes } = question.space;
     PluginRecordedRequest {
@@ -31,7 +31,7 @@ pub(super) fn record(question: &Question<'_>, refusal: Option<&Refusal>) -> Plug
 }
 
 fn moment(ctx: Ctx) -> PluginRecordedMoment {
-    // The plugin's limits set the deadline anew.
+    // The deadline is not recorded, since the plugin's limits determine it.
     let Ctx { now_ms, seed, revision, compact_revision, raft_term, raft_index, member, leader, policy_epoch, .. } = ctx;
     PluginRecordedMoment {
         now_ms,
@@ -95,7 +95,7 @@ fn code(code: DenialCode) -> Code {
     }
 }
 
-/// Cuts all values of a request. What is left is copied, so that it does not keep the request's bytes in memory.
+/// Truncates all values of a request. The remainder is copied, so that it does not keep the request's buffer alive.
 pub(super) fn cut_values(request: &mut PluginRecordedRequest, value_bytes_max: usize) {
     for op in &mut request.ops {
         if let Some(Recorded::Put(put)) = &mut op.op {
@@ -104,8 +104,8 @@ pub(super) fn cut_values(request: &mut PluginRecordedRequest, value_bytes_max: u
     }
 }
 
-/// Gives all values of a request their length back, with zero bytes for what was cut. Returns how much was left of the
-/// value that lost most. `None` if none was cut.
+/// Pads truncated values with zero bytes to their original length. Returns the shortest length to which a value was
+/// truncated, or `None` if none was.
 pub fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> {
     let mut least = None;
     for op in &mut request.ops {
@@ -134,7 +134,7 @@ pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
     })
 }
 
-/// Calls `ask` with the question that the request was, or could have been.
+/// Calls `ask` with the plugin input that corresponds to a recorded request.
 pub fn with_question<R>(request: &PluginRecordedRequest, ask: impl FnOnce(&Question<'_>) -> R) -> R {
     let moment = request.ctx.unwrap_or_default();
     let roles: Vec<&str> = request.roles.iter().map(String::as_str).collect();

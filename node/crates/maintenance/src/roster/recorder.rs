@@ -1,12 +1,12 @@
-//! Tells recorders what plugins are asked on this member, and what they could be asked. `kuorum plugin record` keeps it.
+//! Streams this member's requests and plugin calls to recorders, for `kuorum plugin record`.
 //!
 //! ```text
-//!   a request: note ---- judged, maybe again ---- dropped --+
-//!   a question of another kind: tell -----------------------+--> a queue for each recorder --> its stream
+//!   a request: `note` --- checked, maybe repeatedly --- dropped --+
+//!   a call of another kind: `tell` -------------------------------+--> a queue for each recorder --> its stream
 //! ```
 //!
-//! No request waits for a recorder. If a queue is full, records are left out and counted. While nobody records, a request
-//! costs one look at a number.
+//! No request waits for a recorder. If a queue is full, records are dropped and counted. While nothing records, a request
+//! costs one atomic load.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,17 +26,17 @@ use tokio::sync::Notify;
 
 use super::{Asked, recorded};
 
-/// Recorders at a time. Every request is copied for each of them.
+/// The most concurrent recorders. Every request is copied for each of them.
 const RECORDERS_MAX: usize = 4;
-/// Prefixes that a recorder may name.
+/// The most prefixes that a recorder may name.
 const PREFIXES_MAX: usize = 64;
-/// Bytes of the records that wait for one recorder. A busy member fills that in a second.
+/// The bytes that may be queued for one recorder. A busy member fills that in a second.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a record beside its message.
+/// The overhead of a record, in addition to its encoded size.
 const RECORD_BYTES: usize = size_of::<PluginRecord>();
-/// Bytes of records that are sent as one message. A shard encodes it in a tenth of a millisecond.
+/// The bytes of records in one message. An I/O worker encodes that in a tenth of a millisecond.
 const MESSAGE_BYTES: usize = 64 << 10;
-/// How long records are gathered after the first has come. So a busy member wakes the recorder's shard less often.
+/// How long records are batched after the first arrives, so that a busy member wakes the recorder's I/O worker less often.
 const GATHERED_FOR: Duration = Duration::from_millis(20);
 
 /// The recorders of this member. Cheap to clone.
@@ -47,7 +47,7 @@ pub struct Recorders(Arc<Inner>);
 struct Inner {
     /// The length of `queues`. Every request reads this, without a lock.
     count: AtomicUsize,
-    // A lock, since any thread may have something to tell. It is held for a copy into each queue.
+    // A lock, since any thread may add records. It is held to copy a record into each queue.
     queues: Mutex<Vec<Arc<Queue>>>,
 }
 
@@ -57,13 +57,13 @@ impl Recorders {
         self.0.count.load(Ordering::Relaxed) > 0
     }
 
-    /// Begins a note about a request. `None` while nobody records.
+    /// Starts the record of a request. `None` while nothing records.
     #[inline]
     pub fn note(&self) -> Option<Arc<Note>> {
         self.are_there().then(|| Arc::new(Note { recorders: self.clone(), last: Mutex::default() }))
     }
 
-    /// Tells of a question to a plugin of another kind than admission, and of its answer.
+    /// Records the input and the answer of a call to a plugin of any kind but admission.
     pub fn tell(
         &self,
         kind: Kind,
@@ -97,10 +97,10 @@ impl Recorders {
         }
     }
 
-    /// Records from now on.
+    /// Starts a recording.
     ///
     /// # Errors
-    /// `TooManyRequests` if others record already, and `Invalid` if too many prefixes are named.
+    /// `TooManyRequests` if there are too many recorders, and `Invalid` if too many prefixes are named.
     pub fn open(&self, request: &PluginRecordRequest) -> Result<Recording, Refusal> {
         if request.prefixes.len() > PREFIXES_MAX {
             return Err(Refusal::Invalid(format!("a recording has {PREFIXES_MAX} prefixes at most")));
@@ -126,16 +126,16 @@ fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("numbers, texts and lists can be written as JSON")
 }
 
-/// A note about one request. A request may be judged several times, and the last time counts. So recorders are told when
-/// the note is dropped.
+/// The pending record of one request. A request may be checked several times, and the last check counts. So the record is
+/// sent when this is dropped.
 pub struct Note {
     recorders: Recorders,
-    // A lock, since the request may be judged on another thread.
+    // A lock, since the request may be checked on another thread.
     last: Mutex<Option<PluginRecordedRequest>>,
 }
 
 impl Note {
-    /// Notes how the request was judged.
+    /// Stores the input and the result of the latest check.
     pub fn set(&self, question: &Question<'_>, refusal: Option<&Refusal>) {
         *self.last.lock() = Some(recorded::record(question, refusal));
     }
@@ -149,12 +149,12 @@ impl Drop for Note {
     }
 }
 
-/// Records on their way to one recorder.
+/// The records that are queued for one recorder.
 struct Queue {
     /// The requests that the recorder wants.
     touched: Rules,
     value_bytes_max: usize,
-    // A lock between all who tell and the one who records. It is held for a look at a list.
+    // A lock between the producers and the recorder. It is held only for queue operations.
     waiting: Mutex<Waiting>,
     news: Notify,
 }
@@ -197,7 +197,7 @@ impl Queue {
     }
 }
 
-/// The records of one recorder, which ends when it is dropped.
+/// The stream of one recorder. Dropping it ends the recording.
 pub struct Recording {
     recorders: Recorders,
     queue: Arc<Queue>,

@@ -1,4 +1,4 @@
-//! The standing of plugins on this member, for operators, alarms and metrics.
+//! The status of plugins on this member, for operators, alarms and metrics.
 
 use kuorum_plugin_host::{Health, Prepared};
 use kuorum_proto::kuorum::v1::{Plugin, PluginHealth, PluginLimits, PluginStanding};
@@ -7,14 +7,14 @@ use kuorum_state::policy::plugins::revisions_of;
 use super::{Asked, Made, Readiness, Roster};
 
 impl Roster {
-    /// The standing of every revision of these plugins.
+    /// The status of every revision of these plugins.
     pub fn standings<'a>(&self, plugins: impl IntoIterator<Item = &'a Plugin>) -> Vec<PluginStanding> {
         let made = self.0.made.lock();
         let revisions = plugins.into_iter().flat_map(revisions_of);
         revisions.map(|(name, revision)| standing(name, revision.number, made.get(&revision.identity))).collect()
     }
 
-    /// The names of plugins in force that this member does not ask, because they failed too often.
+    /// The names of active plugins that this member does not call, because they failed too often.
     pub fn quarantined(&self) -> Vec<String> {
         let table = self.table();
         let quarantined = table.all().filter(|asked| asked.is_quarantined());
@@ -45,7 +45,7 @@ impl Asked {
     }
 }
 
-/// The health of a plugin, and how many failures in a row it had. They are not counted while it is quarantined.
+/// A plugin's health and its consecutive failures. Failures are not counted during quarantine.
 fn health(prepared: &Prepared) -> (PluginHealth, u32) {
     match prepared.health() {
         Health::Asked { failures } => (PluginHealth::Ok, failures),

@@ -1,7 +1,7 @@
-//! Live lines about what plugins decide and log on this member, for `kuorum plugin tail`.
+//! The live feed of what plugins decide and log on this member, for `kuorum plugin tail`.
 //!
-//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. While nobody listens, a
-//! line costs one look at a number.
+//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, a line costs
+//! one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::{Asked, Weight};
 
-/// Lines that wait for a slow listener.
+/// The lines that are buffered for a slow listener.
 const LINES_MAX: usize = 1_024;
-/// Lines a second that only say that a request may pass. Nobody reads more.
+/// The rate limit for lines with the verdict "allow". Nobody can read more.
 const ALLOWED_PER_SECOND_MAX: u32 = 200;
-/// Bytes that are shown of a key.
+/// How many bytes of a key are shown.
 const KEY_BYTES_MAX: usize = 256;
 
 /// Sends lines to all listeners. Cheap to clone.
@@ -31,17 +31,16 @@ pub struct Broadcaster(Arc<Inner>);
 struct Inner {
     listeners: AtomicUsize,
     lines: broadcast::Sender<Arc<PluginTailLine>>,
-    // A lock, since every shard sends lines. It is taken only while somebody listens, for a look at two numbers and a
-    // small map.
+    // A lock, since every I/O worker sends lines. It is taken only while there are listeners, to update a small map.
     allowed: Mutex<Allowed>,
 }
 
-/// The lines of this second that only say that a request may pass.
+/// The rate limiter for lines with the verdict "allow".
 #[derive(Default)]
 struct Allowed {
-    /// Seconds since 1970.
+    /// The current second, in Unix time.
     second: u64,
-    /// Lines of that second, by plugin. One that is asked often must not silence another.
+    /// The lines in that second, by plugin, so that a busy plugin does not silence another.
     lines: BTreeMap<String, u32>,
     /// How many lines each plugin has lost since its last one.
     left_out: BTreeMap<String, u64>,
@@ -55,20 +54,20 @@ impl Default for Broadcaster {
 }
 
 impl Broadcaster {
-    /// Whether anybody listens.
+    /// Whether there is any listener.
     #[inline]
     pub(crate) fn has_listeners(&self) -> bool {
         self.0.listeners.load(Ordering::Relaxed) > 0
     }
 
-    /// Listens to a plugin from now on.
+    /// Subscribes to a plugin's lines.
     pub fn listen(&self, plugin: String) -> Listener {
         let lines = self.0.lines.subscribe();
         self.0.listeners.fetch_add(1, Ordering::Relaxed);
         Listener { tail: self.clone(), plugin, lines, left_out: 0 }
     }
 
-    /// Sends the verdict of a plugin of admission.
+    /// Sends the verdict of an admission plugin.
     pub(crate) fn send_verdict(&self, asked: &Asked, question: &Question<'_>, judged: &Judged) {
         if !self.has_listeners() {
             return;
@@ -88,7 +87,7 @@ impl Broadcaster {
         self.send(line);
     }
 
-    /// Sends that a plugin of admission could not be asked, or did not answer.
+    /// Reports that an admission plugin could not be called, or gave no verdict.
     pub(crate) fn send_unjudged(&self, asked: &Asked, question: &Question<'_>, passes: bool, failure: &str) {
         if !self.has_listeners() {
             return;
@@ -99,7 +98,7 @@ impl Broadcaster {
         self.send(line);
     }
 
-    /// Sends what a plugin that is asked what to do has answered, or the reason why it has no answer.
+    /// Sends the answer of a periodic plugin, or the reason why it gave none.
     pub(crate) fn send_plan(&self, kind: Kind, asked: &Asked, outcome: Result<(&str, Spent), &str>) {
         if !self.has_listeners() {
             return;
@@ -119,7 +118,7 @@ impl Broadcaster {
 
     fn send(&self, mut line: PluginTailLine) {
         line.left_out = self.0.allowed.lock().left_out.remove(&line.plugin).unwrap_or(0);
-        // The last listener may have gone just now.
+        // The last listener may have just left.
         self.0.lines.send(Arc::new(line)).ok();
     }
 
@@ -207,7 +206,7 @@ fn new_line(asked: &Asked, kind: Kind, unix_ms: u64) -> PluginTailLine {
     }
 }
 
-/// A line about the first operation that concerns the plugin.
+/// A line about the first operation that the plugin matches.
 fn line_about(asked: &Asked, question: &Question<'_>) -> PluginTailLine {
     let mut line = new_line(asked, Kind::Admission, question.ctx.now_ms);
     let mut concerned = question.ops.iter().filter(|op| asked.concerns(op));

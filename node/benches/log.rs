@@ -60,7 +60,7 @@ fn append(criterion: &mut Criterion) {
                 let round = |empty: &mut Empty| {
                     for entries in entries.chunks(*batch) {
                         let state = HardState { term: Term::new(1), vote: 1, commit: entries[0].index - 1 };
-                        empty.log.append(entries, Some(&state), false).expect("the disk has room");
+                        empty.log.append(entries, Some(&state), false).expect("the disk has free space");
                     }
                 };
                 bencher.iter_batched_ref(make, round, BatchSize::PerIteration);

@@ -51,7 +51,7 @@ impl Member {
         let storage = Storage::open(&dir.join("store"), floor.filters()).expect("the directory takes a store");
         let mut options = MvccOptions::new(dir.join("index"), COMPACTION_ROWS_MAX);
         options.value_cache_bytes = value_cache_bytes.unwrap_or(options.value_cache_bytes);
-        let (store, writer, applied) = mvcc::open(storage, floor, options).expect("a new store is whole");
+        let (store, writer, applied) = mvcc::open(storage, floor, options).expect("a new store is intact");
         let applier =
             Applier::new(writer, Leases::new(1), Alarms::default(), Members::new(Vec::new()), Registry::default());
         Member { store, applier, applied }

@@ -132,7 +132,7 @@ fn end_on_panic() {
         let place = panic.location().map(ToString::to_string).unwrap_or_default();
         let what = panic.payload_as_str().unwrap_or("no message");
         damage::end_if_opening(what);
-        error!("a fault in the server; the process ends", what = what, place = place);
+        error!("the server panicked; the process aborts", what = what, place = place);
         kuorum_base::trace::flush();
         std::process::abort();
     }));

@@ -90,7 +90,7 @@ fn a_compaction_on_a_full_disk_waits_for_room() {
         }
         disk.fill(0);
         client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
-        said(&mut member, "a compaction waits for room on the disk").await;
+        said(&mut member, "a compaction waits for free disk space").await;
         disk.clear();
         said(&mut member, "finished scheduled compaction").await;
         member.kill();

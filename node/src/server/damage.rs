@@ -73,7 +73,7 @@ pub(super) fn open(config: &Config) -> anyhow::Result<(Place, DataDir)> {
              started with, and start it again"
         ));
     }
-    warn!("the data is damaged, and is taken from the other members", error = format!("{error:#}"));
+    warn!("the data is corrupt, and is rebuilt from the other members", error = format!("{error:#}"));
     let member = rebuild::rebuild(config)?;
     info!("this member has a new id", "local-member-id" = member.to_string());
     open_once(config)
@@ -88,7 +88,7 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     let note = note_path(&config.member.data_dir);
     match fs::read_to_string(&note) {
         // With --force-new-cluster no other member has the data.
-        Ok(text) if config.cluster.force_new => warn!("the data is damaged", damage = text.trim()),
+        Ok(text) if config.cluster.force_new => warn!("the data is corrupt", damage = text.trim()),
         Ok(text) => return Err(Damage(format!("{}: {}", note.display(), text.trim())).into()),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) if error.kind() == ErrorKind::NotADirectory => {}
@@ -148,13 +148,13 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
         while !others_are_quorum(&node) && !is_replaced() {
             if node.members.list().len() < 2 {
                 return error!(
-                    "the data is damaged, and nobody else has it: restore a backup",
+                    "the data is corrupt, and nobody else has it: restore a backup",
                     error = error.to_string()
                 );
             }
             if !std::mem::replace(&mut is_told, true) {
                 error!(
-                    "the data is damaged; the member ends, and is to be given that of the others, once they are a quorum \
+                    "the data is corrupt; the member exits for a rebuild once the other members are a quorum \
                      without it: start those that are down, or add one",
                     error = error.to_string()
                 );
@@ -167,7 +167,7 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
         }
         note(&data_dir, &error.to_string());
         hand_over(&node);
-        fatal!("the data is damaged; the member ends, and is to be given that of the others", error = error.to_string())
+        fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = error.to_string())
     };
     scrub::start(scrub::Parts { store, found: Box::new(found) })
 }

@@ -289,7 +289,7 @@ fn check_reach(recovered: &Recovered, applied: AppliedMark, store_dir: &Path) ->
         return Ok(());
     }
     let found = format!(
-        "{}: the store stands at entry {}, and the log beside it holds {} to {last}: one of them has lost something",
+        "{}: the store is at applied index {}, and the WAL holds entries {} to {last}: one of them has lost data",
         store_dir.display(),
         applied.index,
         first + 1
@@ -301,7 +301,7 @@ fn check_identity(row: &[u8], logged: Identity, store_dir: &Path) -> anyhow::Res
     let stored: Identity = serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
     if stored != logged {
         bail!(
-            "{}: the store belongs to member {} of cluster {}, the log beside it to member {} of cluster {}: \
+            "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}: \
              put the directories back that belong together, or remove the data directory to start anew",
             store_dir.display(),
             stored.member_id,
@@ -339,7 +339,7 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
     }
     warn!(
         "the cluster knows another member at the peer URLs of this one; correct them with `etcdctl member update`. Where members have \
-         changed places, give one of them an unused URL first",
+         swapped URLs, give one of them an unused URL first",
         "initial-advertise-peer-urls" = advertised.join(","),
         "local-member-id" = identity.member_id.to_string(),
         "remote-peer-id" = other.id.to_string()
@@ -365,7 +365,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
         check_is_fit(config)?;
         if store_exists {
             let found = format!(
-                "{}: no log, but a store beside it: what was acknowledged may be missing. Put the log back if you have it (see \
+                "{}: no WAL, but a store: acknowledged writes may be missing. Put the WAL back if you have it (see \
                  --wal-dir)",
                 wal_dir.display()
             );
@@ -394,7 +394,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
     }
     if let Some(torn) = &recovered.torn_tail {
         warn!(
-            "cut an unfinished write off the end of the log",
+            "truncated a torn write at the end of the WAL",
             segment = torn.file,
             offset = torn.offset,
             bytes = torn.bytes,
@@ -402,7 +402,7 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
         );
     }
     for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ASIDE)) {
-        warn!("found a file that is no segment of the log; it is left alone", path = wal_dir.join(name));
+        warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
     }
     Ok((log, recovered))
 }
@@ -443,7 +443,7 @@ fn open_store(config: &Config, store_dir: &Path, dump: DumpReader) -> anyhow::Re
     let floor = Floor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
     let options = MvccOptions::new(dump.path, config.compaction.batch_revisions_max);
-    let dumped = dump.thread.join().expect("no bytes of a dump cause a panic");
+    let dumped = dump.thread.join().expect("reading an index checkpoint never panics");
     mvcc::open_with(storage, floor, options, dumped).with_context(|| store_dir.display().to_string())
 }
 

@@ -43,7 +43,7 @@ pub(super) fn with_members(config: &Config, member_dir: &Path) -> anyhow::Result
                 None => config.member.wal_dir(),
             };
             if has_log(&wal_dir).with_context(|| wal_dir.display().to_string())? {
-                warn!("discovery is ignored since the member has a log", "wal-dir" = wal_dir.display().to_string());
+                warn!("discovery is ignored since the member has a WAL", "wal-dir" = wal_dir.display().to_string());
                 return Ok(config);
             }
             let members = find(&config, discovery)?;

@@ -108,7 +108,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
                 if refusal == Refusal::Stopped || node.members.was_removed(node.facts.member_id) {
                     return;
                 }
-                info!("still bringing the store up to date with the log", state = refusal.to_string());
+                info!("still waiting for a leader, or replaying the WAL", state = refusal.to_string());
                 if node.consensus.status().leader.is_some() {
                     signals::tell_systemd(signals::MORE_TIME);
                 }
@@ -127,7 +127,7 @@ fn introduce(config: &Config, data_dir: u64, node: &Arc<Node>, opener: Opener) {
     }
     let thread = std::thread::Builder::new().name("introduce".into()).spawn(introduction);
     if let Err(error) = thread {
-        fatal!("the system gives no thread", error = error.to_string());
+        fatal!("a thread can't be started", error = error.to_string());
     }
 }
 

@@ -131,10 +131,10 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
         Finding::Wrong(members) if members.contains(&own) => return Err(damage::Damage(found()).into()),
         // This member's data may be the right one.
         Finding::Unclear if all.iter().any(|(_, told)| *told == Told::Nothing) => {
-            bail!("{}, and no majority has the same data: start the other members first", found())
+            bail!("{}, and no quorum has the same data: start the other members first", found())
         }
         Finding::Unclear => bail!(
-            "{}, and no majority has the same data: decide which member is right, start it with --force-new-cluster, and add \
+            "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and add \
              the others anew",
             found()
         ),

@@ -341,7 +341,7 @@ pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::R
             }
         }
     }
-    Err(last.context("no other member takes this one in anew"))
+    Err(last.context("no other member agrees to re-add this one"))
 }
 
 async fn replace(

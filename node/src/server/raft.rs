@@ -129,7 +129,7 @@ fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) ->
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
     // After quorum loss, operators use this line to find the most up-to-date member.
     info!(
-        "the data of this member goes as far as this",
+        "recovered the WAL and the store",
         "last-term" = term.get(),
         "last-index" = index.get(),
         "applied-index" = applied.get()
@@ -159,7 +159,7 @@ pub(super) fn members_changed(base: &Base) -> (Box<dyn Fn() + Send>, Arc<Notify>
     let departs = Arc::clone(&departed);
     let changed = move || {
         if let Err(error) = peers.follow_members() {
-            fatal!("the system gives no thread", error = error.to_string());
+            fatal!("a thread can't be started", error = error.to_string());
         }
         if members.was_removed(own) {
             warn!("the member has been permanently removed from the cluster", "local-member-id" = own.to_string());

@@ -187,7 +187,11 @@ fn give_to_owner(config: &Config, member_dir: &Path) {
     for path in dirs.into_iter().chain(segments) {
         let is_roots = fs::symlink_metadata(&path).is_ok_and(|found| !found.is_symlink() && found.uid() == 0);
         if is_roots && let Err(error) = lchown(&path, Some(owner.uid()), Some(owner.gid())) {
-            warn!("a file of root stays", path = path.display().to_string(), error = error.to_string());
+            warn!(
+                "a file stays owned by root; change its owner to that of the data directory",
+                path = path.display().to_string(),
+                error = error.to_string()
+            );
         }
     }
 }

@@ -180,12 +180,12 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
     if config.restore.is_some() && has_data && !has_store && is_used(&Log::read(&FileDisk::open(&wal_dir)?)?) {
         // This counts as corruption if there are other members: this one has voted and acknowledged the entries in its WAL.
         let (log, data) = (wal_dir.display(), config.member.data_dir.display());
-        let advice = "for a new cluster, move the log away";
-        return Err(Damage(format!("{data} has no data, and {log} has a member's log: {advice}")).into());
+        let advice = "for a new cluster, move the WAL away";
+        return Err(Damage(format!("{data} has no data, and {log} has a member's WAL: {advice}")).into());
     }
     match &config.restore {
         Some(from) if has_data => info!(
-            "the data directory is in use already; the snapshot is not looked at",
+            "the data directory is in use already; the snapshot is ignored",
             "restore-from" = from.file.display().to_string()
         ),
         Some(from) => begin_with(config, from, member_dir)?,
@@ -232,7 +232,7 @@ pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> 
         return backup::open(&from.file, wanted, keys).with_context(place).map(source);
     }
     if wanted.moment != Moment::Newest {
-        bail!("{}: a moment can be chosen only from a directory of backups", place());
+        bail!("{}: a point in time can be chosen only from a directory of backups", place());
     }
     Incoming::open(&from.file, from.skip_hash_check, &keys).with_context(place).map(source)
 }
@@ -354,7 +354,7 @@ mod tests {
         };
         let left = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect::<Vec<_>>();
         clear_after(8);
-        assert_eq!(left(&wal_dir).len(), 3, "the log is another member's");
+        assert_eq!(left(&wal_dir).len(), 3, "the WAL is another member's");
         clear_after(7);
         assert_eq!((left(&wal_dir), left(&member_dir).len()), (vec!["of-others.tmp".into()], 0));
         fs::remove_file(wal_dir.join("of-others.tmp")).unwrap();

@@ -96,6 +96,6 @@ pub(super) fn tell_systemd(state: &str) {
     };
     let said = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
     if let Err(error) = said {
-        warn!("systemd can't be told how the start goes", error = error.to_string());
+        warn!("systemd can't be notified of the startup progress", error = error.to_string());
     }
 }

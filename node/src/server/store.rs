@@ -152,11 +152,14 @@ fn install(
 ) -> Box<dyn FnMut(Index) -> apply_thread::Installed + Send> {
     Box::new(move |index| {
         let Some(arrival) = snapshots.take(index) else {
-            fatal!("the rows that were to take the store's place are not there; a restart asks for them again");
+            fatal!("the received Raft snapshot is missing; a restart requests it again");
         };
         let catch_up::Arrival { mark, name: new_name, store, writer, applied } = arrival;
         if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
-            fatal!("the store in use can't be named; a restart asks for the rows again", error = error.to_string());
+            fatal!(
+                "member/current can't be written; a restart requests the Raft snapshot again",
+                error = error.to_string()
+            );
         }
         let old_name = std::mem::replace(&mut name, new_name);
         let (current, member_dir, shown) = (current.clone(), member_dir.clone(), store.clone());
@@ -178,7 +181,7 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
         // Anything that can't be removed here is removed at the next start.
         let dump = member_dir.join(catch_up::index_dump(&name));
         if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(dump)).is_err() {
-            info!("what is left of the store before is removed at the next start", store = name);
+            info!("the rest of the replaced store is removed at the next start", store = name);
         }
     };
     // If no thread can be started, the store stays until the next start.

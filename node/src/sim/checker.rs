@@ -93,7 +93,7 @@ impl Checker {
         };
         if right != (revision, compacted) {
             return Err(format!(
-                "m{member} is at revision {revision}, compacted {compacted}, after entry {index}; right is {}, {}",
+                "m{member} is at revision {revision}, compacted {compacted}, after entry {index}; expected {}, {}",
                 right.0, right.1
             ));
         }
@@ -114,7 +114,7 @@ impl Checker {
         }
         let (Applied { member, index, .. }, prefix) = (applied, prefix.escape_ascii());
         Err(format!(
-            "after entry {index} m{member} counts {told:?} keys and bytes below \"{prefix}\"; right is {right:?}"
+            "after entry {index} m{member} counts {told:?} keys and bytes below \"{prefix}\"; expected {right:?}"
         ))
     }
 
@@ -158,7 +158,7 @@ impl Checker {
         }
         let told = outcome(reply);
         if told.as_ref() != Some(&carried.outcome) {
-            return Err(format!("command {number} was answered with {told:?}; right is {:?}", carried.outcome));
+            return Err(format!("command {number} was answered with {told:?}; expected {:?}", carried.outcome));
         }
         shown::check(&self.history, carried.index, reply)?;
         if let Some(Outcome::Done { revision, .. }) = told {
@@ -189,7 +189,7 @@ impl Checker {
         let right = self.history.range(key, end, at);
         if right != kvs {
             return Err(format!(
-                "m{member} shows other keys at revision {at} than there are: {}; right is {}",
+                "m{member} shows other keys at revision {at} than there are: {}; expected {}",
                 show(kvs),
                 show(&right)
             ));
@@ -313,7 +313,7 @@ mod tests {
     fn a_command_that_comes_twice_is_seen() {
         let mut checker = checker();
         let again = LogEntry { index: Index::new(3), ..put(2, "second") };
-        broken(checker.committed(1, &again, 0), "command 2 stands in the log twice, at 2 and at 3");
+        broken(checker.committed(1, &again, 0), "command 2 is in the Raft log twice, at 2 and at 3");
     }
 
     #[test]
@@ -334,7 +334,7 @@ mod tests {
     fn answers_that_the_log_does_not_bear_out_are_seen() {
         let mut checker = checker();
         checker.answered(1, &acknowledged(2)).unwrap();
-        broken(checker.answered(2, &acknowledged(2)), "right is Done { revision: 3");
+        broken(checker.answered(2, &acknowledged(2)), "expected Done { revision: 3");
         broken(checker.answered(3, &acknowledged(4)), "acknowledged, and no member has committed it");
         broken(checker.answered(2, &Err(Refusal::LeaseNotFound)), "was refused (LeaseNotFound)");
         checker.answered(2, &Err(Refusal::Timeout)).unwrap();

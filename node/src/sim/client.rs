@@ -152,7 +152,7 @@ impl Client {
                     Err(Refusal::DiskFull) if peer.process.log_waits() => {
                         return Ok("a write on a full disk".to_owned());
                     }
-                    Err(refusal) => return Err(format!("client {} was refused at the door: {refusal}", self.id)),
+                    Err(refusal) => return Err(format!("client {} was refused by admission: {refusal}", self.id)),
                 };
                 if self.judged.is_none() && random.permille(LONG_JUDGED_PERMILLE) {
                     self.judged = Some(Judged { member: peer.member, boot: peer.boot, number, command });

@@ -84,18 +84,18 @@ impl World {
             }
             7 => {
                 let until = self.now_us + broken_us;
-                self.note(format_args!("m{id} stands still for {} ms", broken_us / 1_000));
+                self.note(format_args!("m{id} stalls for {} ms", broken_us / 1_000));
                 self.paused_until_us.insert(id, until);
             }
             8 => {
                 let until = self.now_us + broken_us;
-                self.note(format_args!("the disk of m{id} stands still for {} ms", broken_us / 1_000));
+                self.note(format_args!("the disk of m{id} stalls for {} ms", broken_us / 1_000));
                 self.disk_stalled_until_us.insert(id, until);
             }
             9 => {
                 // A link fails in a way that looks as if the leader's process had exited.
                 let lonely = self.any();
-                self.note(format_args!("m{lonely} finds nobody where m{leader} is"));
+                self.note(format_args!("m{lonely} finds m{leader} unreachable"));
                 if let Some(process) = &self.member(lonely).process {
                     process.gone(leader);
                 }
@@ -121,14 +121,14 @@ impl World {
     pub(super) fn end_fault(&mut self, fault: Fault) -> Result<(), Violation> {
         match fault {
             Fault::Heal => {
-                self.note(format_args!("the network is whole again"));
+                self.note(format_args!("the network is healed"));
                 self.network.heal();
                 Ok(())
             }
             Fault::Start(id) if self.member(id).process.is_none() && !self.member(id).is_gone => self.start(id),
             Fault::Start(_) => Ok(()),
             Fault::Room(id) => {
-                self.note(format_args!("the disk of m{id} has room again"));
+                self.note(format_args!("the disk of m{id} has free space again"));
                 self.member(id).make_room();
                 Ok(())
             }

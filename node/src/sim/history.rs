@@ -188,7 +188,7 @@ impl History {
         if number != 0
             && let Some(before) = self.carried.insert(number, Carried { index, outcome, says_nothing })
         {
-            return Err(format!("command {number} stands in the log twice, at {} and at {index}", before.index));
+            return Err(format!("command {number} is in the Raft log twice, at {} and at {index}", before.index));
         }
         Ok(())
     }

@@ -68,16 +68,16 @@ impl Member {
         let (disk, directory) = (MemDisk::new(), Directory::default());
         let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
         let log = Log::create(Arc::new(disk.clone()), metadata, log_options(plan));
-        let mut log = log.expect("a new disk takes a log");
+        let mut log = log.expect("a new disk accepts a WAL");
         let listed: Vec<Listed> = founders.iter().map(|id| listed(*id)).collect();
         let mut applied = AppliedMark::default();
         if !listed.is_empty() {
             recovery::found_log(&mut log, &listed).expect("a new disk takes a write");
             applied = AppliedMark { index: Index::new(listed.len() as u64), term: FOUNDING_TERM };
         }
-        let (store, mut writer, _) = rows::open(&directory).expect("a new store is whole");
+        let (store, mut writer, _) = rows::open(&directory).expect("a new store is intact");
         let founded = recovery::found_store((&store, &mut writer), identity(id), listed, applied);
-        founded.expect("a store in memory takes everything");
+        founded.expect("a store in memory never fails");
         let (applied, promised) = (applied.index, Promised::default());
         Member { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
     }
@@ -101,7 +101,7 @@ impl Member {
             }
             Err(error)
         });
-        let (log, recovered) = opened.map_err(|error| format!("m{}: the log does not open: {error}", self.id))?;
+        let (log, recovered) = opened.map_err(|error| format!("m{}: the WAL does not open: {error}", self.id))?;
         self.check_promises(&recovered)?;
         let damaged = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
         let (store, writer, applied) = rows::open(&self.directory).map_err(damaged)?;
@@ -159,12 +159,12 @@ impl Member {
         let mut contents = damaged.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
         damaged.replace(name, contents);
-        let right = Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no log to read: {error}", self.id))?;
+        let right = Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
         match Log::read(&damaged) {
             Ok(read) if (&read.entries, read.hard_state) != (&right.entries, right.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));
                 Err(format!(
-                    "m{id}: bit {bit} of byte {at} in {name} flipped, and the log is read up to {:?} of {:?}, {:?} of {:?}",
+                    "m{id}: bit {bit} of byte {at} in {name} flipped, and the WAL is read up to {:?} of {:?}, {:?} of {:?}",
                     ends(&read),
                     ends(&right),
                     read.hard_state,
@@ -194,13 +194,13 @@ impl Member {
             && (term < promised || (term == promised && vote != to))
         {
             return Err(format!(
-                "m{id} voted for m{to} in term {promised}, and after a crash its log says term {term}, vote {vote}"
+                "m{id} voted for m{to} in term {promised}, and after a crash its WAL says term {term}, vote {vote}"
             ));
         }
         let last = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
         match self.promised.holds {
             Some((promised, index)) if term < promised || last < index => Err(format!(
-                "m{id} acknowledged entry {index} in term {promised}, and after a crash its log ends at {last} in term {term}"
+                "m{id} acknowledged entry {index} in term {promised}, and after a crash its WAL ends at {last} in term {term}"
             )),
             _ => Ok(()),
         }

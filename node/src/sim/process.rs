@@ -311,7 +311,7 @@ impl Process {
             return false;
         }
         let mark = rows.mark.clone();
-        let arrival = rows.unpack(identity(self.id).to_row()).expect("a member's rows make a store");
+        let arrival = rows.unpack(identity(self.id).to_row()).expect("a snapshot makes a store");
         rows::keep(&self.arrivals, arrival);
         self.inbox.push(Event::SnapshotArrived { from: MemberId(from), term, mark });
         true
@@ -418,7 +418,7 @@ impl Process {
     /// The disk thread: compactions, and the store made durable.
     pub(super) fn disk_look(&mut self, now_ms: u64, plan: &Plan) {
         if let Ok(to) = self.compactions.due().try_recv() {
-            self.store().compact_physically(to, &mut || {}).expect("a store in memory takes everything");
+            self.store().compact_physically(to, &mut || {}).expect("a store in memory never fails");
         }
         if self.durability.try_recv().is_ok() {
             let applied = self.shared.applied();
@@ -432,7 +432,7 @@ impl Process {
 
     /// Rewrites the store, as a defragmentation does.
     pub(super) fn defragment(&self) {
-        self.store().defragment().expect("a store in memory takes everything");
+        self.store().defragment().expect("a store in memory never fails");
     }
 
     /// Shuts down gracefully: writes all pending WAL jobs and the newest commit index, and makes the store durable.

@@ -98,7 +98,7 @@ pub(super) fn install(
 ) -> Box<dyn FnMut(Index) -> Installed + Send> {
     Box::new(move |index| {
         let arrived = arrivals.lock().extract_if(.., |arrival| arrival.mark.index == index).next();
-        let Arrival { mark, rows, store, writer, applied } = arrived.expect("rows that raft took are there");
+        let Arrival { mark, rows, store, writer, applied } = arrived.expect("the snapshot that Raft accepted is kept");
         *directory.0.lock() = (rows, Some(mark));
         let (current, shown) = (current.clone(), store.clone());
         let show = Box::new(move || drop(current.replace(shown)));

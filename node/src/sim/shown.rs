@@ -75,6 +75,6 @@ impl Rules<'_> {
         if shown == right {
             return Ok(());
         }
-        Err(format!("entry {} is answered with {}; right is {}", self.index, show(shown), show(right)))
+        Err(format!("entry {} is answered with {}; expected {}", self.index, show(shown), show(right)))
     }
 }

@@ -484,7 +484,7 @@ impl World {
     /// Sends a Raft snapshot on its own connection, which sometimes fails.
     fn send_rows(&mut self, from: u64, order: SendSnapshot, rows: Shipment) {
         let (to, term) = (order.to.0, order.term);
-        self.note(format_args!("m{from} sends m{to} its rows as of {}", rows.mark.index));
+        self.note(format_args!("m{from} sends m{to} a snapshot as of {}", rows.mark.index));
         let boot = self.member(from).boots;
         let breaks = self.network.is_cut(from, to) || self.random.permille(ROWS_LOST_PERMILLE);
         let in_us = self.random.between(ROWS_US.0, ROWS_US.1);
@@ -504,7 +504,7 @@ impl World {
         rows: Shipment,
     ) -> Result<(), Violation> {
         let is_taken = self.process(to, to_boot).is_some_and(|process| process.rows_arrived(from, term, rows));
-        self.note(format_args!("rows of m{from} are at m{to}, taken: {is_taken}"));
+        self.note(format_args!("the snapshot of m{from} arrives at m{to}, accepted: {is_taken}"));
         let arrived = is_taken && !self.random.permille(ROWS_LOST_PERMILLE);
         let in_us = self.random.between(WAKE_US.0, ROWS_US.0);
         self.later(in_us, Happening::RowsSent { from, boot, to, arrived });
@@ -769,7 +769,7 @@ impl World {
             return Ok(());
         }
         let lonely = self.random.pick(&others);
-        self.note(format_args!("m{lonely} finds nobody where m{leader} is"));
+        self.note(format_args!("m{lonely} finds m{leader} unreachable"));
         if let Some(process) = &self.member(lonely).process {
             process.gone(leader);
         }

@@ -35,7 +35,7 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
         }
     }
     if found.is_empty() {
-        let reason = last.unwrap_or_else(|| anyhow::anyhow!("the records lead nowhere"));
+        let reason = last.unwrap_or_else(|| anyhow::anyhow!("no SRV record resolves to an address"));
         return Err(reason.context(format!("--discovery-srv: no member is found below {}", dns.domain)));
     }
     let mut own_places = Vec::new();
@@ -83,7 +83,7 @@ fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::
     if !has_own {
         bail!(
             "cannot find local etcd member {name:?} in SRV records: they name {}; --initial-advertise-peer-urls has to lead \
-             to one of these places, with its scheme",
+             to one of these addresses, with its scheme",
             found.iter().map(|found| format!("{}://{}", found.scheme, found.place)).collect::<Vec<_>>().join(", ")
         );
     }

@@ -197,7 +197,7 @@ impl ClockThread {
         let now_ms = now_ms(self.parts.started);
         let waited_ms = now_ms - std::mem::replace(&mut self.looked_ms, now_ms);
         if waited_ms > STOOD_STILL_MS {
-            warn!("this process stood still, and leases last longer by that", "for-ms" = waited_ms);
+            warn!("this process was suspended; leases are extended by that time", "for-ms" = waited_ms);
             self.parts.leases.extend(waited_ms);
             self.applying.since_ms = now_ms;
             self.commit.since_ms = (self.commit.since_ms + waited_ms).min(now_ms);
@@ -243,7 +243,7 @@ impl ClockThread {
         self.compacting = Some((revision, now_ms + COMPACTION_PATIENCE_MS));
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
             self.parts.schedule.put_off();
-            warn!("auto compaction is put off", revision = revision.0, error = refusal.to_string());
+            warn!("auto compaction is postponed", revision = revision.0, error = refusal.to_string());
         }
     }
 
@@ -272,7 +272,7 @@ impl ClockThread {
             }
             Progress::Hopeless => fatal!(
                 "a commit of the store hangs and the member stops: look for errors of the disk, then start it again; \
-                 what was acknowledged is in the log",
+                 acknowledged writes are in the WAL",
                 sequence = sequence,
                 "waited-ms" = waited_ms
             ),

@@ -175,7 +175,7 @@ impl<O: Others> Comparison<O> {
         let second = self.look().await;
         if first != second {
             warn!(
-                "two looks at the members' data differ; nobody is accused",
+                "two consecutive hash comparisons differ; no alarm is raised",
                 first = format!("{first:?}"),
                 second = format!("{second:?}")
             );
@@ -188,7 +188,7 @@ impl<O: Others> Comparison<O> {
             && let Err(refusal) =
                 blocking(move || consensus.transfer_and_wait(None, HAND_OVER_PATIENCE).map(drop)).await
         {
-            warn!("this member's data is wrong, and it still leads", error = refusal.to_string());
+            warn!("this member's data is corrupt, and its leadership transfer failed", error = refusal.to_string());
         }
     }
 
@@ -210,7 +210,7 @@ impl<O: Others> Comparison<O> {
             return;
         }
         if member == NOBODY {
-            error!("members hold different data, and no majority agrees: every member may be the wrong one");
+            error!("members hold different data, and no quorum agrees: any member may be the corrupt one");
         } else {
             error!(
                 "a member's data differs from the others': stop it and run `kuorum member rebuild` with its flags",

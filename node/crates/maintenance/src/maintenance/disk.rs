@@ -133,11 +133,11 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
         }
         Err(error @ StorageError::NoRoom { .. }) => {
             if before.is_none() {
-                warn!("a compaction waits for room on the disk", error = error.to_string());
+                warn!("a compaction waits for free disk space", error = error.to_string());
             }
             return Some(to);
         }
-        Err(error) => error!("compaction failed; it is taken up again at the next", error = error.to_string()),
+        Err(error) => error!("compaction failed; the next compaction retries it", error = error.to_string()),
     }
     None
 }

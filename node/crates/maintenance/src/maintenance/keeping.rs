@@ -93,7 +93,7 @@ fn run(parts: &Parts) {
 /// Makes the store durable. Returns the last entry that is certainly included, or `None` if the disk is full.
 fn persist_store(parts: &Parts) -> Option<Index> {
     if let Err(error) = parts.store.get().check_room(ROOM_BYTES) {
-        warn!("the store is made durable when there is room on the disk", error = error.to_string());
+        warn!("the store is made durable when there is free disk space", error = error.to_string());
         return None;
     }
     // Read first: entries that are applied during the sync may or may not be included.
@@ -109,7 +109,7 @@ fn persist_store(parts: &Parts) -> Option<Index> {
 fn dump_index(store: &CurrentStore) -> bool {
     let dumped = store.get().dump_index();
     if let Err(error) = &dumped {
-        warn!("the key index can't be dumped; the next start reads the whole store", error = error.to_string());
+        warn!("the index checkpoint can't be written; the next start reads the whole store", error = error.to_string());
     }
     dumped.is_ok()
 }

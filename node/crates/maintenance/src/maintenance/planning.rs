@@ -214,7 +214,7 @@ impl<R: MemberRpcs> Planning<R> {
         let request = CompactionRequest { revision: to.0, physical: false };
         let command = self.context.gate.compact(request);
         if let Err(refusal) = command.and_then(|command| self.context.consensus.propose_in_term(command, term)) {
-            warn!("a planned compaction is put off", revision = to.0, error = refusal.to_string());
+            warn!("a planned compaction is postponed", revision = to.0, error = refusal.to_string());
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };

@@ -108,7 +108,7 @@ impl Preparation {
         let mut hindered = BTreeSet::new();
         loop {
             let told = self.look().unwrap_or_else(|error| {
-                warn!("plugins can't be read; they are looked at again", error = error.to_string());
+                warn!("plugins can't be read; retrying", error = error.to_string());
                 false
             });
             let again = if told { never() } else { after(PAUSE) };
@@ -235,7 +235,7 @@ impl Preparation {
     /// Prepares a revision. Checks its hash and its signature before anything is compiled.
     fn try_prepare(&mut self, name: &str, revision: &PluginRevision, component: Bytes) -> Result<Prepared, Trouble> {
         if Sha256::digest(&component).as_slice() != revision.sha256 {
-            return Err(Trouble::lasting("the component has another SHA-256 than it is called by".to_owned()));
+            return Err(Trouble::lasting("the component does not match its SHA-256".to_owned()));
         }
         self.parts.trusted_keys.check(&component, &revision.signature).map_err(Trouble::lasting)?;
         let host = match &mut self.host {

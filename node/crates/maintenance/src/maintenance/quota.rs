@@ -69,7 +69,7 @@ impl<R: MemberRpcs> Subject for Deciding<R> {
         let PeriodicCall { asked, prepared, ctx, stats: members } = call;
         if members.is_empty() {
             // A plugin would take that for an empty store.
-            return Err(Failure::Transient { text: "no member has told its size in time".to_owned(), retry_ms: 0 });
+            return Err(Failure::Transient { text: "no member has reported its size in time".to_owned(), retry_ms: 0 });
         }
         let store = context.store.get();
         let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
@@ -146,7 +146,7 @@ impl<R> Deciding<R> {
     fn propose(&self, decision: QuotaDecision, term: Term) {
         let command = Gate::quota(quota_command::Change::Decide(decision));
         if let Err(refusal) = self.context.consensus.propose_in_term(command, term) {
-            warn!("a decision about the quota is put off", error = refusal.to_string());
+            warn!("a quota decision is postponed", error = refusal.to_string());
         }
     }
 }

@@ -240,7 +240,7 @@ impl Table {
             }
             Err(failure) if asked.fails_open() => {
                 prepared.counts().passed_unjudged.increment(1);
-                log_remark(prepared, asked, "a request passes that a plugin could not judge", &failure.to_string());
+                log_remark(prepared, asked, "a request passes that a plugin could not check", &failure.to_string());
                 Ok(())
             }
             Err(failure) => {
@@ -262,7 +262,7 @@ impl Table {
         if !matches!(outcome, Err(Failure::OutOfMemory { .. })) {
             return outcome;
         }
-        log_remark(prepared, asked, "a plugin lacks memory", "those in shadow give back theirs");
+        log_remark(prepared, asked, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
         let in_shadow = self.of(Kind::Admission).iter().filter(|asked| asked.weight == Weight::Shadow);
         for asked in in_shadow {
             if let Readiness::Ready(prepared) = asked.readiness() {

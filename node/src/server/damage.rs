@@ -85,14 +85,14 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     if !config.cluster.force_new {
         rebuild::finish(config)?;
     }
-    let note = note_path(&config.member.data_dir);
-    match fs::read_to_string(&note) {
+    let marker = note_path(&config.member.data_dir);
+    match fs::read_to_string(&marker) {
         // With --force-new-cluster no other member has the data.
         Ok(text) if config.cluster.force_new => warn!("the data is corrupt", damage = text.trim()),
-        Ok(text) => return Err(Damage(format!("{}: {}", note.display(), text.trim())).into()),
+        Ok(text) => return Err(Damage(format!("{}: {}", marker.display(), text.trim())).into()),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) if error.kind() == ErrorKind::NotADirectory => {}
-        Err(error) => return Err(error).with_context(|| note.display().to_string()),
+        Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     }
     *OPENING.lock() = Some(Opening { data_dir: config.member.data_dir.clone(), has_others: has_others(config) });
     let opened = DataDir::open(config);
@@ -100,7 +100,7 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     let data = opened?;
     if config.cluster.force_new {
         // The other members may never return, so later starts must not depend on them.
-        fs::remove_file(&note).ok();
+        fs::remove_file(&marker).ok();
         rebuild::forget(config);
     }
     hashes::check_at_start(config, &data, patience(config))?;

@@ -41,7 +41,7 @@ impl OtherMembers {
 }
 
 impl Others for OtherMembers {
-    async fn ask(&self, revision: Revision) -> Vec<(MemberId, Told)> {
+    async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, Told)> {
         let others: Vec<Member> = self.members.list().into_iter().filter(|member| member.id != self.own).collect();
         let ask = async |member: Member| {
             let answer = tokio::time::timeout(self.patience, self.ask_one(&member, revision)).await;
@@ -123,7 +123,7 @@ pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration
     let others = OtherMembers::new(data.members.clone(), own, data.identity.cluster_id, credentials);
     let others = OtherMembers { patience, ..others };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut all = runtime.block_on(others.ask(revision));
+    let mut all = runtime.block_on(others.request_hashes(revision));
     all.push((own, told));
     // etcd's wording.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);

@@ -379,11 +379,11 @@ fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
 
 /// Whether the database appeared after the member's last start, which wrote the lock or the fingerprint.
 fn is_new(database: &Path, member_dir: &Path) -> io::Result<bool> {
-    let (database, note) = (fs::metadata(database)?, fs::metadata(member_dir.join(NOTE))?);
-    let noted = note.modified()?;
+    let (database, fingerprint_file) = (fs::metadata(database)?, fs::metadata(member_dir.join(NOTE))?);
+    let noted = fingerprint_file.modified()?;
     let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(noted).max(noted);
     // A copy may keep the mtime. Its birth time then reveals it, unless the fingerprint file is such a copy too.
-    let is_original = note.created().is_ok_and(|born| born <= noted);
+    let is_original = fingerprint_file.created().is_ok_and(|born| born <= noted);
     Ok(database.modified()? > started || (is_original && database.created().is_ok_and(|born| born > started)))
 }
 

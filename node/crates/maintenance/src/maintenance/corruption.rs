@@ -89,7 +89,7 @@ fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> 
 /// The source of the other members' hashes. The server implements it over the peer URLs.
 pub trait Others {
     /// Requests the hash up to a revision from every other member.
-    fn ask(&self, revision: Revision) -> impl Future<Output = Vec<(MemberId, Told)>>;
+    fn request_hashes(&self, revision: Revision) -> impl Future<Output = Vec<(MemberId, Told)>>;
 }
 
 /// How often each check runs. `None` disables it.
@@ -139,7 +139,7 @@ impl<O: Others> Comparison<O> {
         for own in hashes.into_iter().rev() {
             compared += 1;
             let revision = Revision(own.hash_revision);
-            let mut told = self.others.ask(revision).await;
+            let mut told = self.others.request_hashes(revision).await;
             told.push((self.context.member, Told::Hash { hash: own.hash, compacted: own.compact_revision }));
             let told = without_unreadable(told);
             match judge(&told) {
@@ -200,7 +200,7 @@ impl<O: Others> Comparison<O> {
             Ok(hash) => Told::Hash { hash: hash.hash, compacted: hash.compact_revision },
             Err(error) => told_of(&error),
         };
-        let mut told = self.others.ask(revision).await;
+        let mut told = self.others.request_hashes(revision).await;
         told.push((self.context.member, own));
         judge(&without_unreadable(told))
     }

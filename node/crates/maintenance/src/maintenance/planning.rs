@@ -343,7 +343,7 @@ mod tests {
         answers: BTreeMap<u64, Refusal>,
         /// The member that is being defragmented already.
         busy: Option<u64>,
-        asked: Mutex<Vec<u64>>,
+        requested: Mutex<Vec<u64>>,
     }
 
     impl MemberRpcs for Told {
@@ -356,7 +356,7 @@ mod tests {
         }
 
         async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
-            self.asked.lock().push(member.0);
+            self.requested.lock().push(member.0);
             self.answers.get(&member.0).map_or(Ok(()), |refusal| Err(refusal.clone()))
         }
     }
@@ -366,15 +366,16 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(answers: &[(u64, Refusal)], rounds: usize, asked: &[u64], expected: (u64, u64)) {
-        let told = Arc::new(Told { answers: answers.iter().cloned().collect(), busy: None, asked: Mutex::default() });
+    fn check(answers: &[(u64, Refusal)], rounds: usize, requested: &[u64], expected: (u64, u64)) {
+        let told =
+            Arc::new(Told { answers: answers.iter().cloned().collect(), busy: None, requested: Mutex::default() });
         let left = Cell::new(rounds);
         let goes_on = || {
             left.set(left.get().saturating_sub(1));
             left.get() > 0
         };
         assert_eq!(block_on(defragment_round(&told, Vec::new(), &[1, 2, 3].map(MemberId), goes_on)), expected);
-        assert_eq!(*told.asked.lock(), asked);
+        assert_eq!(*told.requested.lock(), requested);
     }
 
     #[test]
@@ -402,10 +403,10 @@ mod tests {
     #[test]
     fn nobody_is_defragmented_while_another_is() {
         for (busy, defragmented) in [(Some(3), 0), (None, 2)] {
-            let told = Arc::new(Told { answers: BTreeMap::new(), busy, asked: Mutex::default() });
+            let told = Arc::new(Told { answers: BTreeMap::new(), busy, requested: Mutex::default() });
             let all = [1, 2, 3].map(MemberId).to_vec();
             assert_eq!(block_on(defragment_round(&told, all, &[1, 2].map(MemberId), || true)), (defragmented, 0));
-            assert_eq!(told.asked.lock().len() as u64, defragmented);
+            assert_eq!(told.requested.lock().len() as u64, defragmented);
         }
     }
 }

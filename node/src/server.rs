@@ -1,14 +1,12 @@
 //! Assembles a member: opens its data directory, starts its threads, and stops them in reverse order.
 //!
-//! ```text
-//! damage, data_dir, current, recovery    open the WAL and the store, and handle corruption
-//! discovery, join, hashes                query other members before the first start, and compare hashes with them
-//! restore, predecessor, move_in, rebuild make the data directory from a snapshot, from etcd's files, or from other members
-//! base                                   the handles that the threads share
-//! store, raft                            the apply, watch, disk, raft and WAL threads, and the peer connections
-//! upkeep, backups, plugins               background jobs
-//! front, signals                         listeners and I/O workers; OS signals and systemd
-//! ```
+//! - `damage`, `data_dir`, `current` and `recovery` open the WAL and the store, and handle corruption.
+//! - `discovery`, `join` and `hashes` query other members before this one serves.
+//! - `restore`, `predecessor`, `move_in` and `rebuild` make the data directory from a snapshot, etcd's files, or other members.
+//! - `base` holds the handles that the threads share.
+//! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
+//! - `upkeep`, `backups` and `plugins` start the background jobs.
+//! - `front` starts the listeners and the I/O workers. `signals` handles OS signals and systemd.
 
 mod backups;
 mod base;

@@ -4,14 +4,12 @@
 //! deterministic: time is passed in, the network is data, the WAL's disk and the storage engine are in memory and can lose
 //! power, and all randomness comes from the seed. A checker verifies the invariants after each step.
 //!
-//! ```text
-//!   world                        the event queue: thread steps, frames, faults, clients
-//!   process, member              a member's parts, thread by thread; its disk and store, which outlive a process
-//!   surroundings, rows           the environment of a Raft round; Raft snapshots in transit
-//!   client, watching, operator   requests, watches, changes of members and plugins
-//!   network, faults              fault injection
-//!   checker, shown               the invariants, with history and policies as the reference model
-//! ```
+//! - `world` is the event queue: thread steps, frames, faults, clients.
+//! - `process` has a member's parts, thread by thread. `member` has its disk and store, which outlive a process.
+//! - `surroundings` is the environment of a Raft round. `rows` has Raft snapshots in transit.
+//! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
+//! - `network` and `faults` inject faults.
+//! - `checker` and `shown` verify the invariants, with `history` and `policies` as the reference model.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
 //! `sim --seed N` replays. Compiled only for tests and with the feature `sim`.

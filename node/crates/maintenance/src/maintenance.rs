@@ -1,15 +1,10 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
-//! ```text
-//!   clock         thread: lease expiry, scheduled compactions, free disk space, stuck commits
-//!   disk          thread: physical compaction and defragmentation
-//!   keeping       thread: syncs the store and checkpoints the key index
-//!   preparation   thread: compiles and starts loaded plugins
-//!   scrub         thread: verifies the checksums of this member's tables
-//!   planning      scheduled job: calls compaction plugins and executes their plans
-//!   quota         scheduled job: calls quota plugins and proposes their decisions
-//!   corruption    scheduled job: compares the members' hashes
-//! ```
+//! - Threads: [`clock`] (lease expiry, scheduled compactions, free disk space, stuck commits), [`disk`] (physical compaction and
+//!   defragmentation), `keeping` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
+//!   plugins) and [`scrub`] (verifies this member's tables).
+//! - Jobs on the [`scheduler`]: [`planning`] (executes the plans of compaction plugins), [`quota`] (proposes the decisions of
+//!   quota plugins) and [`corruption`] (compares the members' hashes).
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 

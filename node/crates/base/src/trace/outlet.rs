@@ -44,7 +44,7 @@ impl Outlet {
     pub(super) fn start(mut write: impl FnMut(u64, Level, &[u8]) + Send + 'static) -> io::Result<Arc<Outlet>> {
         let outlet = Arc::new(Outlet::default());
         let own = Arc::clone(&outlet);
-        std::thread::Builder::new().name("lines".into()).spawn(move || {
+        std::thread::Builder::new().name("logging".into()).spawn(move || {
             loop {
                 own.write_next(&mut write);
             }

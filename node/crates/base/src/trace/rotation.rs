@@ -50,7 +50,7 @@ impl Rotated {
         }
         let (rotated, rotations) = crossbeam_channel::bounded(1);
         let log = path.to_owned();
-        std::thread::Builder::new().name("old-logs".into()).spawn(move || {
+        std::thread::Builder::new().name("log-rotation".into()).spawn(move || {
             rest::be_nice(rest::NICENESS);
             for () in std::iter::once(()).chain(rotations) {
                 if let Err(error) = tidy(&log, rotation, unix_ms()) {

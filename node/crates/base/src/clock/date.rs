@@ -1,16 +1,17 @@
-//! Times of day as texts, in UTC.
+//! Formats and parses dates and times. The calendar is the `time` crate's.
+//!
+//! Output is always in UTC, and a time after the year 9999 is written as the last moment of that year.
 
-use time::{Date, Duration, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, Weekday};
+use std::time::Duration;
 
-/// A time as `2026-12-19T18:20:00Z`.
+use time::{Date, Month, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, Weekday};
+
+/// Formats a time as `2026-12-19T18:20:00Z`.
 pub fn text(unix_ms: u64) -> String {
-    let at = at(unix_ms);
-    let (year, month, day) = at.to_calendar_date();
-    let (hour, minute, second) = at.to_hms();
-    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+    format!("{}Z", whole_seconds(utc(Duration::from_millis(unix_ms))))
 }
 
-/// A time as `2026-12-19T18:20:00.123Z`, which [`parse`] gives back exactly. Whole seconds have no fraction.
+/// Formats a time as `2026-12-19T18:20:00.123Z`, which [`parse`] reads back exactly. Whole seconds have no fraction.
 pub fn exact(unix_ms: u64) -> String {
     match unix_ms % 1_000 {
         0 => text(unix_ms),
@@ -18,13 +19,24 @@ pub fn exact(unix_ms: u64) -> String {
     }
 }
 
-/// A time as `20261219T182000123Z`, which sorts by time and fits into every file name.
-pub fn compact(unix_ms: u64) -> String {
-    let letters = text(unix_ms).replace(['-', ':', 'Z'], "");
-    format!("{letters}{:03}Z", at(unix_ms).millisecond())
+/// Formats a time as `2026-12-19T18:20:00.123456Z`, the timestamp of log lines and the audit log.
+pub fn with_microseconds(since_epoch: Duration) -> String {
+    let at = utc(since_epoch);
+    format!("{}.{:06}Z", whole_seconds(at), at.microsecond())
 }
 
-/// Reads the form that [`compact`] writes.
+/// Formats a time as `20261219T182000123Z`, which sorts by time and is valid in any file name.
+pub fn compact(unix_ms: u64) -> String {
+    let at = utc(Duration::from_millis(unix_ms));
+    format!("{}{:03}Z", whole_seconds(at).replace(['-', ':'], ""), at.millisecond())
+}
+
+fn whole_seconds(at: OffsetDateTime) -> String {
+    let (hour, minute, second) = at.to_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}", at.date())
+}
+
+/// Parses the format of [`compact`].
 pub fn parse_compact(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('Z')?;
     let (date, time) = digits.split_once('T')?;
@@ -37,11 +49,11 @@ pub fn parse_compact(text: &str) -> Option<u64> {
     unix_ms(date.with_time(time.ok()?).assume_utc())
 }
 
-/// Reads a time as people and tools write it: RFC 3339 and its looser forms, what `date` and HTTP print, seconds since 1970,
-/// the name of a backup, or a distance from now such as `10 minutes ago`.
+/// Parses a time as people and tools write it: RFC 3339 and its looser forms, the formats of `date` and HTTP, Unix time,
+/// the name of a backup, or a relative time such as `10 minutes ago`.
 ///
 /// # Errors
-/// The rest of a sentence that begins with the text. A time without a zone is refused, since machines differ in theirs.
+/// A message that the caller puts after the quoted input. A time without a zone is refused, since machines differ in theirs.
 pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
     let read = match text.strip_suffix("AGO") {
@@ -67,8 +79,8 @@ fn before(now_ms: u64, span: &str) -> Option<u64> {
     now_ms.checked_sub(u64::try_from(super::duration::parse(&span).ok()?).ok()? / 1_000_000)
 }
 
-/// Reads seconds or milliseconds since 1970. Without `@` they must have today's number of digits, so that a revision or
-/// a date is not taken for them.
+/// Parses Unix seconds or milliseconds. Without `@` they must have 10 or 13 digits, so that a revision or a date is not
+/// mistaken for them.
 fn since_1970(text: &str) -> Option<u64> {
     let number = text.strip_prefix('@').unwrap_or(text);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
@@ -82,7 +94,7 @@ fn since_1970(text: &str) -> Option<u64> {
     }
 }
 
-/// The parts of a written time, each of which may stand once.
+/// The fields of a time in free form. Each may occur only once.
 #[derive(Default)]
 struct Fields {
     year: Option<i32>,
@@ -110,7 +122,7 @@ impl Fields {
             "Z" | "UTC" | "GMT" => self.zone.get_or_insert(UtcOffset::UTC).is_utc().then_some(()),
             "AM" | "PM" => once(&mut self.is_afternoon, word == "PM"),
             _ if month.is_some() => once(&mut self.month, month?),
-            // A weekday says nothing new. The name of a zone is ambiguous, so only an offset beside it counts.
+            // A weekday is redundant. A zone name is ambiguous, so it is skipped and an offset is still required.
             _ if word.bytes().all(|letter| letter.is_ascii_alphabetic()) => {
                 let is_weekday = (0..7).any(|days| is_start_of(Weekday::Monday.nth_next(days).to_string()));
                 (is_weekday || (self.time.is_some() && word.len() <= 5 && word.ends_with(['T', 'K', 'B'])))
@@ -124,7 +136,7 @@ impl Fields {
         }
     }
 
-    /// Takes `2026-12-19`, `2026/12/19` or `20261219`, and a time behind a `T`.
+    /// Parses `2026-12-19`, `2026/12/19` or `20261219`, and an optional time after a `T`.
     fn take_date(&mut self, word: &str) -> Option<()> {
         let (date, time) = word.split_once('T').map_or((word, None), |(date, time)| (date, Some(time)));
         let date = match date.split(['-', '/']).collect::<Vec<_>>()[..] {
@@ -137,7 +149,7 @@ impl Fields {
         time.map_or(Some(()), |time| self.take_time(time))
     }
 
-    /// Takes `18:20`, `18:20:00.123` or `182000`, and a zone behind it.
+    /// Parses `18:20`, `18:20:00.123` or `182000`, and an optional zone after it.
     fn take_time(&mut self, word: &str) -> Option<()> {
         let end = word.find(|letter: char| !letter.is_ascii_digit() && !":.,".contains(letter)).unwrap_or(word.len());
         let (clock, zone) = word.split_at(end);
@@ -153,7 +165,7 @@ impl Fields {
         if zone.is_empty() { Some(()) } else { self.take(zone) }
     }
 
-    /// The date and time without the zone. A date alone stands for its beginning.
+    /// The date and time without the zone. A date alone means midnight.
     fn local(&self) -> Option<PrimitiveDateTime> {
         let time = self.time.unwrap_or(Time::MIDNIGHT);
         let time = match self.is_afternoon {
@@ -169,7 +181,7 @@ fn once<T>(field: &mut Option<T>, value: T) -> Option<()> {
     field.replace(value).is_none().then_some(())
 }
 
-/// Reads `+01`, `+0100` or `+01:00`.
+/// Parses `+01`, `+0100` or `+01:00`.
 fn offset(zone: &str) -> Option<UtcOffset> {
     let (hours, minutes) = zone[1..].split_at_checked(2)?;
     let minutes = if minutes.is_empty() { 0 } else { number(minutes.strip_prefix(':').unwrap_or(minutes))? };
@@ -177,7 +189,7 @@ fn offset(zone: &str) -> Option<UtcOffset> {
     UtcOffset::from_hms(sign * number::<i8>(hours)?, sign * minutes, 0).ok()
 }
 
-/// Reads the digits behind the point of a second.
+/// Parses the fraction of a second, truncated to milliseconds.
 fn milliseconds(fraction: &str) -> Option<u16> {
     is_digits(fraction).then(|| format!("{fraction:0<3}")[..3].parse().ok())?
 }
@@ -186,7 +198,7 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit())
 }
 
-/// Reads a number of two digits.
+/// Parses exactly two digits.
 fn number<N: std::str::FromStr>(text: &str) -> Option<N> {
     if text.len() == 2 && is_digits(text) { text.parse().ok() } else { None }
 }
@@ -196,9 +208,8 @@ fn calendar_date(year: &str, month: &str, day: &str) -> Option<Date> {
     Date::from_calendar_date(year.parse().ok()?, month, number(day)?).ok()
 }
 
-fn at(unix_ms: u64) -> OffsetDateTime {
-    let since = Duration::milliseconds(i64::try_from(unix_ms).unwrap_or(i64::MAX));
-    OffsetDateTime::UNIX_EPOCH.saturating_add(since)
+fn utc(since_epoch: Duration) -> OffsetDateTime {
+    OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch.try_into().unwrap_or(time::Duration::MAX))
 }
 
 fn unix_ms(at: OffsetDateTime) -> Option<u64> {
@@ -218,6 +229,23 @@ mod tests {
         assert_eq!(parse(&text(AT_MS), 0), Ok(AT_MS - 123));
         for wrong in ["", "20261219T182000123", "20261319T182000123Z", "2026121T1182000123Z", "20261219T1820x0123Z"] {
             assert_eq!(parse_compact(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn leap_years_follow_the_gregorian_calendar() {
+        for (days, date) in [(0, "1970-01-01"), (59, "1970-03-01"), (11_016, "2000-02-29"), (47_541, "2100-03-01")] {
+            assert_eq!(with_microseconds(Duration::new(days * 86_400, 1_999)), format!("{date}T00:00:00.000001Z"));
+        }
+    }
+
+    #[test]
+    fn extreme_times_saturate_or_are_refused() {
+        assert_eq!((text(u64::MAX), compact(u64::MAX)), ("9999-12-31T23:59:59Z".into(), "99991231T235959999Z".into()));
+        assert_eq!(with_microseconds(Duration::MAX), "9999-12-31T23:59:59.999999Z");
+        assert_eq!(parse("9999-12-31T23:59:59-23:00", 0), Ok(253_402_300_799_000 + 23 * 3_600_000));
+        for text in ["0000-01-01T00:00:00+23:00", "1969-12-31T23:59:59Z", "@18446744073709551615", "1s ago"] {
+            assert!(parse(text, 0).is_err(), "{text}");
         }
     }
 

@@ -7,6 +7,7 @@ use std::io::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Caller, Level, LogFormat, escaped};
+use crate::clock::date;
 
 /// A name and a borrowed value.
 pub struct Field<'a> {
@@ -227,40 +228,14 @@ impl fmt::Write for Escaped<'_> {
     }
 }
 
-/// Writes a time as log lines have it.
+/// Formats a time like the timestamp of a log line.
 pub fn time(unix_ms: u64) -> String {
-    let mut text = Vec::new();
-    push_time(&mut text, UNIX_EPOCH + Duration::from_millis(unix_ms));
-    String::from_utf8(text).expect("digits are UTF-8")
+    date::with_microseconds(Duration::from_millis(unix_ms))
 }
 
 /// Appends a time as `2026-12-01T01:02:03.456789Z`. A clock before 1970 reads as 1970.
 fn push_time(out: &mut Vec<u8>, at: SystemTime) {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seconds = since.as_secs();
-    let (year, month, day) = civil_date(seconds / 86_400);
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    push_display(
-        out,
-        format_args!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:06}Z", since.subsec_micros()),
-    );
-}
-
-/// Year, month and day of the proleptic Gregorian calendar, counted in eras of 400 years that begin in March, so
-/// that the leap day is the last of its year.
-fn civil_date(days_since_1970: u64) -> (u64, u64, u64) {
-    const DAYS_TO_1970_FROM_0000_03_01: u64 = 719_468;
-    const DAYS_PER_ERA: u64 = 146_097;
-    let days = days_since_1970 + DAYS_TO_1970_FROM_0000_03_01;
-    let (era, day_of_era) = (days / DAYS_PER_ERA, days % DAYS_PER_ERA);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    // Five months from March on have 153 days.
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+    out.extend_from_slice(date::with_microseconds(at.duration_since(UNIX_EPOCH).unwrap_or_default()).as_bytes());
 }
 
 #[cfg(test)]
@@ -334,21 +309,5 @@ mod tests {
         let line = check(LogFormat::Json, "said", &[Field::new(name, &2u64)]);
         let read: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((&read["msg"], &read[name]), (&"said".into(), &2.into()), "{line}");
-    }
-
-    #[test]
-    fn dates_are_those_of_the_calendar() {
-        for (days, date) in [
-            (0, (1970, 1, 1)),
-            (58, (1970, 2, 28)),
-            (59, (1970, 3, 1)),
-            (11_016, (2000, 2, 29)),
-            (11_017, (2000, 3, 1)),
-            (20_788, (2026, 12, 1)),
-            (47_540, (2100, 2, 28)),
-            (47_541, (2100, 3, 1)),
-        ] {
-            assert_eq!(civil_date(days), date, "day {days}");
-        }
     }
 }

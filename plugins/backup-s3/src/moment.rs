@@ -1,5 +1,7 @@
 //! Times as servers write them. A plugin has no clock, so the server's answers say what time it is.
 
+use time::{Date, Duration, Month, OffsetDateTime};
+
 const DAY_SECONDS: i64 = 86_400;
 const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
@@ -25,15 +27,15 @@ impl Moment {
     }
 
     fn of(year: i64, month: i64, day: i64, time: &str) -> Option<Self> {
-        let parts: Vec<i64> = time.split(':').map(str::parse).collect::<Result<_, _>>().ok()?;
-        let [hours, minutes, seconds] = parts[..] else { return None };
-        if !(1970..=9999).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
+        let parts: Vec<i32> = time.split(':').map(str::parse).collect::<Result<_, _>>().ok()?;
+        let [hours, minutes, seconds] = <[i32; 3]>::try_from(parts).ok()?.map(i64::from);
+        if year < 1970 || !(1..=31).contains(&day) {
             return None;
         }
-        // Years that begin in March have the odd day at their end.
-        let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-        let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day - 1 - 719_468;
-        Some(Self(days * DAY_SECONDS + hours * 3600 + minutes * 60 + seconds))
+        // The day and the time are added as an offset, so that a leap second is accepted.
+        let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
+        let first = Date::from_calendar_date(year.try_into().ok()?, month, 1).ok()?.midnight().assume_utc();
+        Some(Self(first.unix_timestamp() + (day - 1) * DAY_SECONDS + hours * 3600 + minutes * 60 + seconds))
     }
 
     pub(crate) fn plus_days(self, days: u32) -> Self {
@@ -42,16 +44,9 @@ impl Moment {
 
     /// The time as requests have it, as in `2026-12-19T18:20:00Z`.
     pub(crate) fn text(self) -> String {
-        let (days, seconds) = (self.0.div_euclid(DAY_SECONDS) + 719_468, self.0.rem_euclid(DAY_SECONDS));
-        let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-        let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let from_march = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * from_march + 2) / 5 + 1;
-        let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-        let year = era * 400 + year_of_era + i64::from(month <= 2);
-        let (hours, minutes, seconds) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-        format!("{year:04}-{month:02}-{day:02}T{hours:02}:{minutes:02}:{seconds:02}Z")
+        let at = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::seconds(self.0));
+        let (hours, minutes, seconds) = at.to_hms();
+        format!("{}T{hours:02}:{minutes:02}:{seconds:02}Z", at.date())
     }
 }
 
@@ -68,6 +63,8 @@ mod tests {
         for text in ["2000-02-29T00:00:00Z", "2024-12-31T23:59:59Z", "1970-01-01T00:00:00Z", "2100-03-01T12:00:00Z"] {
             assert_eq!(Moment::of_list(text).expect(text).text(), text);
         }
+        assert_eq!(Moment::of_list("2016-12-31T23:59:60Z").map(Moment::text).as_deref(), Some("2017-01-01T00:00:00Z"));
+        assert_eq!(Moment(i64::MAX).text(), "9999-12-31T23:59:59Z");
         assert_eq!((Moment::of_header("now"), Moment::of_list("2026-13-01T00:00:00Z")), (None, None));
     }
 }

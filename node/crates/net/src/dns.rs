@@ -1,7 +1,7 @@
-//! Questions to the name server that the functions of the system can't ask: for SRV records, and for all names of an address. A
-//! library for them would bring dozens of others.
+//! DNS queries that the OS's resolver has no call for: SRV records, and all PTR records of an address.
 //!
-//! A message begins with twelve bytes: number, flags, and how many questions and records of each kind follow (RFC 1035).
+//! This is a blocking stub resolver. It reads `/etc/resolv.conf`, queries over UDP, and retries over TCP if the response is
+//! truncated. `simple-dns` builds and parses the messages.
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -10,56 +10,47 @@ use std::time::Duration;
 
 use kuorum_base::files;
 use ring::rand::{SecureRandom as _, SystemRandom};
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
-/// Names whom to ask.
-const SETTINGS: &str = "/etc/resolv.conf";
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
-/// How long a name server may take, and how often all are asked.
-const PATIENCE: Duration = Duration::from_secs(3);
-const ROUNDS: usize = 2;
+/// The timeout of each step of a query to one name server.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// How often the list of name servers is tried.
+const ATTEMPTS_MAX: usize = 2;
+const HEADER_BYTES: usize = 12;
+/// The reserved bit Z, in the fourth byte of the header.
+const RESERVED_FLAG: u8 = 0x40;
 
-const HEAD_BYTES: usize = 12;
-/// The types of records. The contents of PTR are a name, and SRV has six bytes before it.
-const PTR: [u8; 2] = [0, 12];
-const SRV: [u8; 2] = [0, 33];
-const INTERNET: [u8; 2] = [0, 1];
-/// In the third byte: the answer is longer than a datagram.
-const IS_CUT: u8 = 2;
-/// In the fourth byte: the outcome. Every other means that this server does not know.
-const CODE: u8 = 15;
-const NO_ERROR: u8 = 0;
-const NO_SUCH_NAME: u8 = 3;
-/// Parts that a name may have. One that leads to itself has more.
-const PARTS_MAX: usize = 128;
-
-/// Asks for the places that the SRV records of this name lead to, as hosts and ports.
+/// Looks up the SRV records of a name. Returns their targets as hosts and ports.
 ///
 /// # Errors
-/// When no name server answers, or there is no such record.
+/// When no name server responds, or there is no such record.
 pub fn places(name: &str) -> io::Result<Vec<(String, u16)>> {
-    let settings = files::named::read_text(Path::new(SETTINGS)).unwrap_or_default();
-    let mut last = ErrorKind::NotFound.into();
-    for name in names(name, &settings) {
-        match records(SRV, &name, &settings) {
-            Ok(places) => return Ok(places),
-            Err(error) => last = error,
+    let resolv_conf = files::named::read_text(Path::new(RESOLV_CONF)).unwrap_or_default();
+    let mut last_error = ErrorKind::NotFound.into();
+    for name in search_list(name, &resolv_conf) {
+        match lookup(TYPE::SRV, &name, &resolv_conf) {
+            Ok(targets) => return Ok(targets),
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-/// Asks for the names of an address. There may be several, of which the system tells one.
+/// Looks up all PTR records of an address. The OS's resolver returns only one.
 ///
 /// # Errors
-/// When no name server answers, or the address has no name.
-pub(crate) fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
-    let settings = files::named::read_text(Path::new(SETTINGS)).unwrap_or_default();
-    let records = records(PTR, &reversed(address), &settings)?;
+/// When no name server responds, or the address has no name.
+pub(crate) fn lookup_ptr(address: IpAddr) -> io::Result<Vec<String>> {
+    let resolv_conf = files::named::read_text(Path::new(RESOLV_CONF)).unwrap_or_default();
+    let records = lookup(TYPE::PTR, &reverse_name(address), &resolv_conf)?;
     Ok(records.into_iter().map(|(name, _)| name).collect())
 }
 
-/// The name below which the names of an address are kept.
-fn reversed(address: IpAddr) -> String {
+/// The name of an address in the reverse zone.
+fn reverse_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();
@@ -72,10 +63,10 @@ fn reversed(address: IpAddr) -> String {
     }
 }
 
-/// The names that a name may stand for, in the order in which the system looks them up.
-fn names(name: &str, settings: &str) -> Vec<String> {
+/// The fully qualified candidates for a name, in the order of the OS's resolver (`search` and `ndots`).
+fn search_list(name: &str, resolv_conf: &str) -> Vec<String> {
     let of = |word: &str| {
-        let mut lines = settings.lines().filter_map(|line| line.trim().strip_prefix(word));
+        let mut lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix(word));
         lines.rfind(|rest| rest.starts_with(char::is_whitespace)).unwrap_or_default()
     };
     let dots = of("options").split_whitespace().find_map(|option| option.strip_prefix("ndots:")?.parse().ok());
@@ -86,23 +77,23 @@ fn names(name: &str, settings: &str) -> Vec<String> {
     names
 }
 
-/// The names in the records of this type, each with its port. PTR records have none.
-fn records(kind: [u8; 2], name: &str, settings: &str) -> io::Result<Vec<(String, u16)>> {
-    let mut number = [0; 2];
-    SystemRandom::new().fill(&mut number).map_err(|_| io::Error::other("the system gives no random number"))?;
-    let query = query(kind, name, u16::from_ne_bytes(number))?;
-    let mut last = ErrorKind::NotFound.into();
-    for server in servers(settings).repeat(ROUNDS) {
-        match ask(SocketAddr::new(server, PORT), &query) {
-            Ok(answer) => return read(kind, &answer),
-            Err(error) => last = error,
+/// Queries the name servers in turn for SRV or PTR records. Returns each target with its port, which is 0 for PTR.
+fn lookup(kind: TYPE, name: &str, resolv_conf: &str) -> io::Result<Vec<(String, u16)>> {
+    let mut id = [0; 2];
+    SystemRandom::new().fill(&mut id).map_err(|_| io::Error::other("the OS gives no random number"))?;
+    let query = build_query(kind, name, u16::from_ne_bytes(id))?;
+    let mut last_error = ErrorKind::NotFound.into();
+    for server in name_servers(resolv_conf).repeat(ATTEMPTS_MAX) {
+        match exchange(SocketAddr::new(server, PORT), &query) {
+            Ok(response) => return parse_response(kind, response),
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-fn servers(settings: &str) -> Vec<IpAddr> {
-    let lines = settings.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
+fn name_servers(resolv_conf: &str) -> Vec<IpAddr> {
+    let lines = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     let mut servers: Vec<IpAddr> = lines.filter_map(|address| address.trim().parse().ok()).collect();
     if servers.is_empty() {
         servers.push(Ipv4Addr::LOCALHOST.into());
@@ -110,162 +101,207 @@ fn servers(settings: &str) -> Vec<IpAddr> {
     servers
 }
 
-fn query(kind: [u8; 2], name: &str, number: u16) -> io::Result<Vec<u8>> {
-    // It is to be asked on, where the server does not know; there is one question.
-    let mut query = [&number.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
-    for part in name.trim_end_matches('.').split('.') {
-        let length = u8::try_from(part.len()).ok().filter(|length| (1..64).contains(length));
-        query.push(length.ok_or_else(|| io::Error::other(format!("{name} is no domain")))?);
-        query.extend(part.as_bytes());
+fn build_query(kind: TYPE, name: &str, id: u16) -> io::Result<Vec<u8>> {
+    // `Name::new` would skip empty labels and interpret backslashes.
+    let labels: Vec<_> = name.trim_end_matches('.').split('.').map(str::as_bytes).map(Label::new_unchecked).collect();
+    if !labels.iter().all(|label| (1..64).contains(&label.len())) {
+        return Err(io::Error::other(format!("{name} is not a valid domain name")));
     }
-    query.push(0);
-    query.extend([kind, INTERNET].concat());
-    Ok(query)
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(Question::new(Name::new_with_labels(&labels), kind.into(), CLASS::IN.into(), false));
+    query.build_bytes_vec().map_err(io::Error::other)
 }
 
-fn ask(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+/// Sends a query to one name server and returns its response. After an error the caller tries the next server.
+fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any = if server.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(server)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(query)?;
-    let mut answer = vec![0; 4096];
-    let length = socket.recv(&mut answer)?;
-    answer.truncate(length);
-    if length < HEAD_BYTES || answer[..2] != query[..2] {
-        return Err(io::Error::other(format!("{server} answers another question")));
+    let mut response = vec![0; 4096];
+    let length = socket.recv(&mut response)?;
+    response.truncate(length);
+    // Only the header is read here, since a truncated response may end inside a record.
+    if header_buffer::id(&response).ok() != header_buffer::id(query).ok() {
+        return Err(io::Error::other(format!("{server} responds to another query")));
     }
-    let code = answer[3] & CODE;
-    if ![NO_ERROR, NO_SUCH_NAME].contains(&code) {
-        return Err(io::Error::other(format!("{server} answers with code {code}")));
+    let code = header_buffer::rcode(&response).map_err(io::Error::other)?;
+    if !matches!(code, RCODE::NoError | RCODE::NameError) {
+        return Err(io::Error::other(format!("{server} responds with the error {code:?}")));
     }
-    if answer[2] & IS_CUT == 0 {
-        return Ok(answer);
+    if !header_buffer::has_flags(&response, PacketFlag::TRUNCATION).map_err(io::Error::other)? {
+        return Ok(response);
     }
-    let mut connection = TcpStream::connect_timeout(&server, PATIENCE)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
+    let mut connection = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
     let length = u16::try_from(query.len()).map_err(io::Error::other)?;
     connection.write_all(&[&length.to_be_bytes(), query].concat())?;
     let mut length = [0; 2];
     connection.read_exact(&mut length)?;
-    answer.resize(u16::from_be_bytes(length).into(), 0);
-    connection.read_exact(&mut answer)?;
-    Ok(answer)
+    response.resize(u16::from_be_bytes(length).into(), 0);
+    connection.read_exact(&mut response)?;
+    Ok(response)
 }
 
-fn read(kind: [u8; 2], answer: &[u8]) -> io::Result<Vec<(String, u16)>> {
-    match read_records(kind, answer) {
-        Some(records) if !records.is_empty() => Ok(records),
-        Some(_) => Err(io::Error::new(ErrorKind::NotFound, "there is no such record")),
-        None => Err(io::Error::new(ErrorKind::InvalidData, "the name server's answer can't be read")),
-    }
-}
-
-/// `None` when the bytes are no answer.
-fn read_records(kind: [u8; 2], answer: &[u8]) -> Option<Vec<(String, u16)>> {
-    let number = |at: usize| Some(u16::from_be_bytes([*answer.get(at)?, *answer.get(at + 1)?]));
-    let (questions, count) = (number(4)?, number(6)?);
-    let mut at = HEAD_BYTES;
-    for _ in 0..questions {
-        at = read_name(answer, at)?.1 + 4;
-    }
-    let mut records = Vec::new();
-    for _ in 0..count {
-        at = read_name(answer, at)?.1;
-        // Type, class, four bytes of time, and a length stand before the contents.
-        let contents = at + 10;
-        if answer.get(at..at + 4)? == [kind, INTERNET].concat() {
+fn parse_response(kind: TYPE, mut response: Vec<u8>) -> io::Result<Vec<(String, u16)>> {
+    let malformed = || io::Error::new(ErrorKind::InvalidData, "the name server's response is malformed");
+    mask_unwanted(kind, &mut response).ok_or_else(malformed)?;
+    let packet = Packet::parse(&response).map_err(|_| malformed())?;
+    let mut targets = Vec::new();
+    for record in packet.answers.iter().filter(|record| record.match_qtype(kind.into())) {
+        let (name, port) = match &record.rdata {
             // Priority and weight don't matter, since all members are wanted.
-            let (name_at, port) = if kind == SRV { (contents + 6, number(contents + 4)?) } else { (contents, 0) };
-            records.push((read_name(answer, name_at)?.0, port));
-        }
-        at = contents + usize::from(number(at + 8)?);
+            RData::SRV(srv) => (&srv.target, srv.port),
+            RData::PTR(ptr) => (&ptr.0, 0),
+            _ => return Err(malformed()),
+        };
+        targets.push((name.as_bytes().map(String::from_utf8_lossy).collect::<Vec<_>>().join("."), port));
     }
-    Some(records)
+    if targets.is_empty() { Err(io::Error::new(ErrorKind::NotFound, "there is no such record")) } else { Ok(targets) }
 }
 
-/// Reads a name, and returns what stands behind it. Its end may stand elsewhere.
-fn read_name(answer: &[u8], start: usize) -> Option<(String, usize)> {
-    let (mut parts, mut at, mut behind) = (Vec::new(), start, None);
-    for _ in 0..PARTS_MAX {
-        let length = *answer.get(at)?;
-        match length {
-            0 => return Some((parts.join("."), behind.unwrap_or(at + 1))),
-            1..64 => {
-                let end = at + 1 + usize::from(length);
-                parts.push(String::from_utf8_lossy(answer.get(at + 1..end)?).into_owned());
-                at = end;
-            }
-            0xc0.. => {
-                behind.get_or_insert(at + 2);
-                at = usize::from(length & 0x3f) << 8 | usize::from(*answer.get(at + 1)?);
-            }
-            _ => return None,
+/// Hides everything that the lookup doesn't need, since `simple-dns` refuses a whole message for one part that it can't parse.
+/// The authority and additional sections become empty, and answers of another type or class become opaque NULL records.
+fn mask_unwanted(kind: TYPE, response: &mut [u8]) -> Option<()> {
+    let questions = usize::from(header_buffer::questions(response).ok()?);
+    let answers = usize::from(header_buffer::answers(response).ok()?);
+    response[3] &= !RESERVED_FLAG;
+    response[8..HEADER_BYTES].fill(0);
+    let [wanted, opaque] =
+        [kind, TYPE::NULL].map(|kind| [kind.into(), CLASS::IN.into()].map(u16::to_be_bytes).concat());
+    let mut at = HEADER_BYTES;
+    for index in 0..questions + answers {
+        // A name is a list of labels that ends with a zero or a two-byte pointer. Its type and class follow.
+        while let length @ 1..64 = *response.get(at)? {
+            at += 1 + usize::from(length);
+        }
+        at += if response[at] == 0 { 1 } else { 2 };
+        let type_and_class = response.get_mut(at..at + 4)?;
+        if *type_and_class != *wanted {
+            type_and_class.copy_from_slice(&opaque);
+        }
+        at += 4;
+        if index >= questions {
+            // An answer continues with four bytes of TTL, and its data with a length.
+            at += 6 + usize::from(u16::from_be_bytes(*response.get(at + 4..)?.first_chunk()?));
         }
     }
-    None
+    Some(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
 
-    /// Two members of `a.example`, one with a name that ends like the question's.
-    fn answer() -> Vec<u8> {
-        let mut answer = query(SRV, "_x._tcp.a.example", 7).unwrap();
-        answer[2] = 0x81;
-        answer[7] = 2;
-        let record = |port: u8, host: &[u8]| {
-            let length = u8::try_from(6 + host.len()).unwrap();
-            [&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 9, 0, length, 0, 0, 0, 0, 9, port][..], host].concat()
-        };
-        // The question's name has `a.example` at byte 20.
-        answer.extend(record(1, b"\x02m1\xc0\x14"));
-        answer.extend(record(2, b"\x02m2\x01b\0"));
-        answer
+    /// SRV data for `m1.a.example:2305`. Its name points to `a.example` in the question, at byte 20.
+    const M1: &[u8] = b"\0\0\0\0\x09\x01\x02m1\xc0\x14";
+    const M2: &[u8] = b"\0\0\0\0\x09\x02\x02m2\x01b\0";
+
+    fn srv_query() -> Vec<u8> {
+        build_query(TYPE::SRV, "_x._tcp.a.example", 7).unwrap()
+    }
+
+    /// A response with these answers, each given by its type, class and data.
+    fn respond(mut query: Vec<u8>, answers: &[(u8, u8, &[u8])]) -> Vec<u8> {
+        query[2] = 0x81;
+        query[7] = u8::try_from(answers.len()).unwrap();
+        for (kind, class, data) in answers {
+            query.extend([0xc0, 12, 0, *kind, 0, *class, 0, 0, 0, 9, 0, u8::try_from(data.len()).unwrap()]);
+            query.extend(*data);
+        }
+        query
+    }
+
+    fn parse_srv(response: &[u8]) -> Result<String, ErrorKind> {
+        let targets = parse_response(TYPE::SRV, response.to_vec()).map_err(|error| error.kind())?;
+        Ok(targets.iter().map(|(host, port)| format!("{host}:{port}")).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn records_are_read_and_what_is_none_does_no_harm() {
-        let answer = answer();
-        let places = read(SRV, &answer).unwrap();
-        assert_eq!(places, [("m1.a.example".to_owned(), 9 * 256 + 1), ("m2.b".to_owned(), 9 * 256 + 2)]);
-        for length in 0..answer.len() {
-            assert!(read(SRV, &answer[..length]).is_err(), "{length}");
+    fn a_query_asks_for_recursion_and_has_valid_labels() {
+        assert_eq!(srv_query(), b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x02_x\x04_tcp\x01a\x07example\0\0\x21\0\x01");
+        for name in ["", "a..b", &"a".repeat(64)] {
+            assert!(build_query(TYPE::SRV, name, 0).is_err(), "{name}");
         }
-        let mut leads_to_itself = answer.clone();
-        leads_to_itself[12..14].copy_from_slice(&[0xc0, 12]);
-        assert!(read(SRV, &leads_to_itself).is_err());
-        let none = [&answer[..7], &[0], &answer[8..]].concat();
-        assert_eq!(read(SRV, &none).unwrap_err().kind(), ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn srv_records_are_read_and_everything_else_is_skipped() {
+        // A CNAME, a malformed address, an unknown type, and an SRV record of an unknown class.
+        let others: [(u8, u8, &[u8]); 4] = [(5, 1, b"\xc0\x14"), (1, 1, b"x"), (200, 1, b"xy"), (33, 9, M2)];
+        let mut response = respond(srv_query(), &[&others[..], &[(33, 1, M1), (33, 1, M2)]].concat());
+        // The header sets the reserved flag, and announces authority and additional records that are missing.
+        (response[3], response[9], response[11]) = (RESERVED_FLAG, 1, 1);
+        assert_eq!(parse_srv(&response).as_deref(), Ok("m1.a.example:2305 m2.b:2306"));
+        assert_eq!(parse_srv(&respond(srv_query(), &others)), Err(ErrorKind::NotFound));
+        assert_eq!(parse_srv(&respond(srv_query(), &[])), Err(ErrorKind::NotFound));
+    }
+
+    #[test]
+    fn malformed_responses_are_refused_without_a_panic() {
+        let response = respond(srv_query(), &[(33, 1, M1), (33, 1, M2)]);
+        for at in 0..response.len() {
+            assert_eq!(parse_srv(&response[..at]), Err(ErrorKind::InvalidData), "{at} bytes");
+            for byte in 0..=u8::MAX {
+                drop(parse_srv(&[&response[..at], &[byte], &response[at + 1..]].concat()));
+            }
+        }
+        // The target begins at byte 53: no data, a pointer to itself, a loop over a label, a pointer beyond the end.
+        for data in [&b""[..], b"\0\0\0\0\0\0\xc0\x35", b"\0\0\0\0\0\0\x01a\xc0\x35", b"\0\0\0\0\0\0\xff\xff"] {
+            assert_eq!(parse_srv(&respond(srv_query(), &[(33, 1, data)])), Err(ErrorKind::InvalidData), "{data:?}");
+        }
     }
 
     #[test]
     fn all_names_of_an_address_are_read() {
-        let mut answer = query(PTR, &reversed([10, 0, 0, 7].into()), 7).unwrap();
-        answer[2] = 0x81;
-        answer[7] = 2;
+        let query = build_query(TYPE::PTR, &reverse_name([10, 0, 0, 7].into()), 7).unwrap();
         // The question's name has `arpa` at byte 29.
-        for host in [b"\x02m0\x06client\xc0\x1d", b"\x02m0\x06member\xc0\x1d"] {
-            answer.extend([&[0xc0, 12, 0, 12, 0, 1, 0, 0, 0, 9, 0, 12][..], host].concat());
-        }
+        let response = respond(query, &[(12, 1, b"\x02m0\x06client\xc0\x1d"), (12, 1, b"\x02m0\x06member\xc0\x1d")]);
         let names = ["m0.client.arpa", "m0.member.arpa"].map(|name| (name.to_owned(), 0));
-        assert_eq!(read(PTR, &answer).unwrap(), names);
-        let mut address = Ipv6Addr::LOCALHOST.octets();
-        address[0] = 0x2f;
-        assert!(reversed(address.into()).starts_with("1.0.0.") && reversed(address.into()).ends_with(".f.2.ip6.arpa"));
+        assert_eq!(parse_response(TYPE::PTR, response).unwrap(), names);
+        let name = reverse_name("2f00::1".parse().unwrap());
+        assert!(name.starts_with("1.0.0.") && name.ends_with(".f.2.ip6.arpa"), "{name}");
     }
 
     #[test]
-    fn name_servers_are_those_of_the_system() {
-        let settings = "# nameserver 9.9.9.9\nsearch a\nnameserver 10.0.0.1\n nameserver\t::1\nnameserver x\n";
-        assert_eq!(servers(settings), ["10.0.0.1", "::1"].map(|address| address.parse::<IpAddr>().unwrap()));
-        assert_eq!(servers(""), [IpAddr::from([127, 0, 0, 1])]);
-        let settings = "search a.example b.example\noptions edns0 ndots:2\n";
-        assert_eq!(names("x.y", settings), ["x.y.a.example", "x.y.b.example", "x.y"]);
-        assert_eq!(names("x.y.z", settings), ["x.y.z", "x.y.z.a.example", "x.y.z.b.example"]);
-        assert_eq!(names("x.", settings), ["x."]);
-        assert_eq!(names("x.y", ""), ["x.y"]);
-        assert!(query(SRV, "a..b", 0).is_err() && query(SRV, &"a".repeat(64), 0).is_err());
+    fn a_truncated_response_is_fetched_over_tcp_and_a_wrong_one_is_refused() {
+        let bind = |_| {
+            let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
+            Some((UdpSocket::bind(tcp.local_addr().ok()?).ok()?, tcp))
+        };
+        let (udp, tcp) = (0..100).find_map(bind).unwrap();
+        let (server, query) = (tcp.local_addr().unwrap(), srv_query());
+        let whole = respond(query.clone(), &[(33, 1, M1)]);
+        // Another id, SERVFAIL, and the truncation flag. Each ends inside its record.
+        let datagrams =
+            [(1, 8), (3, 2), (2, 0x83)].map(|(at, byte)| [&whole[..at], &[byte], &whole[at + 1..40]].concat());
+        std::thread::spawn(move || {
+            for datagram in datagrams {
+                udp.send_to(&datagram, udp.recv_from(&mut [0; 512]).unwrap().1).unwrap();
+            }
+            let (mut connection, _) = tcp.accept().unwrap();
+            connection.read_exact(&mut vec![0; 2 + srv_query().len()]).unwrap();
+            connection.write_all(&[&[0, u8::try_from(whole.len()).unwrap()][..], &whole].concat()).unwrap();
+        });
+        for message in ["another query", "ServerFailure"] {
+            assert!(exchange(server, &query).unwrap_err().to_string().ends_with(message), "{message}");
+        }
+        assert_eq!(parse_srv(&exchange(server, &query).unwrap()).as_deref(), Ok("m1.a.example:2305"));
+    }
+
+    #[test]
+    fn name_servers_and_search_domains_come_from_resolv_conf() {
+        let resolv_conf = "# nameserver 9.9.9.9\nsearch a\nnameserver 10.0.0.1\n nameserver\t::1\nnameserver x\n";
+        assert_eq!(name_servers(resolv_conf), ["10.0.0.1", "::1"].map(|address| address.parse::<IpAddr>().unwrap()));
+        assert_eq!(name_servers(""), [IpAddr::from([127, 0, 0, 1])]);
+        let resolv_conf = "search a.example b.example\noptions edns0 ndots:2\n";
+        assert_eq!(search_list("x.y", resolv_conf), ["x.y.a.example", "x.y.b.example", "x.y"]);
+        assert_eq!(search_list("x.y.z", resolv_conf), ["x.y.z", "x.y.z.a.example", "x.y.z.b.example"]);
+        assert_eq!(search_list("x.", resolv_conf), ["x."]);
+        assert_eq!(search_list("x.y", ""), ["x.y"]);
     }
 }

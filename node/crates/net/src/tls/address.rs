@@ -27,7 +27,7 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
         || dns_names.iter().filter(|name| !name.starts_with('*')).any(leads_here)
         // The OS returns one name, but a Kubernetes pod has one for each of its services. If the OS finds none, a second
         // query would only delay the next connection.
-        || (host.is_some() && dns::names_of(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
+        || (host.is_some() && dns::lookup_ptr(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
     {
         return Ok(());
     }

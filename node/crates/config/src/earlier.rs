@@ -7,7 +7,7 @@ use super::settings::{self, Settings, Value};
 /// The prefix of the legacy flags. For most of them, the rest is the current name.
 pub(super) const EXPERIMENTAL: &str = "experimental-";
 /// The legacy flags that are feature gates in 3.7.
-const GATES: [(&str, &str); 6] = [
+pub(super) const GATES: [(&str, &str); 6] = [
     ("experimental-compact-hash-check-enabled", "CompactHashCheck"),
     ("experimental-enable-lease-checkpoint", "LeaseCheckpoint"),
     ("experimental-enable-lease-checkpoint-persist", "LeaseCheckpointPersist"),

@@ -54,7 +54,7 @@ pub(super) fn of_flags(environment: &BTreeMap<String, String>) -> impl Iterator<
 }
 
 /// `some-flag` -> `ETCD_SOME_FLAG`.
-fn variable_name(flag: &str) -> String {
+pub(super) fn variable_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 

@@ -16,7 +16,7 @@ use super::settings::{self, Settings, Value};
 use super::yaml::{self, Dropped, Node, Yaml};
 
 /// The sections, with the flag that each key sets. A nested section has a dotted name. The TLS sections come first.
-const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
+pub(super) const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
     (
         "client-transport-security",
         &[
@@ -72,7 +72,8 @@ const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
 ];
 
 /// Flags that have no YAML key in etcd.
-const NOT_KEYS: [&str; 5] = ["raft-read-timeout", "raft-write-timeout", "config-file", "version", "discovery-fallback"];
+pub(super) const NOT_KEYS: [&str; 5] =
+    ["raft-read-timeout", "raft-write-timeout", "config-file", "version", "discovery-fallback"];
 
 const TLS_SECTIONS: &str = "client-transport-security or peer-transport-security";
 /// Sections in which an unknown key is an error.

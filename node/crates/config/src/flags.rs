@@ -92,9 +92,9 @@ const fn works(name: &'static str, kind: Kind, default: &'static str, about: &'s
     Flag { name, kind, default, tier: Tier::Works, about }
 }
 
-/// A flag that changes nothing, with the reason in place of a description.
-const fn idle(name: &'static str, kind: Kind, default: &'static str, why: &'static str) -> Flag {
-    Flag { name, kind, default, tier: Tier::NoEffect(why), about: "Accepted for etcd's sake" }
+/// A flag of etcd that is accepted without effect. `about` says what it does in etcd.
+const fn idle(name: &'static str, kind: Kind, default: &'static str, about: &'static str, why: &'static str) -> Flag {
+    Flag { name, kind, default, tier: Tier::NoEffect(why), about }
 }
 
 use Kind::{Bool, Duration, Gates, List, OneOf, Origins, Signed, SomeOf, Text, Unsigned, Unsigned32, Urls};
@@ -111,24 +111,24 @@ const MEMBER: &[Flag] = &[
     works("listen-peer-urls", Urls, "http://localhost:2380", "URLs to listen on for peers. They also serve /members and /version."),
     works("listen-client-urls", Urls, "http://localhost:2379", "URLs to listen on for clients: gRPC, and HTTP unless --listen-client-http-urls is set."),
     works("listen-client-http-urls", Urls, "", "URLs to listen on for HTTP clients only; --listen-client-urls then serve only gRPC."),
-    idle("max-snapshots", Unsigned, "5", NO_SNAPSHOT_FILES),
-    idle("max-wals", Unsigned, "5", NO_SNAPSHOT_FILES),
-    idle("memory-mlock", Bool, "false", "memory is not locked"),
+    idle("max-snapshots", Unsigned, "5", "Snapshot files to keep.", NO_SNAPSHOT_FILES),
+    idle("max-wals", Unsigned, "5", "WAL files to keep.", NO_SNAPSHOT_FILES),
+    idle("memory-mlock", Bool, "false", "Lock the database in memory.", "memory is not locked"),
     works("quota-backend-bytes", Signed, "0", "Space quota: the size of the store at which writes are refused. 0 means 2 GiB, a negative number no quota."),
-    idle("backend-bbolt-freelist-type", Text, "map", NO_BBOLT),
-    idle("backend-batch-interval", Duration, "0s", NO_BBOLT),
-    idle("backend-batch-limit", Signed, "0", NO_BBOLT),
+    idle("backend-bbolt-freelist-type", Text, "map", "Type of bbolt's freelist.", NO_BBOLT),
+    idle("backend-batch-interval", Duration, "0s", "Maximum time between two bbolt commits.", NO_BBOLT),
+    idle("backend-batch-limit", Signed, "0", "Maximum operations between two bbolt commits.", NO_BBOLT),
     works("max-txn-ops", Unsigned, "128", "Maximum number of operations in a transaction."),
     works("max-request-bytes", Unsigned, "1572864", "Maximum size of a request in bytes; at most 256 MiB."),
     works("max-concurrent-streams", Unsigned32, "4294967295", "Maximum number of concurrent HTTP/2 streams on a client connection."),
-    idle("grpc-keepalive-min-time", Duration, "5s", "every ping is answered, however often it comes"),
+    idle("grpc-keepalive-min-time", Duration, "5s", "Minimum interval of a client's keepalive pings.", "every ping is answered, however often it comes"),
     works("grpc-keepalive-interval", Duration, "2h0m0s", "Interval of keepalive pings to clients; 0 disables them."),
     works("grpc-keepalive-timeout", Duration, "20s", "Timeout for a client's response to a keepalive ping; 0 disables the pings."),
-    idle("socket-reuse-port", Bool, "false", NO_SOCKET_OPTIONS),
-    idle("socket-reuse-address", Bool, "false", NO_SOCKET_OPTIONS),
+    idle("socket-reuse-port", Bool, "false", "Set SO_REUSEPORT on listeners.", NO_SOCKET_OPTIONS),
+    idle("socket-reuse-address", Bool, "false", "Set SO_REUSEADDR on listeners.", NO_SOCKET_OPTIONS),
     works("enable-grpc-gateway", Bool, "true", "Serve the JSON gateway to the gRPC API under /v3/."),
-    idle("raft-read-timeout", Duration, "5s", NO_PEERS),
-    idle("raft-write-timeout", Duration, "5s", NO_PEERS),
+    idle("raft-read-timeout", Duration, "5s", "Read timeout of peer connections.", NO_PEERS),
+    idle("raft-write-timeout", Duration, "5s", "Write timeout of peer connections.", NO_PEERS),
     works("feature-gates", Gates, "", "Feature gates for alpha and beta behaviour, as comma-separated Name=true|false."),
 ];
 
@@ -152,14 +152,14 @@ const CLUSTERING: &[Flag] = &[
     works("discovery-cacert", Text, "", "CA file to verify the discovery service's certificate with."),
     works("discovery-user", Text, "", "User, or user:password, at the discovery service."),
     works("discovery-password", Text, "", "Password at the discovery service."),
-    idle("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", "there is no v2 proxy"),
+    idle("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", "Action when v2 discovery fails; proxy is refused.", "there is no v2 proxy"),
     works("discovery-srv", Text, "", "DNS domain whose SRV records name the members of a new cluster, in place of --initial-cluster."),
     works("discovery-srv-name", Text, "", "Suffix of the SRV service name, after etcd-server- or etcd-server-ssl-."),
     works("strict-reconfig-check", Bool, "true", "Refuse membership changes that would lose the quorum."),
     works("pre-vote", Bool, "true", "Run Raft's pre-vote before an election, so that a rejoining member does not disrupt the leader."),
     works("auto-compaction-retention", Text, "0", "History that auto compaction keeps: a duration, hours without a unit, or a number of revisions; 0 disables it."),
     works("auto-compaction-mode", Text, "periodic", "Unit of --auto-compaction-retention: periodic for time, revision for revisions."),
-    idle("v2-deprecation", SomeOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", "there is no v2 store"),
+    idle("v2-deprecation", SomeOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", "Deprecation stage of the v2 store.", "there is no v2 store"),
 ];
 
 #[rustfmt::skip]
@@ -167,8 +167,8 @@ const SECURITY: &[Flag] = &[
     works("cert-file", Text, "", "Server certificate for client connections, followed by its intermediate CAs (PEM). All TLS files are reloaded when they change."),
     works("key-file", Text, "", "Private key for --cert-file."),
     works("client-cert-auth", Bool, "false", "Authenticate clients by their certificate's common name (mTLS). Needs --trusted-ca-file, which alone already requires a certificate."),
-    idle("client-cert-file", Text, "", "this member never connects to clients"),
-    idle("client-key-file", Text, "", "this member never connects to clients"),
+    idle("client-cert-file", Text, "", "Certificate for the member's own connections to its client URLs.", "this member never connects to clients"),
+    idle("client-key-file", Text, "", "Private key for --client-cert-file.", "this member never connects to clients"),
     works("client-crl-file", Text, "", "Certificate revocation list (CRL) for client certificates (DER or PEM)."),
     works("client-cert-allowed-cn", List, "", "Allowed common names of client certificates. etcd has this setting only in its config file."),
     works("client-cert-allowed-hostname", List, "", "Allowed host names and IP addresses; a client certificate needs one as a SAN."),
@@ -220,11 +220,11 @@ const LOGGING: &[Flag] = &[
 
 #[rustfmt::skip]
 const TRACING: &[Flag] = &[
-    idle("enable-distributed-tracing", Bool, "false", NO_TRACING),
-    idle("distributed-tracing-address", Text, "localhost:4317", NO_TRACING),
-    idle("distributed-tracing-service-name", Text, "etcd", NO_TRACING),
-    idle("distributed-tracing-instance-id", Text, "", NO_TRACING),
-    idle("distributed-tracing-sampling-rate", Signed, "0", NO_TRACING),
+    idle("enable-distributed-tracing", Bool, "false", "Send OpenTelemetry traces.", NO_TRACING),
+    idle("distributed-tracing-address", Text, "localhost:4317", "Address of the trace collector.", NO_TRACING),
+    idle("distributed-tracing-service-name", Text, "etcd", "Service name in traces.", NO_TRACING),
+    idle("distributed-tracing-instance-id", Text, "", "Instance id in traces.", NO_TRACING),
+    idle("distributed-tracing-sampling-rate", Signed, "0", "Spans to sample per million.", NO_TRACING),
 ];
 
 #[rustfmt::skip]
@@ -234,10 +234,10 @@ const FEATURES: &[Flag] = &[
     works("compaction-batch-limit", Signed, "1000", "Maximum number of revisions removed in one batch of a compaction."),
     works("watch-progress-notify-interval", Duration, "10m0s", "Interval of progress notifications on an idle watch."),
     works("warning-apply-duration", Duration, "100ms", "Entries that take longer to apply are logged as slow."),
-    idle("bootstrap-defrag-threshold-megabytes", Unsigned, "0", NO_BBOLT),
+    idle("bootstrap-defrag-threshold-megabytes", Unsigned, "0", "Reclaimable MB from which the database is defragmented at the start.", NO_BBOLT),
     works("max-learners", Signed, "1", "Maximum number of learners in the cluster."),
     works("compaction-sleep-interval", Duration, "10ms", "Pause between two batches of a compaction."),
-    idle("downgrade-check-time", Duration, "5s", "no member runs an older release, so a downgrade never ends by itself"),
+    idle("downgrade-check-time", Duration, "5s", "Interval of the check whether a downgrade is complete.", "no member runs an older release, so a downgrade never ends by itself"),
     works("snapshot-catchup-entries", Unsigned, "5000", "Entries kept in the Raft log for slow followers."),
 ];
 

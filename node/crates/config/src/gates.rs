@@ -47,27 +47,27 @@ enum Stage {
     Beta,
 }
 
-struct Gate {
-    name: &'static str,
+pub(super) struct Gate {
+    pub(super) name: &'static str,
+    pub(super) about: &'static str,
     stage: Stage,
     field: fn(&mut FeatureGates) -> &mut bool,
 }
 
-const GATES: [Gate; 9] = [
+const NO_EFFECT: &str = "No effect in Kuorum.";
+
+#[rustfmt::skip]
+pub(super) const GATES: [Gate; 9] = [
     // Off in etcd. It costs only a few peer RPCs a minute.
-    Gate { name: "CompactHashCheck", stage: Stage::Beta, field: |g| &mut g.compact_hash_check },
-    Gate { name: "FastLeaseKeepAlive", stage: Stage::Beta, field: |g| &mut g.fast_lease_keep_alive },
-    Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, field: |g| &mut g.initial_corrupt_check },
-    Gate { name: "LeaseCheckpoint", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint },
-    Gate { name: "LeaseCheckpointPersist", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint_persist },
-    Gate { name: "PriorityRequest", stage: Stage::Alpha, field: |g| &mut g.priority_request },
-    Gate { name: "SetMemberLocalAddr", stage: Stage::Alpha, field: |g| &mut g.set_member_local_addr },
-    Gate { name: "StopGRPCServiceOnDefrag", stage: Stage::Alpha, field: |g| &mut g.stop_grpc_service_on_defrag },
-    Gate {
-        name: "TxnModeWriteWithSharedBuffer",
-        stage: Stage::Beta,
-        field: |g| &mut g.txn_mode_write_with_shared_buffer,
-    },
+    Gate { name: "CompactHashCheck", stage: Stage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members' hashes after compactions to detect corruption. Off by default in etcd." },
+    Gate { name: "FastLeaseKeepAlive", stage: Stage::Beta, field: |g| &mut g.fast_lease_keep_alive, about: NO_EFFECT },
+    Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, field: |g| &mut g.initial_corrupt_check, about: "Compare this member's hash with its peers' before it serves clients." },
+    Gate { name: "LeaseCheckpoint", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint, about: "Replicate the remaining TTL of leases, so that a new leader does not reset it." },
+    Gate { name: "LeaseCheckpointPersist", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint_persist, about: "No effect in Kuorum. Refused without LeaseCheckpoint, as in etcd." },
+    Gate { name: "PriorityRequest", stage: Stage::Alpha, field: |g| &mut g.priority_request, about: NO_EFFECT },
+    Gate { name: "SetMemberLocalAddr", stage: Stage::Alpha, field: |g| &mut g.set_member_local_addr, about: "Connect to peers from the first routable IP address of --initial-advertise-peer-urls." },
+    Gate { name: "StopGRPCServiceOnDefrag", stage: Stage::Alpha, field: |g| &mut g.stop_grpc_service_on_defrag, about: NO_EFFECT },
+    Gate { name: "TxnModeWriteWithSharedBuffer", stage: Stage::Beta, field: |g| &mut g.txn_mode_write_with_shared_buffer, about: NO_EFFECT },
 ];
 
 impl FeatureGates {
@@ -126,8 +126,8 @@ impl FeatureGates {
 /// One line per gate for the usage text.
 pub(super) fn gate_lines() -> Vec<String> {
     let own = GATES.iter().map(|gate| match gate.stage {
-        Stage::Alpha => format!("{}=true|false (ALPHA - default=false)", gate.name),
-        Stage::Beta => format!("{}=true|false (BETA - default=true)", gate.name),
+        Stage::Alpha => format!("{}=true|false (ALPHA - default=false) {}", gate.name, gate.about),
+        Stage::Beta => format!("{}=true|false (BETA - default=true) {}", gate.name, gate.about),
     });
     let all = ["AllAlpha=true|false (ALPHA - default=false)", "AllBeta=true|false (BETA - default=false)"];
     all.into_iter().map(str::to_owned).chain(own).collect()

@@ -2,6 +2,7 @@
 //!
 //! Texts marked as etcd's were printed by etcd 3.7.3 for the same input.
 
+mod reference;
 mod yaml;
 
 use std::collections::BTreeSet;

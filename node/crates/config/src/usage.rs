@@ -58,7 +58,7 @@ fn push_flag(text: &mut String, flag: &Flag) {
     push_line(text, format_args!("  --{} '{}'", flag.name, flag.default));
     match flag.tier {
         Tier::Works => push_line(text, format_args!("    {}", flag.about)),
-        Tier::NoEffect(why) => push_line(text, format_args!("    {}; no effect: {why}.", flag.about)),
+        Tier::NoEffect(why) => push_line(text, format_args!("    {} No effect in Kuorum: {why}.", flag.about)),
     }
     if flag.kind == Kind::Gates {
         for line in gates::gate_lines() {

@@ -6,6 +6,7 @@
 //! sets them on each scrape. No metric is a placeholder.
 //!
 //! Counters cover the whole process, which is one member. Only this module and its children use the metrics crates.
+//! A test generates `docs/reference/metrics.md` from them.
 
 mod backup;
 mod group;
@@ -134,22 +135,7 @@ pub fn prepare() {
 /// Registers the metrics and sets the constants of this process. `extensive` adds a latency histogram for each method,
 /// like etcd's `--metrics=extensive`. Call it once, before anything is counted.
 pub fn start(extensive: bool, identity: &Identity<'_>) {
-    let metrics = METRICS.get_or_init(|| Metrics::new(extensive));
-    metrics.registrar.fact(
-        "etcd_server_version",
-        "The version this member runs; always 1.",
-        ["server_version", identity.server_version],
-    );
-    metrics.registrar.fact("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", identity.cluster_version]);
-    metrics.registrar.fact(
-        "etcd_server_id",
-        "The id of this member in hexadecimal; always 1.",
-        ["server_id", identity.server_id],
-    );
-    let itself = [("Local", identity.server_id), ("Remote", identity.server_id)];
-    metrics.registrar.labelled_gauge(peer::KNOWN.0, peer::KNOWN.1, itself).set(1.0);
-    #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; quotas beyond 2^53 bytes don't occur")]
-    metrics.server.quota_backend_bytes.set(identity.quota_bytes as f64);
+    METRICS.get_or_init(|| Metrics::new(extensive)).set_identity(identity);
 }
 
 impl Metrics {
@@ -180,6 +166,17 @@ impl Metrics {
             registrar,
             handle,
         }
+    }
+
+    fn set_identity(&self, identity: &Identity<'_>) {
+        let Identity { server_version, cluster_version, server_id, quota_bytes } = *identity;
+        let r = &self.registrar;
+        r.fact("etcd_server_version", "The version this member runs; always 1.", ["server_version", server_version]);
+        r.fact("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", cluster_version]);
+        r.fact("etcd_server_id", "The id of this member in hexadecimal; always 1.", ["server_id", server_id]);
+        r.labelled_gauge(peer::KNOWN.0, peer::KNOWN.1, [("Local", server_id), ("Remote", server_id)]).set(1.0);
+        #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; quotas beyond 2^53 bytes don't occur")]
+        self.server.quota_backend_bytes.set(quota_bytes as f64);
     }
 
     /// The request counter for this request type and API version. Clients choose the version, so the caller must bound the
@@ -304,6 +301,8 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
+    mod reference;
+
     use super::*;
 
     /// Series that etcd's own dashboards and alerts read. They must exist before anything has happened.

@@ -18,6 +18,9 @@ pub(super) fn short() -> &'static str {
   kuorum -h | --help
     Show every flag with its default.
 
+  kuorum help
+    List the commands, among them version, completions and man.
+
   kuorum --config-file PATH
     Take the configuration from a YAML file; all other flags and variables are then ignored.
 

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_config::age::Keys;
 use kuorum_maintenance::backup::{self, CHILD_FLAG, Moment, Wanted};
+use kuorum_maintenance::encryption::Keys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;

@@ -14,7 +14,7 @@
 //! A chain is a full backup and the increments that build on it. A restore replays them up to the restore point. So nothing
 //! depends on the MVCC history in the store: clients compact it every few minutes, and no compaction waits for a backup.
 //!
-//! Backups may be encrypted to age recipients.
+//! Backups may be encrypted to age recipients, see [`crate::encryption`].
 //!
 //! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over from a
 //! member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each backup names its

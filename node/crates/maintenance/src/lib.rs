@@ -6,6 +6,7 @@
 //! Changes replicated state only through proposals. Knows nothing of connections or of the gRPC services.
 
 pub mod backup;
+pub mod encryption;
 pub mod maintenance;
 pub mod roster;
 pub mod snapshot;

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use kuorum_base::{files, warn};
 use kuorum_config::RestoreMoment;
-use kuorum_config::age::{Content, Keys};
 use kuorum_state::policy::backup::{Existing, chain};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::storage::StorageError;
@@ -18,10 +17,11 @@ use super::increment::{Increment, Witness};
 use super::inventory::{Inventory, Item};
 use super::name::{Kind, Name};
 use super::origin;
-use super::sealed::Opened;
+use super::sealed::PlaintextDownload;
 use super::stream::{Sink, Source};
 use super::taking::Failure;
 use super::target::{Download, Meta, Object, Target, TargetError};
+use crate::encryption::{Keys, Plaintext};
 use crate::snapshot::{Incoming, Replay, Unfit};
 
 /// The point in a store's history to restore.
@@ -273,7 +273,7 @@ fn check_one(directory: &Directory, backup: &Existing, keys: &Keys) -> Result<()
 /// Opens a complete backup, decrypting it if needed.
 fn opened(directory: &Directory, id: &str, keys: &Keys) -> io::Result<Box<dyn Download>> {
     let file = files::named::open(&directory.file(id).map_err(io::Error::other)?)?;
-    Ok(Box::new(Opened { content: Content::open(file, keys)?, at: 0 }))
+    Ok(Box::new(PlaintextDownload { plaintext: Plaintext::open(file, keys)?, offset: 0 }))
 }
 
 /// The progress of a restore through a chain.

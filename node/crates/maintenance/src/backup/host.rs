@@ -26,7 +26,7 @@ use crossbeam_channel::{Receiver, TryRecvError, select};
 use kuorum_base::clock::{date, now_ms, rest, unix_ms};
 use kuorum_base::metrics;
 use kuorum_base::{error, info, warn};
-use kuorum_config::age::{FileKey, Recipient};
+use kuorum_config::age::Recipient;
 use kuorum_raft::consensus;
 use kuorum_state::cluster::{Facts, MemberId, Members};
 use kuorum_state::policy::backup::{Action, Age, Ageing, Ages, Existing, Plan, Schedule, newest_full, tip};
@@ -48,6 +48,7 @@ use super::standing::{Handle, Request, Taken};
 use super::taking::{Failure, Writing};
 use super::target::{Object, Stored, Target, find};
 use super::turn;
+use crate::encryption::FileKey;
 use crate::roster::Roster;
 use crate::snapshot::Outgoing;
 

@@ -1,51 +1,40 @@
-//! Backups that are encrypted on their way to a target, and decrypted on the way back.
-//!
-//! A member needs public keys alone, and can't read what it wrote for long: it keeps the keys of the current chain in memory,
-//! for the proof, and they are gone when the chain or the process ends.
+//! Adapts [`crate::encryption`] to a target's uploads and downloads.
 
-use kuorum_config::age::{Content, FileKey, Recipient, Sealer};
+use kuorum_config::age::Recipient;
 use sha2::{Digest as _, Sha256};
 
 use super::target::{Download, Stored, TargetError, Upload};
+use crate::encryption::{Encryptor, FileKey, Plaintext};
 
-/// Stands at the end of the format of an encrypted backup.
+/// Ends the format of an encrypted backup.
 pub(super) const SUFFIX: &str = ".age";
 
-/// A backup that is encrypted while it is written.
-pub(super) struct Sealed<'a> {
+/// An upload that encrypts what is written to it.
+pub(super) struct EncryptedUpload<'a> {
     upload: Box<dyn Upload + 'a>,
-    sealer: Sealer,
-    /// The hash of the bytes that the target was handed.
+    encryptor: Encryptor,
+    /// The hash of the ciphertext, which is what the target stores.
     hash: Sha256,
 }
 
-impl<'a> Sealed<'a> {
-    /// Returns the key of the file too.
-    pub(super) fn begin(
-        upload: Box<dyn Upload + 'a>,
-        recipients: &[Recipient],
-    ) -> Result<(Sealed<'a>, FileKey), TargetError> {
-        let (sealer, key, first) = Sealer::new(recipients);
-        let mut sealed = Sealed { upload, sealer, hash: Sha256::new() };
-        sealed.put(&first)?;
-        Ok((sealed, key))
-    }
-
-    fn put(&mut self, bytes: &[u8]) -> Result<(), TargetError> {
-        self.hash.update(bytes);
-        if bytes.is_empty() { Ok(()) } else { self.upload.write(bytes) }
+impl<'a> EncryptedUpload<'a> {
+    /// Returns the file key too.
+    pub(super) fn new(upload: Box<dyn Upload + 'a>, recipients: &[Recipient]) -> (EncryptedUpload<'a>, FileKey) {
+        let (encryptor, key) = Encryptor::new(recipients);
+        (EncryptedUpload { upload, encryptor, hash: Sha256::new() }, key)
     }
 }
 
-impl Upload for Sealed<'_> {
+impl Upload for EncryptedUpload<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
-        let sealed = self.sealer.seal(chunk);
-        self.put(&sealed)
+        let ciphertext = self.encryptor.update(chunk);
+        self.hash.update(&ciphertext);
+        if ciphertext.is_empty() { Ok(()) } else { self.upload.write(&ciphertext) }
     }
 
     fn finish(self: Box<Self>, _: [u8; 32]) -> Result<Stored, TargetError> {
-        let Sealed { mut upload, sealer, mut hash } = *self;
-        let last = sealer.finish();
+        let EncryptedUpload { mut upload, encryptor, mut hash } = *self;
+        let last = encryptor.finish();
         hash.update(&last);
         if let Err(error) = upload.write(&last) {
             upload.abort();
@@ -59,18 +48,18 @@ impl Upload for Sealed<'_> {
     }
 }
 
-/// The content of a file, from its beginning to its end.
-pub(super) struct Opened {
-    pub(super) content: Content,
-    pub(super) at: u64,
+/// Reads the plaintext of a local file sequentially.
+pub(super) struct PlaintextDownload {
+    pub(super) plaintext: Plaintext,
+    pub(super) offset: u64,
 }
 
-impl Download for Opened {
+impl Download for PlaintextDownload {
     fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
         let mut chunk = vec![0; max];
-        let read = self.content.read_at(&mut chunk, self.at);
+        let read = self.plaintext.read_at(&mut chunk, self.offset);
         let length = read.map_err(|error| TargetError::Permanent(error.to_string()))?;
-        self.at += length as u64;
+        self.offset += length as u64;
         chunk.truncate(length);
         Ok(chunk)
     }

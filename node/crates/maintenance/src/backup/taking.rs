@@ -3,16 +3,17 @@
 use std::fmt;
 use std::io::{self, Write as _};
 
-use kuorum_config::age::{FileKey, Recipient};
+use kuorum_config::age::Recipient;
 use kuorum_store::storage::StorageError;
 
 use super::increment::{self, Head};
 use super::notes::Tip;
 use super::origin::Origin;
-use super::sealed::{self, Sealed};
+use super::sealed::{self, EncryptedUpload};
 use super::spool::Run;
 use super::stream::{Sink, target_error};
 use super::target::{Meta, Object, Stored, Target, TargetError, Upload};
+use crate::encryption::FileKey;
 use crate::snapshot::{self, Outgoing};
 
 /// The beginning of `meta.format` for a full backup.
@@ -160,8 +161,8 @@ impl Writing<'_> {
         let (upload, key): (Box<dyn Upload + '_>, _) = if self.recipients.is_empty() {
             (upload, None)
         } else {
-            let (sealed, key) = Sealed::begin(upload, self.recipients)?;
-            (Box::new(sealed), Some(key))
+            let (encrypted, key) = EncryptedUpload::new(upload, self.recipients);
+            (Box::new(encrypted), Some(key))
         };
         let stored = write(upload, self.goes_on, content)?;
         self.key = key;

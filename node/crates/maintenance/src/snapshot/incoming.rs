@@ -11,7 +11,6 @@ use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_base::clock::{date, rest};
 use kuorum_base::files;
 use kuorum_base::info;
-use kuorum_config::age::{Content, Keys};
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::leasepb::Lease;
 use kuorum_proto::mvccpb::KeyValue;
@@ -34,6 +33,7 @@ use super::etcd::{self, InForce};
 use super::replay::Replay;
 use super::stopped::Stopped;
 use super::unfit::Unfit;
+use crate::encryption::{Keys, Plaintext};
 
 /// Where an etcd data directory has its database and its WAL.
 const SNAP_DIR: &str = "member/snap";
@@ -124,9 +124,9 @@ impl Incoming {
         if path.is_dir() {
             return Ok(Stopped::open(&path.join(SNAP_DIR), &path.join(LOG_DIR), 0)?.into_incoming());
         }
-        let reader = match Content::open(files::named::open(path).map_err(Unfit::Open)?, keys).map_err(Unfit::Open)? {
-            Content::Plain(file) => Reader::open(file)?,
-            sealed @ Content::Sealed(_) => Reader::of(sealed)?,
+        let reader = match Plaintext::open(files::named::open(path).map_err(Unfit::Open)?, keys).map_err(Unfit::Open)? {
+            Plaintext::Unencrypted(file) => Reader::open(file)?,
+            decrypted @ Plaintext::Decrypted { .. } => Reader::of(decrypted)?,
         };
         if !skip_hash_check && !reader.check_hash()? {
             return Err(Unfit::NoHash);

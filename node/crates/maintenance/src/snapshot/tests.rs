@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-use kuorum_config::age::Keys;
 use kuorum_proto::authpb;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
@@ -20,6 +19,7 @@ use kuorum_store::storage::Storage;
 use kuorum_wal::{Index, Term};
 
 use super::{Contents, Hashed, Incoming, Outgoing, Owner, Unfit, state};
+use crate::encryption::Keys;
 
 const APPLIED: AppliedMark = AppliedMark { index: Index::new(3), term: Term::new(2) };
 

@@ -4,7 +4,6 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
-use kuorum_config::age::Content;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ReadError;
@@ -12,6 +11,7 @@ use super::format::{BUCKET_BYTES, HEADER_PAGES, Header, Kind, PAGE_HEAD_BYTES, u
 use super::hash::{HASH_BYTES, SECTOR_BYTES};
 use super::page::{Head, Page};
 use super::rows::{Entries, Row};
+use crate::encryption::Plaintext;
 
 /// How many levels a bucket's tree may have. A branch of etcd's has at least sixty children, so six levels hold 3
 /// TiB.
@@ -29,7 +29,7 @@ const HASH_CHUNK_BYTES: usize = 256 << 10;
 
 /// An open file. Reads single pages on demand, so its memory does not grow with the file.
 pub(crate) struct Reader {
-    content: Content,
+    content: Plaintext,
     file_bytes: u64,
     header: Header,
 }
@@ -46,14 +46,14 @@ impl Reader {
             // Some file systems have no locks. Then the operator must know whether etcd runs.
             Ok(()) | Err(TryLockError::Error(_)) => {}
         }
-        Reader::of(Content::Plain(file))
+        Reader::of(Plaintext::Unencrypted(file))
     }
 
     /// Reads the headers of a file that may be encrypted. Takes no lock, so nobody may write to the file.
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
-    pub(crate) fn of(content: Content) -> Result<Reader, ReadError> {
+    pub(crate) fn of(content: Plaintext) -> Result<Reader, ReadError> {
         let file_bytes = content.bytes().map_err(|source| ReadError::Io { offset: 0, source })?;
         let header = newest_header(&content)?;
         let needed = header.pages.saturating_mul(u64::from(header.page_bytes));
@@ -215,7 +215,7 @@ pub(super) fn too_deep(page: u64) -> ReadError {
 
 /// Chooses the header like bbolt, which takes the valid one of the latest transaction. The page size comes from the
 /// first header, or from the offset at which a second one is found.
-fn newest_header(file: &Content) -> Result<Header, ReadError> {
+fn newest_header(file: &Plaintext) -> Result<Header, ReadError> {
     match header_at(file, 0)? {
         Ok(first) => {
             let second = header_at(file, u64::from(first.page_bytes))?.ok();
@@ -235,7 +235,7 @@ fn newest_header(file: &Content) -> Result<Header, ReadError> {
 }
 
 /// Reads the header in the page at this offset. The inner error says what is wrong with it.
-fn header_at(file: &Content, offset: u64) -> Result<Result<Header, String>, ReadError> {
+fn header_at(file: &Plaintext, offset: u64) -> Result<Result<Header, String>, ReadError> {
     let mut bytes = [0; PAGE_HEAD_BYTES + Header::BYTES];
     match file.read_exact_at(&mut bytes, offset) {
         Ok(()) => {}
@@ -245,6 +245,6 @@ fn header_at(file: &Content, offset: u64) -> Result<Result<Header, String>, Read
     Ok(Header::decode(bytes[PAGE_HEAD_BYTES..].try_into().expect("the rest is a header")))
 }
 
-fn read_at(file: &Content, bytes: &mut [u8], offset: u64) -> Result<(), ReadError> {
+fn read_at(file: &Plaintext, bytes: &mut [u8], offset: u64) -> Result<(), ReadError> {
     file.read_exact_at(bytes, offset).map_err(|source: io::Error| ReadError::Io { offset, source })
 }

@@ -1,0 +1,261 @@
+//! Encrypts backups with the crate `age`, and decrypts them with random access.
+//!
+//! A member has only recipients (public keys), yet it must read a backup to verify it. So [`Encryptor`] captures the file key,
+//! which opens that one file. The member keeps it in memory and pipes it to the verifying child process. It never reaches a disk.
+//!
+//! Only X25519 keys (`age1...`) are supported, which every release can read. Passphrases and ASCII armor are not.
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, Read as _, Seek as _, SeekFrom, Write};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::rc::Rc;
+
+use age::secrecy::ExposeSecret as _;
+use age::stream::{StreamReader, StreamWriter};
+use age::{DecryptError, Decryptor, EncryptError, x25519};
+use age_core::format::{self, Stanza};
+use kuorum_base::files;
+use kuorum_config::age::Recipient;
+
+const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
+/// Bounds on a header, enough for some hundred recipients. The crate `age` has none, and parses the header anew for each line.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
+const HEADER_LINES_MAX: usize = 2_048;
+/// The length of a header's last line: `--- `, the MAC in Base64, and a newline.
+const MAC_LINE_BYTES: usize = 48;
+/// Begins the line of a [`FileKey`].
+const FILE_KEY_PREFIX: &str = "file-key ";
+
+/// The key of one file.
+pub(crate) struct FileKey {
+    /// The ephemeral share in the file's first stanza. It is random, so it identifies the file.
+    share: String,
+    key: format::FileKey,
+}
+
+impl FileKey {
+    fn parse(line: &str) -> Option<FileKey> {
+        let (share, hex) = line.strip_prefix(FILE_KEY_PREFIX)?.split_once(' ')?;
+        let key = u128::from_str_radix(hex, 16).ok()?.to_be_bytes();
+        Some(FileKey { share: share.to_owned(), key: format::FileKey::new(Box::new(key)) })
+    }
+}
+
+/// The line that [`Keys::parse`] reads.
+impl fmt::Display for FileKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{FILE_KEY_PREFIX}{} {:032x}", self.share, u128::from_be_bytes(*self.key.expose_secret()))
+    }
+}
+
+/// The keys that may open a file.
+#[derive(Default)]
+pub struct Keys {
+    identities: Vec<x25519::Identity>,
+    /// By [`FileKey::share`].
+    file_keys: BTreeMap<String, format::FileKey>,
+}
+
+impl Keys {
+    /// Reads an identity file, if one is given. The error is a message that names the file.
+    pub fn read(path: Option<&Path>) -> Result<Keys, String> {
+        let Some(path) = path else { return Ok(Keys::default()) };
+        let text = files::named::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        Keys::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a key.
+    pub fn parse(text: &str) -> Result<Keys, String> {
+        let mut keys = Keys::default();
+        let lines = (1_usize..).zip(text.lines().map(str::trim));
+        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+            if let Ok(identity) = line.to_ascii_uppercase().parse() {
+                keys.identities.push(identity);
+            } else if let Some(FileKey { share, key }) = FileKey::parse(line) {
+                keys.file_keys.insert(share, key);
+            } else if line.starts_with("age-encryption.org/") || line.starts_with("-----BEGIN AGE") {
+                return Err("the file is encrypted itself: decrypt it with age -d first".to_owned());
+            } else {
+                return Err(format!("line {number} is no secret key of age, which age-keygen makes"));
+            }
+        }
+        if keys.is_empty() { Err("there is no secret key in the file".to_owned()) } else { Ok(keys) }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.identities.is_empty() && self.file_keys.is_empty()
+    }
+}
+
+impl age::Identity for Keys {
+    fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<format::FileKey, DecryptError>> {
+        match stanza.args.first().and_then(|share| self.file_keys.get(share)) {
+            Some(key) => Some(Ok(copy(key))),
+            None => self.identities.iter().find_map(|identity| age::Identity::unwrap_stanza(identity, stanza)),
+        }
+    }
+}
+
+/// Encrypts a file piece by piece.
+pub(crate) struct Encryptor {
+    stream: StreamWriter<SharedBuffer>,
+    output: SharedBuffer,
+}
+
+impl Encryptor {
+    /// Begins a file, and returns its key too. Panics without a recipient.
+    pub(crate) fn new(recipients: &[Recipient]) -> (Encryptor, FileKey) {
+        let (capture, output) = (KeyCapture { recipients, key: OnceCell::new() }, SharedBuffer::default());
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&capture as &dyn age::Recipient));
+        let stream = encryptor.expect("X25519 recipients can be combined").wrap_output(output.clone());
+        let key = capture.key.into_inner().expect("there is a recipient");
+        (Encryptor { stream: stream.expect("writing to memory can't fail"), output }, key)
+    }
+
+    /// Takes the next plaintext. Returns the bytes of the file that are ready, which may be none.
+    pub(crate) fn update(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        self.stream.write_all(plaintext).expect("writing to memory can't fail");
+        self.output.0.take()
+    }
+
+    /// Returns the rest of the file.
+    pub(crate) fn finish(self) -> Vec<u8> {
+        self.stream.finish().expect("writing to memory can't fail").0.take()
+    }
+}
+
+/// Wraps the file key for all recipients, and keeps a copy.
+struct KeyCapture<'a> {
+    recipients: &'a [Recipient],
+    key: OnceCell<FileKey>,
+}
+
+impl age::Recipient for KeyCapture<'_> {
+    #[expect(
+        deprecated,
+        reason = "age prefers post-quantum keys, but operators have X25519 keys and older releases read no others"
+    )]
+    fn wrap_file_key(&self, key: &format::FileKey) -> Result<(Vec<Stanza>, HashSet<String>), EncryptError> {
+        let mut stanzas = Vec::new();
+        for recipient in self.recipients {
+            let recipient: x25519::Recipient = recipient.as_str().parse().expect("the configuration has validated it");
+            stanzas.extend(age::Recipient::wrap_file_key(&recipient, key)?.0);
+            self.key.get_or_init(|| FileKey { share: stanzas[0].args[0].clone(), key: copy(key) });
+        }
+        Ok((stanzas, HashSet::new()))
+    }
+}
+
+/// The output of a [`StreamWriter`], which gives no access to its writer before the end.
+#[derive(Clone, Default)]
+struct SharedBuffer(Rc<RefCell<Vec<u8>>>);
+
+impl Write for SharedBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.borrow_mut().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The plaintext of a file that may be encrypted.
+pub(crate) enum Plaintext {
+    Unencrypted(File),
+    Decrypted { stream: Box<RefCell<StreamReader<BufReader<File>>>>, bytes: u64 },
+}
+
+impl Plaintext {
+    /// Opens a file, with one of the keys if it is encrypted.
+    ///
+    /// # Errors
+    /// `InvalidData` with a message if no key opens the file, or if it is truncated or its header is corrupt.
+    pub(crate) fn open(mut file: File, keys: &Keys) -> io::Result<Plaintext> {
+        let mut head = Vec::new();
+        file.rewind()?;
+        (&file).take(HEADER_BYTES_MAX).read_to_end(&mut head)?;
+        if !head.starts_with(FIRST_LINE) {
+            return Ok(Plaintext::Unencrypted(file));
+        }
+        let is_mac = |line: &[u8]| line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n");
+        if !head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX).any(is_mac) {
+            return Err(corrupt());
+        }
+        file.rewind()?;
+        let decrypted = Decryptor::new_buffered(BufReader::new(file))
+            .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
+        let mut stream = decrypted.map_err(|error| match error {
+            DecryptError::NoMatchingKeys if keys.is_empty() => {
+                invalid("it is encrypted: name the file with the secret key by --identity")
+            }
+            DecryptError::NoMatchingKeys => invalid("it is encrypted, and none of the keys opens it"),
+            DecryptError::Io(error) => reworded(error),
+            _ => corrupt(),
+        })?;
+        // Seeking to the end authenticates the last chunk, which detects truncation.
+        let bytes = stream.seek(SeekFrom::End(0)).map_err(reworded)?;
+        Ok(Plaintext::Decrypted { stream: Box::new(RefCell::new(stream)), bytes })
+    }
+
+    /// The length of the plaintext.
+    pub(crate) fn bytes(&self) -> io::Result<u64> {
+        match self {
+            Plaintext::Unencrypted(file) => Ok(file.metadata()?.len()),
+            Plaintext::Decrypted { bytes, .. } => Ok(*bytes),
+        }
+    }
+
+    /// Reads up to `out.len()` bytes at this offset. Returns 0 at the end.
+    pub(crate) fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
+        match self {
+            Plaintext::Unencrypted(file) => file.read_at(out, offset),
+            Plaintext::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
+            Plaintext::Decrypted { stream, .. } => {
+                let mut stream = stream.borrow_mut();
+                stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read(out)).map_err(reworded)
+            }
+        }
+    }
+
+    /// Fills `out` from this offset.
+    ///
+    /// # Errors
+    /// `UnexpectedEof` if the plaintext ends before that.
+    pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        match self {
+            Plaintext::Unencrypted(file) => file.read_exact_at(out, offset),
+            Plaintext::Decrypted { bytes, .. } if offset.saturating_add(out.len() as u64) > *bytes => {
+                Err(ErrorKind::UnexpectedEof.into())
+            }
+            Plaintext::Decrypted { stream, .. } => {
+                let mut stream = stream.borrow_mut();
+                stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read_exact(out)).map_err(reworded)
+            }
+        }
+    }
+}
+
+fn copy(key: &format::FileKey) -> format::FileKey {
+    format::FileKey::init_with_mut(|copy| *copy = *key.expose_secret())
+}
+
+/// Gives all of age's errors about bad data one message. Errors of the disk pass unchanged.
+fn reworded(error: io::Error) -> io::Error {
+    if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) { corrupt() } else { error }
+}
+
+fn corrupt() -> io::Error {
+    invalid("it is encrypted, and corrupt or cut short")
+}
+
+fn invalid(text: &'static str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, text)
+}
+
+#[cfg(test)]
+mod tests;

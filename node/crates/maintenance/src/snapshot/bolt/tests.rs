@@ -223,7 +223,7 @@ fn content_that_differs_from_the_plan_is_refused() {
         refusal(writer.row(room, b"b", b""))
             .ends_with("bucket a: record b of 1 and 0 bytes does not come after the one before it")
     );
-    assert!(refusal(writer.row(room, b"cc", b"")).ends_with("was planned as Room { key: 1, value: 1 }"));
+    assert!(refusal(writer.row(room, b"cc", b"")).ends_with("was planned with 1 and 1 bytes"));
     assert!(refusal(writer.row(room, b"", b"")).ends_with("is of a size that bbolt does not take"));
     assert!(refusal(writer.finish().map(drop)).contains("1 of 2 buckets"));
     let mut writer = planned();

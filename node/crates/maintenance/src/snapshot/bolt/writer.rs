@@ -144,7 +144,7 @@ impl Tree {
             return Some("is of a size that bbolt does not take".to_owned());
         }
         if key.len() > room.key || value.len() > room.value {
-            return Some(format!("was planned as {room:?}"));
+            return Some(format!("was planned with {} and {} bytes", room.key, room.value));
         }
         (key <= self.last_key.as_slice()).then(|| "does not come after the one before it".to_owned())
     }

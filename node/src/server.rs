@@ -39,6 +39,7 @@ use crossbeam_channel::Sender;
 use kuorum_api::audit::Audit;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
+use kuorum_base::progress::{self, Lines};
 use kuorum_base::{error, files, info, metrics};
 use kuorum_config::{self as config, Config, MetricsDetail};
 use kuorum_net::tls::Security;
@@ -69,7 +70,9 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     let audit = config.audit.as_ref().map(Audit::start).transpose().map_err(anyhow::Error::msg)?;
     let signals = signals::watch(audit.clone())?;
     say_what_starts(config);
+    progress::show(Some(Lines::Log));
     let (place, data) = damage::open(config)?;
+    progress::show(None);
     let config = &place.config;
     security.keep().map_err(anyhow::Error::msg)?;
     let data_dir = data.number;

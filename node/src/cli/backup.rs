@@ -114,6 +114,8 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
         }
         BackupCommand::Verify { dir, for_member: Some(id), verify, output, .. } => {
             backup::prepare_child()?;
+            // The member takes all of standard error for the reason of a failure.
+            kuorum_base::progress::show(None);
             let text = io::read_to_string(io::stdin())?;
             let keys =
                 if text.is_empty() { Keys::default() } else { Keys::parse(&text).map_err(anyhow::Error::msg)? };

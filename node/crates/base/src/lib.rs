@@ -17,5 +17,6 @@ pub mod inbox;
 pub mod method;
 pub mod metrics;
 pub mod position;
+pub mod progress;
 pub mod sabotage;
 pub mod trace;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use kuorum_base::progress::Progress;
 use kuorum_net::channel::{Channel, Endpoint, Login};
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -11,14 +12,13 @@ use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTake
 use tonic::Status;
 
 use crate::cli::access::{Access, MemberEndpoint};
-use crate::cli::plugin::output;
 use crate::cli::{block_on, login};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged.
 const PING_AFTER: Duration = Duration::from_secs(10);
-/// How often the progress of a backup is shown.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the progress of a backup is polled.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,12 +38,13 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyho
         let mut client = BackupsClient::with_interceptor(connection.0.clone(), connection.1.clone());
         let taken = client.take(request);
         tokio::pin!(taken);
+        let mut progress = Progress::new("backing up", 0);
         let taken = loop {
             tokio::select! {
                 taken = &mut taken => break taken.map_err(|status| words_of(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     if let Ok(seen) = list_at(connection.clone()).await {
-                        output::say(&format!("{} MB are written", seen.under_way_bytes / 1_000_000));
+                        progress.set(seen.under_way_bytes);
                     }
                 }
             }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use kuorum_base::progress::Progress;
 use kuorum_net::channel::Endpoint;
 use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -57,8 +58,13 @@ async fn receive(endpoint: &str, access: &Access, mut out: File) -> anyhow::Resu
     };
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
     let (mut hash, mut version, mut ended) = (Sha256::new(), String::new(), false);
+    let mut progress = None;
     while let Some(message) = messages.message().await.map_err(refused)? {
         out.write_all(&message.blob).context("the file can't be written")?;
+        let bytes = message.blob.len() as u64;
+        progress
+            .get_or_insert_with(|| Progress::new("saving", message.remaining_bytes.saturating_add(bytes)))
+            .add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
             ended = hash.finalize_reset()[..] == message.blob[..];

@@ -1,9 +1,11 @@
 //! Point-in-time restore: finds the backups in a target, checks them, and replays a chain up to a restore point.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use kuorum_base::progress::Progress;
 use kuorum_base::{files, warn};
 use kuorum_config::RestoreMoment;
 use kuorum_state::policy::backup::{Existing, chain};
@@ -111,19 +113,30 @@ pub(super) fn copy(
     dir: &Path,
 ) -> Result<(), Failure> {
     let mut copies = Directory::new(dir);
+    let progress = &RefCell::new(Progress::new("downloading", total_bytes(backups.iter().copied())));
+    let mut copied_bytes = 0;
     for backup in backups {
         let object = objects.iter().find(|object| object.meta.id == backup.id);
         let Object { meta, bytes, .. } = object.ok_or_else(|| Failure::new(format!("backup {} is gone", backup.id)))?;
         let mut source = Source::new(target.open(&backup.id)?);
-        let mut sink = Sink::new(copies.begin(meta)?, &|_| true);
+        let show = move |bytes| {
+            progress.borrow_mut().set(copied_bytes + bytes);
+            true
+        };
+        let mut sink = Sink::new(copies.begin(meta)?, &show);
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
             return Err(Failure::new(format!("backup {} does not have its listed size of {bytes} bytes", backup.id)));
         }
         sink.finish()?;
+        copied_bytes += copied;
     }
     Ok(())
+}
+
+fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a Existing>) -> u64 {
+    backups.into_iter().map(|backup| backup.bytes).fold(0, u64::saturating_add)
 }
 
 /// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
@@ -224,6 +237,7 @@ fn open_route(
     let route: Vec<Existing> = route.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
         (replay.at_ms, replay.is_partial) = (Some(route[0].taken_ms), is_partial);
+        let mut progress = Progress::new("replaying incremental backups", total_bytes(&route[1..]));
         for (base, backup) in route.iter().zip(&route[1..]) {
             let wrong = |wrong| Unfit::Increment { id: backup.id.clone(), wrong };
             match way.follow(backup, &|| opened(&directory, &backup.id, &keys), replay) {
@@ -240,6 +254,7 @@ fn open_route(
                 Err(Stop::Wrong(text)) => return Err(wrong(text)),
                 Err(Stop::Storage(error)) => return Err(error.into()),
             }
+            progress.add(backup.bytes);
         }
         way.check_end(replay)
     };

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_base::clock::{date, rest};
 use kuorum_base::files;
-use kuorum_base::info;
+use kuorum_base::progress::Progress;
 use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_proto::leasepb::Lease;
 use kuorum_proto::mvccpb::KeyValue;
@@ -38,8 +38,6 @@ use crate::encryption::{Keys, Plaintext};
 /// Where an etcd data directory has its database and its WAL.
 const SNAP_DIR: &str = "member/snap";
 const LOG_DIR: &str = "member/wal";
-/// Bytes of history read or written between two progress lines in the log.
-const PROGRESS_BYTES: u64 = 512 << 20;
 /// The size of each cache of the new store. Hardly anything is read twice before the restore closes the store.
 const CACHE_BYTES: u64 = 4 << 20;
 
@@ -274,7 +272,8 @@ impl Incoming {
         let mut progress = Progress::new("reading the history", self.reader.database_bytes());
         for found in bucket.rows() {
             let found = found?;
-            progress.add(found.key.len() + found.value.len());
+            rest::if_due();
+            progress.add((found.key.len() + found.value.len()) as u64);
             let unreadable = || Unfit::Row { bucket: etcd::KEY, key: found.key.clone() };
             let (id, is_deletion) = etcd::parse_change_key(&found.key).ok_or_else(unreadable)?;
             newest = newest.max(id.main);
@@ -427,38 +426,12 @@ impl StoreRows<'_> {
         for (space, rows) in [(Space::Kv, &mut self.versions), (Space::Rev, &mut self.changes)] {
             let row = rows.next().map_err(|source| StorageError::Io { path: self.dir.to_owned(), source })?;
             if let Some((key, value)) = row {
-                self.progress.add(key.len() + value.len());
+                rest::if_due();
+                self.progress.add((key.len() + value.len()) as u64);
                 return Ok(Some((space, (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))));
             }
         }
         Ok(self.others.next().map(|row| (Space::Sys, row)))
-    }
-}
-
-/// Logs the progress of a long step, and throttles it.
-struct Progress {
-    step: &'static str,
-    all_bytes: u64,
-    done_bytes: u64,
-}
-
-impl Progress {
-    fn new(step: &'static str, all_bytes: u64) -> Progress {
-        Progress { step, all_bytes, done_bytes: 0 }
-    }
-
-    fn add(&mut self, bytes: usize) {
-        rest::if_due();
-        let before = self.done_bytes / PROGRESS_BYTES;
-        self.done_bytes += bytes as u64;
-        if self.done_bytes / PROGRESS_BYTES > before {
-            info!(
-                "restoring a snapshot",
-                step = self.step,
-                "done-bytes" = self.done_bytes,
-                "bytes-at-most" = self.all_bytes.max(self.done_bytes)
-            );
-        }
     }
 }
 
@@ -482,11 +455,12 @@ fn unhashed(error: mvcc::ReadError) -> Unfit {
 /// The digest of all versions in a store, in etcd's encoding.
 fn digest_of(store: &Store) -> Result<RowsDigest, Unfit> {
     let (mut digest, mut encoded) = (RowsDigest::default(), etcd::KeyValue::default());
-    let mut progress = Progress::new("comparing both", store.in_use_bytes());
+    let mut progress = Progress::new("verifying the store", store.in_use_bytes());
     store.export()?.visit_versions::<StorageError>(Revision(0), &mut |past: Past<'_>| {
         encoded.set(&past);
         let value = past.value.map_or(&[][..], |row| row.value);
-        progress.add(encoded.head.len() + value.len());
+        rest::if_due();
+        progress.add((encoded.head.len() + value.len()) as u64);
         digest.add(&etcd::change_key(past.id, past.value.is_none()), &[&encoded.head, value, &encoded.tail]);
         Ok(())
     })?;

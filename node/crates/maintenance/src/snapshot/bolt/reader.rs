@@ -4,6 +4,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 
 use bytes::Bytes;
+use kuorum_base::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
 use super::error::ReadError;
@@ -83,12 +84,14 @@ impl Reader {
         }
         let end = self.file_bytes - HASH_BYTES as u64;
         let (mut hash, mut chunk, mut offset) = (Sha256::new(), vec![0; HASH_CHUNK_BYTES], 0);
+        let mut progress = Progress::new("checking the hash", end);
         while offset < end {
             let length = (end - offset).min(HASH_CHUNK_BYTES as u64);
             chunk.truncate(usize::try_from(length).expect("a chunk is small"));
             read_at(&self.content, &mut chunk, offset)?;
             hash.update(&chunk);
             offset += length;
+            progress.set(offset);
         }
         let mut expected = [0; HASH_BYTES];
         read_at(&self.content, &mut expected, end)?;

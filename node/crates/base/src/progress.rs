@@ -1,0 +1,119 @@
+//! Progress of long work: a bar on a terminal, and otherwise a line now and then. A short step shows nothing.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use parking_lot::Mutex;
+
+use crate::clock::Stopwatch;
+
+const BAR_AFTER: Duration = Duration::from_millis(300);
+const FIRST_LINE_AFTER: Duration = Duration::from_secs(2);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Where progress goes when standard error is no terminal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lines {
+    /// Plain text on standard error, for commands.
+    Stderr,
+    /// The log, for a member that restores a snapshot or takes over from etcd.
+    Log,
+}
+
+static LINES: Mutex<Option<Lines>> = Mutex::new(None);
+
+/// Turns progress on or off for the steps that begin from here on. It is off at first.
+pub fn show(lines: Option<Lines>) {
+    *LINES.lock() = lines;
+}
+
+/// One step that works through bytes. Its bar is cleared when it is dropped.
+pub struct Progress {
+    step: &'static str,
+    /// An upper bound, or 0 if none is known.
+    total_bytes: u64,
+    done_bytes: u64,
+    lines: Option<Lines>,
+    is_terminal: bool,
+    bar: Option<ProgressBar>,
+    started: Stopwatch,
+    next_line: Duration,
+}
+
+impl Progress {
+    pub fn new(step: &'static str, total_bytes: u64) -> Progress {
+        let (lines, is_terminal) = (*LINES.lock(), draws_bars());
+        let (started, next_line) = (Stopwatch::start(), FIRST_LINE_AFTER);
+        Progress { step, total_bytes, done_bytes: 0, lines, is_terminal, bar: None, started, next_line }
+    }
+
+    pub fn add(&mut self, bytes: u64) {
+        self.set(self.done_bytes.saturating_add(bytes));
+    }
+
+    pub fn set(&mut self, done_bytes: u64) {
+        self.done_bytes = done_bytes;
+        let Some(lines) = self.lines else { return };
+        let (step, total_bytes, elapsed) = (self.step, self.total_bytes, self.started.elapsed());
+        if self.is_terminal && elapsed >= BAR_AFTER {
+            self.bar.get_or_insert_with(|| bar(step, total_bytes, done_bytes)).set_position(done_bytes);
+        }
+        if elapsed < self.next_line {
+            return;
+        }
+        self.next_line = elapsed + LINE_INTERVAL;
+        match lines {
+            Lines::Stderr if self.is_terminal => {}
+            Lines::Stderr => drop(writeln!(io::stderr(), "{}", self.line())),
+            Lines::Log => {
+                let at_most = total_bytes.max(done_bytes);
+                let log = || {
+                    crate::info!("restoring a snapshot", step = step, done_bytes = done_bytes, bytes_at_most = at_most)
+                };
+                self.bar.as_ref().map_or_else(log, |bar| bar.suspend(|| (log(), crate::trace::flush()).0));
+            }
+        }
+    }
+
+    fn line(&self) -> String {
+        let Progress { step, total_bytes, done_bytes, .. } = *self;
+        match total_bytes {
+            0 => format!("{step}: {}", HumanBytes(done_bytes)),
+            _ => format!("{step}: {} of {}", HumanBytes(done_bytes), HumanBytes(total_bytes.max(done_bytes))),
+        }
+    }
+}
+
+/// Like indicatif, takes a terminal without a usable `TERM` for none.
+fn draws_bars() -> bool {
+    io::stderr().is_terminal() && std::env::var_os("TERM").is_some_and(|term| term != "dumb")
+}
+
+fn bar(step: &'static str, total_bytes: u64, done_bytes: u64) -> ProgressBar {
+    let template = match total_bytes {
+        0 => "{msg} {spinner} {bytes}, {elapsed}",
+        _ => "{msg} [{wide_bar}] {bytes} of {total_bytes}, {eta} left",
+    };
+    let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
+    let bar = ProgressBar::new(total_bytes).with_style(style).with_message(step).with_position(done_bytes);
+    bar.reset_eta();
+    bar.with_finish(ProgressFinish::AndClear)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_never_shows_more_than_the_total() {
+        let line = |total_bytes| {
+            let mut progress = Progress::new("saving", total_bytes);
+            (0..3).for_each(|_| progress.add(1 << 20));
+            progress.line()
+        };
+        assert_eq!(line(1 << 30), "saving: 3.00 MiB of 1.00 GiB");
+        assert_eq!(line(1 << 20), "saving: 3.00 MiB of 3.00 MiB");
+        assert_eq!(line(0), "saving: 3.00 MiB");
+    }
+}

@@ -1,8 +1,8 @@
 //! Admission: may this write be proposed?
 //!
-//! The host asks before a put, a transaction or a lease grant that the manifest matches. It never asks about a delete
-//! on its own, so that no plugin can lock an operator out. A check is on the path of the write. It has milliseconds,
-//! and most take less than a thousandth of that.
+//! The host calls the plugin before a put, a transaction or a lease grant that the manifest matches. It never calls it for a
+//! standalone delete, so that no plugin can lock an operator out. An admission check is on the write path. Its timeout is
+//! milliseconds, and most checks take less than a thousandth of that.
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_admission.rs")]
@@ -17,10 +17,10 @@ use crate::{
     export::{Adapter, Exported},
 };
 
-/// The most of a value that comes with a request.
+/// The maximum number of value bytes that the host includes in a request.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 
-/// A plugin that is asked before a write.
+/// A plugin that the host calls before it proposes a write.
 pub trait Admission: Plugin {
     /// Decides whether the write may be proposed. The request holds only the operations that the manifest matches.
     fn check(&mut self, request: &Request) -> Result<Verdict, Failure>;
@@ -57,7 +57,7 @@ impl From<PutOp> for Op {
 }
 
 impl Default for Request {
-    /// An empty request for tests, of a member with one byte of two gigabytes used.
+    /// An empty request for tests, on a member that uses one byte of a two-gigabyte quota.
     fn default() -> Self {
         Self {
             ctx: Ctx::default(),

@@ -1,4 +1,4 @@
-//! Backup schedule: is it time for a backup, full or incremental, and which old ones may go?
+//! Backup schedule: is a full or incremental backup due, and which old backups may be deleted?
 //!
 //! The host never deletes the newest backup that was verified, whatever a plan says.
 //!
@@ -15,7 +15,7 @@ use crate::{
 
 /// A plugin that plans backups.
 pub trait BackupSchedule: Plugin {
-    /// Plans what to back up and what to delete now, and when to ask again.
+    /// Plans what to back up and what to delete now, and when the host calls again.
     fn plan_backup(&mut self, input: &Input) -> Result<Plan, Failure>;
 }
 
@@ -26,7 +26,7 @@ impl<T: Exported + BackupSchedule> Guest for Adapter<T> {
 }
 
 impl Plan {
-    /// Backs up and deletes nothing, and asks for another call.
+    /// A plan that backs up nothing, deletes nothing and schedules the next call.
     pub fn wait(next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { action: Action::None, delete: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

@@ -1,8 +1,8 @@
-//! Backup target: where backups are kept.
+//! Backup target: where backups are stored.
 //!
-//! The host makes a backup and hands it over in pieces. The target keeps backups, lists them and hands them back. It
-//! reaches the outside through [`files`](crate::host::files) and [`outbound_http`](crate::host::outbound_http), as far
-//! as the operator grants it. If the outside can keep blobs by name, [`Blobs`] is all that you have to implement.
+//! The host creates a backup and streams it in chunks. The target stores backups, lists them and reads them back. It reaches
+//! external storage through [`files`](crate::host::files) and [`outbound_http`](crate::host::outbound_http), within the
+//! operator's grants. If that storage holds blobs by name, you only need to implement [`Blobs`].
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_backup_target.rs")]
@@ -24,46 +24,46 @@ use crate::{
     export::{Adapter, Exported},
 };
 
-/// A plugin that keeps backups.
+/// A plugin that stores backups.
 pub trait BackupTarget: Plugin {
-    /// A backup on its way in. It is dropped if the host gives up.
+    /// The state of an upload in progress. It is dropped if the host abandons the upload.
     type Upload: 'static;
-    /// A backup on its way out.
+    /// The state of a download in progress.
     type Download: 'static;
 
-    /// Begins to take a backup.
+    /// Starts the upload of a backup.
     fn begin(&mut self, meta: Meta) -> Result<Self::Upload, Failure>;
 
-    /// Takes the next piece, of at most 1 MiB. `offset` is where it begins. Pieces come in order.
+    /// Writes the next chunk, of at most 1 MiB, at `offset`. Chunks arrive in order.
     fn write(&mut self, upload: &mut Self::Upload, offset: u64, chunk: &[u8]) -> Result<(), Failure>;
 
-    /// Finishes a backup after its last piece. It must be durable when this returns `Ok`. On an error remove what is left of it here:
-    /// [`BackupTarget::abort`] is not called then.
+    /// Finishes a backup after its last chunk. The backup must be durable when this returns `Ok`. On an error, remove the
+    /// partial upload here: the host does not call [`BackupTarget::abort`] afterwards.
     fn finish(&mut self, upload: Self::Upload, sha256: &[u8]) -> Result<Stored, Failure>;
 
-    /// Removes what is left of a backup that won't be finished.
+    /// Removes the partial data of an upload that will not be finished.
     fn abort(&mut self, upload: Self::Upload) {
         drop(upload);
     }
 
-    /// Lists all backups that are kept.
+    /// Lists all stored backups.
     fn list_objects(&mut self) -> Result<Vec<Object>, Failure>;
 
-    /// Begins to hand out a backup.
+    /// Starts the download of a backup.
     fn open(&mut self, id: &str) -> Result<Self::Download, Failure>;
 
-    /// Returns up to `max` bytes from `offset` on, and none at the end.
+    /// Returns up to `max` bytes starting at `offset`. The result is empty at the end of the backup.
     fn read(&mut self, download: &mut Self::Download, offset: u64, max: u32) -> Result<Vec<u8>, Failure>;
 
-    /// Deletes a backup. It is no error if there is none.
+    /// Deletes a backup. Deleting a backup that does not exist is not an error.
     fn remove(&mut self, id: &str) -> Result<(), Failure>;
 }
 
-/// The upload that a resource of the component stands for, until it is finished or aborted.
+/// The upload behind a component resource, until it is finished or aborted.
 #[doc(hidden)]
 pub struct Incoming<T: BackupTarget>(RefCell<Option<T::Upload>>);
 
-/// The download that a resource of the component stands for.
+/// The download behind a component resource.
 #[doc(hidden)]
 pub struct Outgoing<T: BackupTarget>(RefCell<T::Download>);
 
@@ -104,7 +104,7 @@ impl<T: Exported + BackupTarget> GuestUpload for Incoming<T> {
 
     fn abort(&self) {
         if let Some(upload) = self.0.take() {
-            // Without a plugin, nothing was begun.
+            // An unconfigured instance has started no upload.
             let _configured = Adapter::<T>::ask(|plugin| {
                 plugin.abort(upload);
                 Ok(())

@@ -37,7 +37,7 @@ pub mod lifecycle {
     });
 }
 
-/// The bindings of one kind, whose contexts and failures are those of the lifecycle.
+/// Generates the bindings of one plugin kind. They share the context and failure types of the lifecycle interface.
 macro_rules! kind {
     ($module:ident, $world:literal) => {
         pub mod $module {

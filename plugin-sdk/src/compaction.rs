@@ -1,7 +1,7 @@
-//! Compaction: how much history may go, and which member frees its space?
+//! Compaction: how much history may be discarded, and which member defragments?
 //!
-//! The host asks from time to time. It never compacts past a running backup or above the applied revision, keeps a minimum
-//! of history, and defragments one member at a time and the leader last, whatever a plan says.
+//! The host calls the plugin periodically. Whatever a plan says, the host never compacts past a running backup or above the
+//! applied revision, keeps a minimum of history, and defragments one member at a time, the leader last.
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_compaction.rs")]
@@ -16,8 +16,7 @@ use crate::{
 
 /// A plugin that plans compactions.
 pub trait Compaction: Plugin {
-    /// Plans what to compact and to defragment now, and when to ask again. The host keeps its own bounds whatever the
-    /// plan says.
+    /// Plans what to compact and defragment now, and when the host calls again. The host enforces its own bounds on the plan.
     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure>;
 }
 
@@ -28,7 +27,7 @@ impl<T: Exported + Compaction> Guest for Adapter<T> {
 }
 
 impl Plan {
-    /// Leaves everything as it is, and asks for another call.
+    /// A plan that changes nothing and schedules the next call.
     pub fn wait(next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { compact_to: None, defragment: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

@@ -1,4 +1,4 @@
-//! The way from the functions that a component exports to the traits that a plugin implements.
+//! Adapts the functions that a component exports to the traits that a plugin implements.
 
 use std::{cell::RefCell, marker::PhantomData, thread::LocalKey};
 
@@ -8,22 +8,22 @@ use crate::{
     plugin::{make, parse},
 };
 
-/// The place where an instance keeps its plugin once it is configured.
+/// Holds an instance's plugin once it is configured.
 #[doc(hidden)]
 pub type Slot<T> = LocalKey<RefCell<Option<T>>>;
 
-/// A plugin with a place to keep it. Only [`crate::export!`] implements this, once per component.
+/// A plugin type with storage for its value. Only [`crate::export!`] implements this, once per component.
 #[doc(hidden)]
 pub trait Exported: Plugin {
     fn slot() -> &'static Slot<Self>;
 }
 
-/// Carries the generated traits for `T`, which its author never meets.
+/// Implements the generated traits for `T`, so that plugin authors never see them.
 #[doc(hidden)]
 pub struct Adapter<T>(PhantomData<T>);
 
 impl<T: Exported> Adapter<T> {
-    /// Asks the plugin. The host configures an instance before it asks anything, and never calls into a running call.
+    /// Calls the plugin. The host configures an instance before any other call, and calls are never reentrant.
     pub(crate) fn ask<R>(question: impl FnOnce(&mut T) -> Result<R, Failure>) -> Result<R, Failure> {
         T::slot().with_borrow_mut(|plugin| match plugin {
             Some(plugin) => question(plugin),
@@ -57,7 +57,7 @@ fn log_panics() {
 #[cfg(not(target_arch = "wasm32"))]
 fn log_panics() {}
 
-/// Makes a component of a crate. Names the type of the plugin, and the kinds of questions that it answers.
+/// Exports a crate as a Wasm component. Takes the plugin's type and the plugin kinds that it implements.
 ///
 /// ```
 /// # use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, admission, compaction};
@@ -82,8 +82,8 @@ fn log_panics() {}
 /// ```
 ///
 /// The kinds are `admission`, `compaction`, `quota`, `backup_schedule` and `backup_target`. A crate uses this macro
-/// once. Its types are `cdylib`, for the component, and `rlib`, for tests in `tests/`. Off wasm32 the macro exports
-/// nothing, and only checks that the type has the traits.
+/// once. Its crate types are `cdylib`, for the component, and `rlib`, for tests in `tests/`. On targets other than wasm32 the
+/// macro exports nothing, and only checks that the type implements the traits.
 #[macro_export]
 macro_rules! export {
     ($plugin:ident: $($kind:ident),+ $(,)?) => {
@@ -106,7 +106,7 @@ macro_rules! export {
     };
 }
 
-/// Exports one interface on wasm32. Elsewhere it only checks that the trait is there.
+/// Exports one interface on wasm32. On other targets it only checks that the trait is implemented.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! export_interface {

@@ -1,6 +1,6 @@
-//! The calls that a plugin may make to the host. Nothing else of the world is within its reach.
+//! The calls that a plugin may make to the host. They are its only access to anything outside its sandbox.
 //!
-//! Off wasm32 these calls reach the fakes of [`testing`](crate::testing), each under the same name.
+//! On targets other than wasm32 these calls go to the fakes of the same names in [`testing`](crate::testing).
 
 pub mod files;
 pub mod kv_read;

@@ -1,17 +1,17 @@
-//! Keys in configuration, and how ranges of keys lie to each other.
+//! Key prefixes in configuration, and how they relate to key ranges.
 
 use serde::{Deserialize, Deserializer, de::Error};
 
-/// The beginning of keys. In configuration it is text, or `hex:00ff`. An empty prefix is the beginning of every key.
+/// A key prefix. In configuration it is text, or `hex:00ff`. The empty prefix matches every key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix(pub Vec<u8>);
 
-/// The keys of a delete, as etcd's API says it: one key, or those from `key` up to `range_end`.
+/// The keys of a delete, as in etcd's API: one key, or the range from `key` up to `range_end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRange<'a> {
     /// The first key.
     pub key: &'a [u8],
-    /// The first key behind the range. `None` means `key` alone. One zero byte means that the range has no end.
+    /// The exclusive end of the range. `None` means `key` alone. One zero byte means that the range is unbounded.
     pub range_end: Option<&'a [u8]>,
 }
 
@@ -41,7 +41,7 @@ impl Prefix {
         }
     }
 
-    /// The first key behind all that begin with this prefix. `None` if there is no such key.
+    /// The first key after all keys with this prefix. `None` if there is no such key.
     fn end(&self) -> Option<Vec<u8>> {
         let last = self.0.iter().rposition(|byte| *byte != u8::MAX)?;
         let mut end = self.0[..=last].to_vec();
@@ -50,16 +50,16 @@ impl Prefix {
     }
 }
 
-/// The end that stands for no end in etcd's API.
+/// The `range_end` of an unbounded range in etcd's API.
 const UNBOUNDED: &[u8] = &[0];
 
 impl<'a> KeyRange<'a> {
-    /// The end of a real range. etcd reads an empty end as none, which means a single key.
+    /// The end of the range. `None` for a single key, which is how etcd reads an empty `range_end`.
     fn end(&self) -> Option<&'a [u8]> {
         self.range_end.filter(|end| !end.is_empty())
     }
 
-    /// Whether this is one key and no range.
+    /// Whether this is a single key rather than a range.
     pub fn is_single(&self) -> bool {
         self.end().is_none()
     }

@@ -1,22 +1,22 @@
 //! The SDK for authors of Kuorum's policy plugins.
 //!
 //! A plugin is a Wasm component that decides a policy of a running cluster: which writes are admitted, when history is
-//! compacted, when space runs out, when and where backups are kept. It is a type that implements [`Plugin`] and the trait
-//! of each kind that it is asked as:
+//! compacted, when space runs out, when backups are taken and where they are stored. A plugin is a type that implements
+//! [`Plugin`] and one trait for each of its kinds:
 //!
 //! | kind | trait | question |
 //! |---|---|---|
 //! | [`admission`] | [`Admission`](admission::Admission) | may this write be proposed? |
-//! | [`compaction`] | [`Compaction`](compaction::Compaction) | how much history may go? |
+//! | [`compaction`] | [`Compaction`](compaction::Compaction) | how much history may be discarded? |
 //! | [`quota`] | [`Quota`](quota::Quota) | is the space running out? |
 //! | [`backup_schedule`] | [`BackupSchedule`](backup_schedule::BackupSchedule) | is it time for a backup? |
-//! | [`backup_target`] | [`BackupTarget`](backup_target::BackupTarget) | where are backups kept? |
+//! | [`backup_target`] | [`BackupTarget`](backup_target::BackupTarget) | where are backups stored? |
 //!
-//! [`export!`] makes the component of it. The page of each kind has a complete plugin.
+//! [`export!`] exports the type as a component. The module of each kind shows a complete plugin.
 //!
-//! A plugin has no clock, no randomness, no files and no network. The time is in the call's [`Ctx`], and everything
-//! else within its reach is in [`host`]. Off wasm32 the host's calls reach the fakes of [`testing`], so `cargo test`
-//! runs a plugin as it is.
+//! A plugin has no clock, no randomness, no files and no network. The call's [`Ctx`] carries the time, and [`host`] has all
+//! host calls. On targets other than wasm32 the host calls go to the fakes in [`testing`], so `cargo test` runs a plugin
+//! unchanged.
 
 #![warn(missing_docs)]
 #![expect(clippy::test_attr_in_doctest, reason = "the pages show the examples with their tests, which run as examples")]

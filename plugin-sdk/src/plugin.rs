@@ -1,28 +1,28 @@
-//! The part that all kinds have in common: a type that is made from its configuration.
+//! The trait that all plugin kinds share: validating a configuration and constructing the plugin from it.
 
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{Ctx, Failure, FieldError};
 
-/// A plugin. One value of it lives in each instance that the host makes of the component, and is asked through the traits
-/// of the kinds that it is exported for.
+/// A plugin. Each instance of the component holds one value of this type. The host calls it through the traits of the
+/// kinds that it exports.
 ///
-/// An instance may be dropped between two calls, and a member may keep several. So what a value remembers is only a
-/// hint, like a cache or a rate. What must be exact belongs in the store.
+/// An instance may be dropped between two calls, and a member may run several. State in the value is therefore only a
+/// hint, like a cache or a rate. State that must be exact belongs in the store.
 pub trait Plugin: Sized + 'static {
     /// The operator's configuration, as JSON. Take [`NoConfig`] if there is nothing to configure. Put
     /// `#[serde(deny_unknown_fields)]` on structs, so that a misspelt name is an error.
     type Config: DeserializeOwned;
 
-    /// Finds errors in a configuration that has the right form. By default there are none.
+    /// Finds errors in a configuration that deserialized successfully. The default finds none.
     ///
-    /// Every member asks before the plugin is activated, and shows the operator all errors at once.
+    /// Every member calls this before the plugin is activated, and shows the operator all errors at once.
     fn validate(config: &Self::Config) -> Vec<FieldError> {
         let _ = config;
         Vec::new()
     }
 
-    /// Makes a plugin from a configuration in which [`Plugin::validate`] found no error.
+    /// Constructs the plugin from a configuration in which [`Plugin::validate`] found no error.
     fn new(config: Self::Config) -> Result<Self, Failure>;
 }
 
@@ -31,7 +31,7 @@ pub trait Plugin: Sized + 'static {
 #[serde(deny_unknown_fields)]
 pub struct NoConfig {}
 
-/// Reads the configuration of `T` from `json`, or returns all its errors. An empty text counts as an empty object.
+/// Parses the configuration of `T` from `json`, or returns all its errors. An empty string counts as an empty object.
 pub(crate) fn parse<T: Plugin>(json: &str) -> Result<T::Config, Vec<FieldError>> {
     let json = if json.trim().is_empty() { "{}" } else { json };
     let mut reader = serde_json::Deserializer::from_str(json);
@@ -45,7 +45,7 @@ pub(crate) fn parse<T: Plugin>(json: &str) -> Result<T::Config, Vec<FieldError>>
     if errors.is_empty() { Ok(config) } else { Err(errors) }
 }
 
-/// Makes a plugin from `json`. The host has validated it before, so an error here is one that validation did not find.
+/// Constructs a plugin from `json`. The host has validated it already, so an error here is one that validation missed.
 pub(crate) fn make<T: Plugin>(json: &str) -> Result<T, Failure> {
     let config = parse::<T>(json).map_err(|errors| {
         let errors: Vec<String> = errors.iter().map(|error| format!("{}: {}", error.path, error.message)).collect();
@@ -62,7 +62,7 @@ impl FieldError {
 }
 
 impl Default for Ctx {
-    /// A context for tests: member 1 leads at revision 1 of a store that was never compacted, on a day in November 2023, with a second to answer.
+    /// A context for tests: member 1 is the leader, at revision 1, never compacted, in November 2023, with a one-second timeout.
     fn default() -> Self {
         Self {
             now_ms: 1_700_000_000_000,

@@ -1,7 +1,7 @@
-//! Quota: is the space of the cluster running out, and what may each prefix hold?
+//! Quota: is the cluster running out of space, and how much may each prefix hold?
 //!
-//! The host asks from time to time. Limits of prefixes become data that every member applies exactly. The plugin is not
-//! asked about single writes.
+//! The host calls the plugin periodically, not for single writes. Prefix limits become replicated state that every member
+//! enforces exactly.
 //!
 //! ```
 #![doc = include_str!("../examples/tiny_quota.rs")]
@@ -16,9 +16,9 @@ use crate::{
     export::{Adapter, Exported},
 };
 
-/// A plugin that watches over the space of the cluster.
+/// A plugin that monitors the cluster's space usage.
 pub trait Quota: Plugin {
-    /// Decides which alarm and which limits hold from now on, and when to ask again.
+    /// Decides which alarm and which limits apply from now on, and when the host calls again.
     fn evaluate(&mut self, input: &Input) -> Result<Decision, Failure>;
 }
 
@@ -29,7 +29,7 @@ impl<T: Exported + Quota> Guest for Adapter<T> {
 }
 
 impl Decision {
-    /// An alarm, or [`Alarm::None`], and no limits of prefixes.
+    /// A decision with an alarm, or [`Alarm::None`], and no prefix limits.
     pub fn alarm(alarm: Alarm, next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { alarm, limits: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

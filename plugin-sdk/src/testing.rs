@@ -1,6 +1,6 @@
-//! The host's side in tests: `cargo test` runs a plugin natively, and its host calls reach the fakes here.
+//! A fake host for tests: `cargo test` runs a plugin natively, and its host calls go to the fakes here.
 //!
-//! Each thread has fakes of its own, and so has each test. [`plugin`] empties them.
+//! The fakes are thread-local, so each test has its own. [`plugin`] resets them.
 //!
 //! ```
 //! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::{kv_read, log}, testing};
@@ -31,10 +31,10 @@ pub mod request_values;
 
 use crate::{FieldError, Plugin};
 
-/// Makes a plugin with the configuration `json`, as the host does. Empties the fakes.
+/// Constructs a plugin with the configuration `json`, as the host does. Resets the fakes.
 ///
 /// # Panics
-/// If the configuration is wrong. [`config_errors`] says what exactly is wrong.
+/// If the configuration is invalid. [`config_errors`] returns the errors.
 #[track_caller]
 pub fn plugin<T: Plugin>(json: &str) -> T {
     files::reset();
@@ -49,8 +49,7 @@ pub fn plugin<T: Plugin>(json: &str) -> T {
     }
 }
 
-/// The errors that the host shows an operator who configures `T` with `json`, each as "path: message". None if all is
-/// well.
+/// The errors that the host shows an operator who configures `T` with `json`, each as "path: message". Empty if it is valid.
 pub fn config_errors<T: Plugin>(json: &str) -> Vec<String> {
     let errors = crate::plugin::parse::<T>(json).err().unwrap_or_default();
     errors.iter().map(|FieldError { path, message }| format!("{path}: {message}")).collect()

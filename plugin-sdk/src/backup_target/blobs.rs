@@ -1,44 +1,44 @@
-//! Backups as blobs that are named after them.
+//! Stores each backup as a blob whose name encodes the backup's metadata.
 //!
 //! ```text
 //! <id>@<revision>@<raft index>@<cluster, hexadecimal>@<format>@<base, empty for a full backup>
 //! ```
 //!
-//! Every byte of a name that is no ASCII letter, digit, `-`, `_` or `.` is written as `%` and two hexadecimal digits.
-//! So the name suits files, URLs and objects alike.
+//! Names are percent-encoded: every byte other than an ASCII letter, a digit, `-`, `_` or `.` becomes `%` and two hexadecimal
+//! digits. A name is therefore valid as a file name, in a URL and as an object key.
 
 use super::{BackupTarget, Meta, Object, Stored};
 use crate::{Failure, Plugin};
 
-/// A plugin that keeps blobs by name, in a directory or in an object store. That makes it a [`BackupTarget`], because
-/// the name of a blob holds all details of its backup, apart from the size that was guessed before.
+/// A plugin that stores blobs by name, in a directory or in an object store. Every such plugin is a [`BackupTarget`], because
+/// a blob's name holds all metadata of its backup except the size estimate.
 pub trait Blobs: Plugin {
-    /// A blob on its way in.
+    /// The writer of a new blob.
     type Writer: BlobWriter;
 
-    /// Begins a blob. It is an error if there is one with this name.
+    /// Creates a blob. Fails if a blob with this name exists.
     fn create(&mut self, name: &str) -> Result<Self::Writer, Failure>;
 
-    /// Lists the names and sizes in bytes of the blobs whose names begin with `prefix`, once they are whole.
+    /// Lists the names and sizes in bytes of the committed blobs whose names begin with `prefix`.
     fn list(&mut self, prefix: &str) -> Result<Vec<(String, u64)>, Failure>;
 
-    /// Returns up to `max` bytes from `offset` on, and none at the end.
+    /// Returns up to `max` bytes starting at `offset`. The result is empty at the end of the blob.
     fn get(&mut self, name: &str, offset: u64, max: u32) -> Result<Vec<u8>, Failure>;
 
     /// Deletes a blob.
     fn delete(&mut self, name: &str) -> Result<(), Failure>;
 }
 
-/// A blob on its way in. If it is dropped before it is committed, it leaves nothing behind.
+/// A blob that is being written. If it is dropped before it is committed, it leaves nothing behind.
 pub trait BlobWriter: 'static {
-    /// Adds a piece of at most 1 MiB to the end.
+    /// Appends a chunk of at most 1 MiB.
     fn append(&mut self, chunk: &[u8]) -> Result<(), Failure>;
 
     /// Makes the blob durable and visible.
     fn commit(self) -> Result<(), Failure>;
 }
 
-/// A backup on its way into a blob.
+/// A backup that is being written to a blob.
 #[doc(hidden)]
 pub struct Writing<W> {
     meta: Meta,
@@ -95,12 +95,12 @@ impl<T: Blobs> BackupTarget for T {
     }
 }
 
-/// Whether a name has the form that [`Blobs`] gives to backups. In a place that others use too, leave all other names alone.
+/// Whether a name has the form that [`Blobs`] gives to backups. In shared storage, do not touch blobs with other names.
 pub fn is_blob_name(name: &str) -> bool {
     meta_of(name, 0).is_some()
 }
 
-/// The beginning of the name of a backup's blob, whatever its other details are.
+/// The prefix of a backup's blob name. It depends only on the id.
 fn beginning_of(id: &str) -> String {
     format!("{}@", escaped(id))
 }
@@ -129,7 +129,7 @@ fn meta_of(name: &str, bytes: u64) -> Option<Meta> {
 }
 
 fn escaped(text: &str) -> String {
-    // One text for all bytes, since there may be very many names.
+    // Reuse one string for all bytes, since there may be very many names.
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

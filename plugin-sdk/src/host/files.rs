@@ -7,7 +7,7 @@ pub use crate::bindings::host::kuorum::policy::files::{Entry, FsError};
 use crate::testing::files as raw;
 use crate::{Failure, backup_target::BlobWriter};
 
-/// A file that is being written. It appears under its name once [`Writer::commit`] returns `Ok`, and never in part.
+/// A file that is being written. It appears atomically under its name once [`Writer::commit`] returns `Ok`.
 pub struct Writer(raw::Writer);
 
 impl Writer {
@@ -32,17 +32,17 @@ impl BlobWriter for Writer {
     }
 }
 
-/// Begins a new file. It is an error if the file exists.
+/// Creates a file. Fails if the file exists.
 pub fn create(grant: &str, path: &str) -> Result<Writer, FsError> {
     raw::create(grant, path).map(Writer)
 }
 
-/// Reads up to `max` bytes of a file from `offset` on, and none past its end.
+/// Reads up to `max` bytes of a file starting at `offset`. The result is empty past the end of the file.
 pub fn read(grant: &str, path: &str, offset: u64, max: u32) -> Result<Vec<u8>, FsError> {
     raw::read(grant, path, offset, max)
 }
 
-/// Lists the files whose path begins with `under`, in order. Of more than 100,000, the last ones are listed.
+/// Lists the files whose path begins with `under`, in order. If there are more than 100,000, only the last ones are listed.
 pub fn list_entries(grant: &str, under: &str) -> Result<Vec<Entry>, FsError> {
     raw::list_entries(grant, under)
 }
@@ -52,11 +52,11 @@ pub fn remove(grant: &str, path: &str) -> Result<(), FsError> {
     raw::remove(grant, path)
 }
 
-/// The wait before another try after a failure of the disk. It takes a person to free space.
+/// The retry delay after a disk error. It is long because an operator has to free space.
 const RETRY_MS: u32 = 60_000;
 
 impl From<FsError> for Failure {
-    /// Only failures that may pass by themselves are worth another try.
+    /// Only transient errors are retried.
     fn from(error: FsError) -> Self {
         match error {
             FsError::Denied => Self::Permanent("a path that no grant covers".into()),

@@ -1,8 +1,7 @@
-//! Keys of the store at the call's revision, within the prefixes that the operator grants.
+//! Reads keys at the call's revision, within the prefixes that the operator grants.
 //!
-//! In an admission check, each key that was read joins the request's read set. The write is carried out only if these
-//! keys are unchanged then, and judged again otherwise. So a policy over several keys holds under concurrent writes
-//! too.
+//! In an admission check, each key that is read joins the request's read set. The write is applied only if these keys are
+//! still unchanged; otherwise the admission check runs again. A policy over several keys thus holds under concurrent writes.
 
 use crate::Failure;
 #[cfg(target_arch = "wasm32")]
@@ -21,18 +20,18 @@ pub fn get(key: impl AsRef<[u8]>) -> Result<Option<Kv>, ReadError> {
 pub struct Scan<'a> {
     /// The prefix of the keys.
     pub prefix: &'a [u8],
-    /// Only keys behind this one. To go on, take the last key of the rows before.
+    /// Returns only keys after this one. For the next page, pass the last key of the previous page.
     pub after: Option<&'a [u8]>,
-    /// The greatest number of rows.
+    /// The maximum number of KV pairs.
     pub limit: u32,
     /// Leaves the values empty.
     pub keys_only: bool,
 }
 
-/// The greatest number of rows that the host hands over at once.
+/// The maximum number of KV pairs that the host returns in one call.
 pub(crate) const ROWS_MAX: u32 = 1_000;
 
-/// Reads rows in the order of their keys. Denied in an admission check, which may read only single keys.
+/// Reads KV pairs in key order. Denied in an admission check, which may read only single keys.
 pub fn scan(scan: Scan) -> Result<Vec<Kv>, ReadError> {
     let (mut kvs, mut left): (Vec<Kv>, _) = (Vec::new(), scan.limit);
     loop {
@@ -48,7 +47,7 @@ pub fn scan(scan: Scan) -> Result<Vec<Kv>, ReadError> {
 }
 
 impl From<ReadError> for Failure {
-    /// Only a revision that was compacted meanwhile is worth another try.
+    /// Only a read whose revision was compacted meanwhile is retried.
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Denied => {

@@ -1,6 +1,6 @@
-//! Lines in the member's log, each with the plugin's name and revision.
+//! Writes log lines to the member's log, each with the plugin's name and revision.
 //!
-//! A line is cut at 4 KiB. Lines past 100 a second are counted and dropped.
+//! A line is truncated at 4 KiB. Lines beyond 100 a second are counted and dropped.
 
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::log as raw;
@@ -8,7 +8,7 @@ pub use crate::bindings::host::kuorum::policy::log::Level;
 #[cfg(not(target_arch = "wasm32"))]
 use crate::testing::log as raw;
 
-/// Names and values beside the message.
+/// The structured fields of a log line, as names and values.
 pub type Fields<'a> = &'a [(&'a str, &'a str)];
 
 /// Writes a line.
@@ -26,12 +26,12 @@ pub fn info(message: &str, fields: Fields) {
     write(Level::Info, message, fields);
 }
 
-/// Writes a line that an operator should look at.
+/// Writes a line that needs an operator's attention.
 pub fn warn(message: &str, fields: Fields) {
     write(Level::Warn, message, fields);
 }
 
-/// Writes a line about something that keeps the plugin from its work.
+/// Writes a line about an error that keeps the plugin from working.
 pub fn error(message: &str, fields: Fields) {
     write(Level::Error, message, fields);
 }

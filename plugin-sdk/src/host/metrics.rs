@@ -1,4 +1,4 @@
-//! Metrics of the plugin's own, exported as `plugin_user_<name>` with the plugin's name as a label.
+//! The plugin's own metrics, exported as `plugin_user_<name>` with the plugin's name as a label.
 //!
 //! A plugin has 64 series at most. Each name with each set of labels is one series.
 
@@ -10,7 +10,7 @@ use crate::testing::metrics as raw;
 /// Names and values that tell the series of a metric apart.
 pub type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// Raises a counter.
+/// Increments a counter.
 pub fn count(name: &str, labels: Labels, by: u64) {
     raw::count(name, labels, by);
 }

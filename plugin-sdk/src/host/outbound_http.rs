@@ -1,6 +1,6 @@
-//! HTTP requests to places that the operator grants by name, for backup targets.
+//! HTTP requests to servers that the operator grants by name, for backup targets.
 //!
-//! A grant fixes scheme, host, port, method and the beginning of the path. The host adds the credentials, and the
+//! A grant fixes scheme, host, port, method and path prefix. The host adds the credentials, and the
 //! plugin never sees them.
 
 use crate::Failure;
@@ -10,10 +10,10 @@ pub use crate::bindings::host::kuorum::policy::outbound_http::{HttpError, Reques
 #[cfg(not(target_arch = "wasm32"))]
 use crate::testing::outbound_http as raw;
 
-/// The wait before another try after a failure of the network.
+/// The retry delay after a network error.
 const RETRY_MS: u32 = 5_000;
 
-/// Sends a request and waits for its answer, whatever its status.
+/// Sends a request and waits for the response, whatever its status.
 ///
 /// To retry, send the same request again, a bounded number of times. The host waits before each retry, with exponential backoff.
 pub fn send(request: Request) -> Result<Response, HttpError> {
@@ -21,7 +21,7 @@ pub fn send(request: Request) -> Result<Response, HttpError> {
 }
 
 impl From<HttpError> for Failure {
-    /// Failures of the network and of the server are worth another try.
+    /// Network errors and server errors are transient.
     fn from(error: HttpError) -> Self {
         let transient = |text: &str| Self::Transient((text.into(), RETRY_MS));
         match error {

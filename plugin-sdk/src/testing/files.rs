@@ -1,4 +1,4 @@
-//! The files that a plugin reaches. Every grant is given, and each has files of its own.
+//! A fake of the file calls. Every grant exists, and each has its own files.
 
 use std::{cell::RefCell, collections::BTreeMap, mem, ops::Bound};
 
@@ -6,7 +6,7 @@ use crate::host::files::{Entry, FsError};
 
 type Name = (String, String);
 
-/// The most that one call reads.
+/// The maximum number of bytes that one call reads.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {

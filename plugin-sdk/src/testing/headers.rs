@@ -1,4 +1,4 @@
-//! Headers that a plugin may not send. The node has this same file, so a test refuses what a cluster refuses.
+//! Headers that a plugin may not send. The node compiles this same file, so a test refuses what a cluster refuses.
 
 /// Headers that only the host sets.
 const OF_HOST: [&str; 15] = [
@@ -19,11 +19,11 @@ const OF_HOST: [&str; 15] = [
     "x-amz-security-token",
 ];
 
-/// Beginnings of headers by which a request reaches beyond what is granted: it copies what the credentials can read, lets others
-/// read, or is another method than it seems.
+/// Prefixes of headers that would let a request exceed its grant: they copy objects that the credentials can read, give others
+/// read access, or override the HTTP method.
 const BEYOND: [&str; 5] = ["proxy-", "x-amz-copy-source", "x-amz-acl", "x-amz-grant-", "x-http-method"];
 
-/// The name of the first header that is not for plugins, or is there twice.
+/// The name of the first header that is forbidden or duplicated.
 pub(super) fn refused<T: AsRef<str>>(headers: &[(T, T)]) -> Option<&str> {
     let is_refused = |at: usize, name: &str| {
         let name = name.to_ascii_lowercase();

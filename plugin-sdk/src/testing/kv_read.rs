@@ -1,4 +1,4 @@
-//! The keys that a plugin sees.
+//! A fake of the store that a plugin reads.
 
 use std::{cell::RefCell, collections::BTreeMap};
 

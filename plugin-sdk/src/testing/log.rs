@@ -1,4 +1,4 @@
-//! The lines that a plugin wrote.
+//! Captures the log lines that a plugin writes.
 
 use std::{cell::RefCell, fmt, mem};
 
@@ -8,14 +8,14 @@ thread_local! {
     static LINES: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A line. It prints as `warn: message name=value`.
+/// A log line. It prints as `warn: message name=value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     /// The level of the line.
     pub level: Level,
     /// The message.
     pub message: String,
-    /// Names and values beside the message.
+    /// The structured fields, as names and values.
     pub fields: Vec<(String, String)>,
 }
 

@@ -1,4 +1,4 @@
-//! The metrics that a plugin keeps. A series is named as it is scraped: `refusals{reason="size"}`.
+//! Captures a plugin's metrics. A series is named as it is scraped: `refusals{reason="size"}`.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -8,7 +8,7 @@ thread_local! {
     static OBSERVED: RefCell<BTreeMap<String, Vec<u64>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The value of a counter. 0 if it was never raised.
+/// The value of a counter. 0 if it was never incremented.
 pub fn counter(series: &str) -> u64 {
     COUNTERS.with_borrow(|all| all.get(series).copied().unwrap_or(0))
 }
@@ -44,7 +44,7 @@ pub(crate) fn observe_us(name: &str, labels: &[(&str, &str)], value: u64) {
 /// The series as it is scraped.
 ///
 /// # Panics
-/// When the host would keep no series of this name, or with such a label.
+/// If the host would drop the series because of its name or a label.
 fn series(name: &str, labels: &[(&str, &str)]) -> String {
     let is_name = |name: &str| {
         name.len() <= 64

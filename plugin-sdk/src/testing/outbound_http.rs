@@ -1,4 +1,4 @@
-//! The servers that a plugin reaches.
+//! A fake of the HTTP servers that a plugin calls.
 
 use std::cell::RefCell;
 

@@ -1,15 +1,15 @@
-//! The values behind a request that was made without them.
+//! A fake of the values that an admission request omits.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
-/// Bytes of a value that the host hands over at once.
+/// The maximum number of value bytes that the host returns in one call.
 const READ_BYTES_MAX: u32 = 64 << 10;
 
 thread_local! {
     static VALUES: RefCell<BTreeMap<u32, Vec<u8>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Sets the whole value of the put that is number `op` in the request's operations.
+/// Sets the whole value of the put at index `op` in the request's operations.
 pub fn set(op: u32, value: impl Into<Vec<u8>>) {
     VALUES.with_borrow_mut(|values| values.insert(op, value.into()));
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use kuorum_plugin_sdk::{FieldError, Prefix};
 use serde::Deserialize;
 
-/// Rules of each sort. Every write goes through all of them.
+/// The maximum number of rules of each type. Every write is checked against all of them.
 const RULES_MAX: usize = 64;
 
 #[derive(Deserialize)]

@@ -1,4 +1,4 @@
-//! Refuses writes that are accidents, and slows writers down while space runs out. README.md has the configuration.
+//! Refuses accidental writes, and rate-limits writers when space runs low. README.md has the configuration.
 
 mod config;
 mod rates;
@@ -12,7 +12,7 @@ use kuorum_plugin_sdk::{
 use config::{Config, Operation, Protected};
 use rates::Buckets;
 
-/// Letters of a key that a message quotes. Keys may be long, and a message is cut at 1 KiB.
+/// Characters of a key that a message quotes. Keys may be long, and a message is truncated at 1 KiB.
 const KEY_CHARS_MAX: usize = 200;
 
 /// The plugin: its rules, and the rates as this instance has counted them.
@@ -36,7 +36,7 @@ impl Plugin for Guard {
     }
 
     fn new(mut config: Config) -> Result<Self, Failure> {
-        // The longest prefix that fits a key decides about its value, so it comes first.
+        // The longest matching prefix sets a value's limit, so it sorts first.
         config.value_bytes_max.sort_by_key(|rule| std::cmp::Reverse(rule.prefix.0.len()));
         let buckets = Buckets::new(config.rates.take());
         Ok(Self { config, buckets })

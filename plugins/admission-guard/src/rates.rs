@@ -1,4 +1,4 @@
-//! Token buckets of users and prefixes. The time comes from the calls. All numbers are whole.
+//! Token buckets per user and per prefix. The time comes from each call's context. All arithmetic is on integers.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use kuorum_plugin_sdk::{
 
 use crate::config::{PrefixRate, Rates, UserRate};
 
-/// Users with a bucket of their own by `each_user`. If there are more, the one who was idle longest is forgotten.
+/// The maximum number of `each_user` buckets. Beyond it, the least recently used bucket is evicted.
 const USERS_MAX: usize = 1024;
 
 /// Tokens that a put costs. At one put a second, one token comes in each millisecond.
@@ -119,8 +119,8 @@ impl Bucket {
         Self { tokens_per_ms: puts_per_s.into(), tokens_max, tokens: tokens_max, filled_ms: now_ms }
     }
 
-    /// Fills the bucket, and returns whether it has tokens for `puts`. The clock of a new leader may be behind. That
-    /// fills nothing, and time counts from there on.
+    /// Refills the bucket, and returns whether it has tokens for `puts`. A new leader's clock may be behind. Then no tokens are
+    /// added, and time counts from that clock's reading.
     fn has(&mut self, puts: u64, now_ms: u64) -> bool {
         let came_in = now_ms.saturating_sub(self.filled_ms).saturating_mul(self.tokens_per_ms);
         self.tokens = self.tokens.saturating_add(came_in).min(self.tokens_max);
@@ -132,7 +132,7 @@ impl Bucket {
         self.tokens -= self.cost(puts);
     }
 
-    /// The cost of puts. More than the burst cost the whole burst, or they could never be admitted.
+    /// The cost of `puts`, capped at the burst. Without the cap a larger request could never be admitted.
     fn cost(&self, puts: u64) -> u64 {
         puts.saturating_mul(PUT_TOKENS).min(self.tokens_max)
     }

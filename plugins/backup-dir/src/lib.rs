@@ -1,4 +1,4 @@
-//! Keeps backups as files of the directory that is granted as "backups". README.md has the configuration.
+//! Stores backups as files in the directory that is granted as "backups". README.md has the configuration.
 
 use kuorum_plugin_sdk::{Failure, FieldError, Plugin, backup_target::Blobs, host::files};
 use serde::Deserialize;
@@ -14,7 +14,7 @@ pub struct Config {
     folder: Option<String>,
 }
 
-/// The plugin. It has the beginning of all paths, which is empty or ends with a slash.
+/// The plugin. It holds the prefix of all paths, which is empty or ends with a slash.
 pub struct Folder(String);
 
 impl Plugin for Folder {

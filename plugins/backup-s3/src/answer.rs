@@ -1,6 +1,6 @@
-//! What an answer of the server means, and whether a retry may help.
+//! Interprets S3 responses, and decides whether a retry may help.
 //!
-//! S3 may send its status before it knows the outcome. So a 200 counts only if its body is whole and is no error.
+//! S3 may send its status before it knows the outcome. So a 200 counts only if its body is complete and is not an error.
 
 use kuorum_plugin_sdk::{Failure, host::outbound_http::Response};
 
@@ -9,9 +9,9 @@ use crate::{
     xml::{element, is_error},
 };
 
-/// The wait before another backup when the server stays busy or broken.
+/// The delay before the next backup attempt when the server stays busy or broken.
 const RETRY_MS: u32 = 30_000;
-/// Codes of errors that pass, whatever their status. The host replaces a key that has expired.
+/// Error codes that are transient, whatever their HTTP status. The host refreshes expired credentials.
 const PASSING: [&str; 10] = [
     "InternalError",
     "SlowDown",
@@ -32,18 +32,18 @@ impl Answer {
         self.0.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
-    /// The time, as the server has it.
+    /// The server's current time.
     pub(crate) fn now(&self) -> Result<Moment, Failure> {
         let date = self.header("date").and_then(Moment::of_header);
         date.ok_or_else(|| Failure::Permanent("the server does not say what time it is".into()))
     }
 
-    /// The body. Empty if it is no text.
+    /// The body. Empty if it is not UTF-8.
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.0.body).unwrap_or_default()
     }
 
-    /// Passes an answer that says yes.
+    /// Returns the response if it reports success.
     pub(crate) fn accepted(self) -> Result<Self, Failure> {
         match self.0.status {
             200 if is_error(&self.0.body) => Err(self.refusal()),
@@ -52,8 +52,8 @@ impl Answer {
         }
     }
 
-    /// Passes an answer that says yes with a whole document. Servers differ in the end of the root's name, so `root` is its
-    /// beginning.
+    /// Returns the response if it reports success with a complete XML document. `root` is a prefix of the root element's name,
+    /// because servers differ in its suffix.
     pub(crate) fn document(self, root: &str) -> Result<Self, Failure> {
         let answer = self.accepted()?;
         let last_tag = answer.text().rsplit_once("</").map(|(_, tag)| tag).unwrap_or_default();
@@ -67,7 +67,7 @@ impl Answer {
         }
     }
 
-    /// Takes up to `max` bytes at `offset` out of the answer to a GET. The object has `size` bytes, which is more than `offset`.
+    /// Extracts up to `max` bytes at `offset` from a GET response. The object has `size` bytes, which is more than `offset`.
     pub(crate) fn piece(self, offset: u64, max: u64, size: u64) -> Result<Vec<u8>, Failure> {
         let answer = self.accepted()?;
         let length = answer.0.body.len() as u64;
@@ -117,7 +117,7 @@ impl Answer {
     }
 }
 
-/// The failure for an answer that says yes and can't be used.
+/// The failure for a successful response that is unusable.
 pub(crate) fn unfit(how: &str) -> Failure {
     Failure::Transient((format!("the server's answer {how}"), RETRY_MS))
 }

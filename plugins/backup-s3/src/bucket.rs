@@ -1,4 +1,4 @@
-//! Requests to the bucket. Each is retried after a failure that may pass. The host waits between the attempts.
+//! Requests to the bucket. Each is retried after a transient failure. The host waits between the attempts.
 
 use kuorum_plugin_sdk::{
     Failure,
@@ -11,12 +11,12 @@ use crate::{answer::Answer, checksum::crc32c, config::Config};
 const GRANT: &str = "store";
 /// Attempts of one request. With the host's backoff they span 12 to 20 seconds.
 const ATTEMPTS_MAX: usize = 7;
-/// Attempts that may end in a timeout. Each takes a minute, and the host allows a call five.
+/// Attempts that may end in a timeout. Each takes a minute, and the host allows five minutes per call.
 const TIMEOUTS_MAX: usize = 3;
 
 pub(crate) type Headers = Vec<(String, String)>;
 
-/// The bucket with the rules for it.
+/// The bucket and its configuration.
 pub(crate) struct Bucket(pub(crate) Config);
 
 /// A request about the bucket or, with a key, about an object.
@@ -30,19 +30,19 @@ pub(crate) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Makes one without headers and body.
+    /// A request without headers or body.
     pub(crate) fn new(method: &'a str, key: &'a str, query: &'a str) -> Self {
         Self { method, key, query, headers: Vec::new(), body: &[] }
     }
 }
 
 impl Bucket {
-    /// The name of a blob's object.
+    /// The object key of a blob.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.0.prefix)
     }
 
-    /// Sends a request until `read` takes its answer or fails for good, a bounded number of times.
+    /// Retries a request, a bounded number of times, until `read` accepts the response or fails permanently.
     pub(crate) fn ask<T>(&self, call: &Call, read: impl Fn(Answer) -> Result<T, Failure>) -> Result<T, Failure> {
         let Call { method, key, query, body, .. } = *call;
         let path = &match (self.0.virtual_host, escaped(key, true)) {
@@ -56,7 +56,7 @@ impl Bucket {
             let sent = outbound_http::send(Request { grant: GRANT, method, path, headers: &headers, body });
             attempts += 1;
             timeouts += usize::from(matches!(sent, Err(HttpError::Timeout)));
-            // A certificate that is refused stays so.
+            // Retrying does not help with a rejected certificate.
             let is_last = attempts == ATTEMPTS_MAX || timeouts == TIMEOUTS_MAX || matches!(sent, Err(HttpError::Tls));
             match sent.map_err(Failure::from).and_then(|response| read(Answer(response))) {
                 Err(Failure::Transient(_)) if !is_last => {}
@@ -65,12 +65,12 @@ impl Bucket {
         }
     }
 
-    /// Asks for the headers of an object. One that is not there is `None`.
+    /// Sends a HEAD request for an object. `None` if the object does not exist.
     pub(crate) fn head(&self, key: &str) -> Result<Option<Answer>, Failure> {
         self.ask(&Call::new("HEAD", key, ""), unless_gone)
     }
 
-    /// Deletes an object or an upload. It may be gone already, as after an attempt whose answer was lost.
+    /// Deletes an object or an upload. It may be gone already, as after an attempt whose response was lost.
     pub(crate) fn delete(&self, key: &str, query: &str) -> Result<(), Failure> {
         self.ask(&Call::new("DELETE", key, query), unless_gone).map(drop)
     }
@@ -79,21 +79,21 @@ impl Bucket {
         self.delete(key, &format!("?uploadId={}", escaped(upload, false)))
     }
 
-    /// The header by which the server finds damage in a body, if it is wanted.
+    /// The checksum header with which the server detects a corrupt body, if checksums are enabled.
     pub(crate) fn checksum(&self, body: &[u8]) -> Headers {
         if self.0.checksums { vec![("x-amz-checksum-crc32c".into(), crc32c(body))] } else { Vec::new() }
     }
 }
 
 fn unless_gone(answer: Answer) -> Result<Option<Answer>, Failure> {
-    // Without a body it may also mean that there is no bucket. The next request tells.
+    // A 404 without a body may also mean that the bucket is missing. The next request reveals that.
     match answer.0.status == 404 && !answer.text().contains("NoSuchBucket") {
         true => Ok(None),
         false => answer.accepted().map(Some),
     }
 }
 
-/// Escapes a text for a URL.
+/// Percent-encodes a string for a URL.
 pub(crate) fn escaped(text: &str, is_path: bool) -> String {
     let byte = |byte: u8| match byte {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),

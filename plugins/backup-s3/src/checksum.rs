@@ -1,6 +1,6 @@
-//! CRC-32C, by which the server finds parts that were damaged on their way.
+//! CRC-32C, with which the server detects parts that were corrupted in transit.
 
-/// The polynomial of Castagnoli, its bits reversed.
+/// The Castagnoli polynomial, bit-reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 const TABLE: [u32; 256] = table();
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
@@ -22,7 +22,7 @@ const fn table() -> [u32; 256] {
     table
 }
 
-/// The sum of a text, as headers have it: four bytes in base64.
+/// The checksum in header format: four bytes in base64.
 pub(crate) fn crc32c(bytes: &[u8]) -> String {
     let add = |sum: u32, byte: &u8| sum >> 8 ^ TABLE[usize::from(sum.to_le_bytes()[0] ^ byte)];
     let [a, b, c, d] = (!bytes.iter().fold(u32::MAX, add)).to_be_bytes();

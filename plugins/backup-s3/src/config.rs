@@ -1,16 +1,16 @@
-//! The bucket, and how backups lie in it.
+//! The configuration: the bucket, and how backups are stored in it.
 
 use kuorum_plugin_sdk::FieldError;
 use serde::Deserialize;
 
 use crate::bucket::Headers;
 
-/// S3 takes no smaller parts, but for the last.
+/// S3's minimum size for every part but the last.
 const PART_MIB_MIN: u32 = 5;
-/// The host hands over no larger ones.
+/// The largest part that the host sends.
 const PART_MIB_MAX: u32 = 16;
 const DAYS_MAX: u32 = 36_500;
-/// SSE-C is not among them: its key would stand in the configuration, which is replicated and shown.
+/// SSE-C is not supported: its key would be in the configuration, which is replicated and displayed.
 const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 
 /// The configuration.
@@ -18,7 +18,7 @@ const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 #[serde(deny_unknown_fields)]
 pub struct Config {
     pub(crate) bucket: String,
-    /// The beginning of the names of all objects.
+    /// The prefix of all object keys.
     #[serde(default)]
     pub(crate) prefix: String,
     #[serde(default = "default_part_mib")]
@@ -29,7 +29,7 @@ pub struct Config {
     pub(crate) abort_unfinished_hours: u32,
     #[serde(default)]
     pub(crate) lock: Option<Lock>,
-    /// Whether the granted host names the bucket, so that paths do not.
+    /// Whether requests are virtual-hosted-style: the granted host names the bucket, so paths do not.
     #[serde(default)]
     pub(crate) virtual_host: bool,
     #[serde(default)]
@@ -53,7 +53,7 @@ impl Encryption {
     }
 }
 
-/// The lock that backups get, so that nobody can delete them for some time.
+/// The S3 Object Lock on backups, which prevents their deletion for a retention period.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Lock {
@@ -64,9 +64,9 @@ pub(crate) struct Lock {
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Mode {
-    /// Some users of the bucket may take the lock away.
+    /// Privileged users of the bucket may remove the lock.
     Governance,
-    /// Nobody may.
+    /// Nobody may remove the lock.
     Compliance,
 }
 

@@ -1,4 +1,4 @@
-//! Keeps backups in a bucket of S3, or of a server that speaks it. README.md has the configuration.
+//! Stores backups in a bucket of S3 or of an S3-compatible server. README.md has the configuration.
 
 mod answer;
 mod bucket;
@@ -45,7 +45,7 @@ impl Blobs for S3 {
             return Err(Failure::Permanent(format!("{key} is there already")));
         }
         let now = listed.now?;
-        // It is no reason to take no backup.
+        // A failed cleanup must not prevent the backup.
         if let Err(Failure::Transient((why, _)) | Failure::Permanent(why) | Failure::Internal(why)) =
             self.bucket.abort_unfinished(now)
         {
@@ -82,7 +82,7 @@ impl Blobs for S3 {
         if let Some(until) = until.filter(|until| object.now().is_ok_and(|now| now < *until)) {
             return Err(Failure::Permanent(format!("{name} is locked until {}", until.text())));
         }
-        // Without its version, an object of a bucket with versions would only be hidden.
+        // In a versioned bucket, a delete without the version id only hides the object.
         let version =
             object.header("x-amz-version-id").map(|version| format!("?versionId={}", escaped(version, false)));
         self.bucket.delete(&key, &version.unwrap_or_default())

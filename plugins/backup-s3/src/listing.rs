@@ -1,7 +1,7 @@
-//! Lists of objects and of unfinished uploads, in a bucket that other programs may use too.
+//! Lists objects and unfinished multipart uploads, in a bucket that other applications may share.
 //!
-//! Foreign names are neither kept nor touched. Folders below the prefix are not entered. Where a page ends among foreign
-//! names, the list jumps to the next place at which a backup can stand.
+//! Foreign keys are neither collected nor touched. Folders below the prefix are not entered. When a page ends among foreign
+//! keys, the listing skips to the next position at which a backup can sort.
 
 use kuorum_plugin_sdk::{Failure, backup_target::is_blob_name, host::log};
 
@@ -12,24 +12,24 @@ use crate::{
     xml::{element, elements, unescaped},
 };
 
-/// Backups of one list. The host takes no more than 50,000 backups, or as many again in old chains. Names sort by time, so the
-/// last ones count. Old ones may be locked, and nobody can delete them.
+/// Backups per listing. The host accepts at most 50,000 backups, plus as many in old chains. Names sort by time, so the
+/// last ones are kept. Old backups may be locked against deletion.
 const OBJECTS_MAX: usize = 120_000;
 /// Pages of one list, of 1,000 objects each.
 const PAGES_MAX: usize = 2_000;
-/// Bytes of one list. The host hands a call 64 MiB.
+/// Bytes per listing. The host passes at most 64 MiB to a call.
 const LIST_BYTES_MAX: usize = 60 << 20;
-/// Pages of unfinished uploads that are looked through before a backup.
+/// Pages of unfinished uploads that are scanned before a backup.
 const UPLOAD_PAGES_MAX: usize = 20;
-/// The id of a backup begins with its date, as in `20261219T`. These are the least and the greatest letter at each place.
+/// A backup id begins with its date, as in `20261219T`. These are the lowest and the highest character at each position.
 const DATE: [&[u8; 9]; 2] = [b"19000000T", b"29991939T"];
-/// The beginning of the ids of `kuorum plugin test`.
+/// The prefix of the ids that `kuorum plugin test` uses.
 const TEST_ID: &str = "kuorum-plugin-test";
 
 /// The blobs of a list, with their sizes.
 pub(crate) struct Listed {
     pub(crate) blobs: Vec<(String, u64)>,
-    /// The time of the list, if the server says it.
+    /// The time of the listing, if the server reports it.
     pub(crate) now: Result<Moment, Failure>,
 }
 
@@ -69,7 +69,7 @@ impl Bucket {
         ))
     }
 
-    /// Passes a page of this bucket's list.
+    /// Returns the response if it is a page of this bucket's listing.
     fn page(&self, answer: Answer) -> Result<Answer, Failure> {
         if !self.0.virtual_host && element(answer.text(), "Code") == Some("NoSuchKey") {
             let why =
@@ -104,7 +104,7 @@ impl Bucket {
         unescaped(last).max(unescaped(folder.unwrap_or_default()))
     }
 
-    /// Aborts uploads of backups that were begun long ago. Their parts cost money, and no list of objects shows them.
+    /// Aborts stale multipart uploads of backups. Their parts cost money, and no object listing shows them.
     pub(crate) fn abort_unfinished(&self, now: Moment) -> Result<(), Failure> {
         let first = format!("?uploads&delimiter=%2F&prefix={}", escaped(&self.0.prefix, false));
         let mut query = first.clone();
@@ -136,7 +136,7 @@ impl Bucket {
     }
 }
 
-/// Where the next backup can stand in a sorted list, seen from a name.
+/// Where the next backup can sort in a listing, relative to a name.
 #[derive(PartialEq, Eq, Debug)]
 enum Next {
     /// The name itself begins like a backup's.
@@ -147,7 +147,7 @@ enum Next {
 
 fn next_place(name: &str) -> Next {
     let [least, greatest] = DATE;
-    // After a 2, the second digit of the year is free.
+    // After a 2, the second digit of the year is unconstrained.
     let least_at = |at: usize| if at == 1 && name.starts_with('2') { b'0' } else { least[at] };
     let fits =
         |at: &usize| name.as_bytes().get(*at).is_some_and(|letter| (least_at(*at)..=greatest[*at]).contains(letter));

@@ -1,4 +1,4 @@
-//! Times as servers write them. A plugin has no clock, so the server's answers say what time it is.
+//! Timestamps in S3's formats. A plugin has no clock, so the time comes from the server's responses.
 
 use time::{Date, Duration, Month, OffsetDateTime};
 
@@ -18,7 +18,7 @@ impl Moment {
         Self::of(year.parse().ok()?, i64::try_from(month).ok()? + 1, day.parse().ok()?, time)
     }
 
-    /// Reads a time as lists have it, as in `2026-12-19T18:20:00.000Z`.
+    /// Parses a timestamp of a listing, as in `2026-12-19T18:20:00.000Z`.
     pub(crate) fn of_list(text: &str) -> Option<Self> {
         let (date, time) = text.split_once('T')?;
         let parts: Vec<i64> = date.split('-').map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -42,7 +42,7 @@ impl Moment {
         Self(self.0 + i64::from(days) * DAY_SECONDS)
     }
 
-    /// The time as requests have it, as in `2026-12-19T18:20:00Z`.
+    /// Formats the time for a request, as in `2026-12-19T18:20:00Z`.
     pub(crate) fn text(self) -> String {
         let at = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::seconds(self.0));
         let (hours, minutes, seconds) = at.to_hms();

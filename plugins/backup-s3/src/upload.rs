@@ -1,4 +1,4 @@
-//! A backup on its way: one object, or parts that become one.
+//! Uploads a backup, with a single PUT or as a multipart upload.
 
 use std::{mem, rc::Rc};
 
@@ -19,13 +19,13 @@ const PARTS_MAX: usize = 10_000;
 /// Bytes of a date down to its second: 2026-12-19T18:20:00.
 const SECOND_BYTES: usize = 19;
 
-/// An object that is being written. The server shows it once it is whole.
+/// An object that is being written. It becomes visible once it is complete.
 pub struct Upload {
     bucket: Rc<Bucket>,
     key: String,
     /// Bytes that are not sent yet.
     rest: Vec<u8>,
-    /// The server's name for an upload in parts. `None` while all fits into one.
+    /// The id of the multipart upload. `None` while the data fits into one part.
     id: Option<String>,
     parts: Vec<Part>,
     /// Bytes in all parts.
@@ -89,7 +89,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Has the server make one object of the parts.
+    /// Completes the multipart upload.
     fn join(&mut self, id: &str) -> Result<(), Failure> {
         let part = |(at, Part { tag, checksum }): (usize, &Part)| {
             let sum: String =
@@ -101,7 +101,7 @@ impl Upload {
         let query = format!("?uploadId={}", escaped(id, false));
         let call = Call { body: &body, ..Call::new("POST", &self.key, &query) };
         match self.bucket.ask(&call, |answer| answer.document("CompleteMultipartUpload")) {
-            // An attempt whose answer was lost may have worked. The next one finds no upload then.
+            // An attempt whose response was lost may have succeeded. The retry then finds no upload.
             Err(failure) if !self.is_stored() => Err(failure),
             _ => Ok(()),
         }
@@ -113,7 +113,7 @@ impl Upload {
         self.bucket.objects(name).is_ok_and(|listed| listed.blobs.contains(&(name.to_string(), self.sent)))
     }
 
-    /// Whether a lock lasts at least so long. No server makes one shorter.
+    /// Whether the object is locked at least until `until`. No server shortens a lock.
     fn is_locked(&self, key: &str, until: &str) -> Result<bool, Failure> {
         let found = self.bucket.head(key)?;
         let lasts = found.as_ref().and_then(|found| found.header("x-amz-object-lock-retain-until-date"));
@@ -123,14 +123,14 @@ impl Upload {
             .is_some_and(|lasts| Some(lasts) >= until.get(..SECOND_BYTES)))
     }
 
-    /// Locks the backups that this one goes on from for as long as this one.
+    /// Extends the locks of this backup's base backups to last as long as its own.
     fn lock_bases(&self) -> Result<(), Failure> {
         let Some(Lock { mode, days }) = self.bucket.0.lock else { return Ok(()) };
         let (mode, until) = (mode.as_str(), self.begun.plus_days(days).text());
         let body = format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
         let all = self.bucket.objects("")?.blobs;
         let mut name = self.key.as_str();
-        // Each backup is gone through once at most, whatever their names say.
+        // Visit each backup at most once, even if the names form a cycle.
         for _ in 0..all.len() {
             let Some(base) = name.rsplit('@').next().filter(|base| !base.is_empty()) else { break };
             let begin = format!("{base}@");
@@ -165,7 +165,7 @@ impl BlobWriter for Upload {
     }
 
     fn commit(mut self) -> Result<(), Failure> {
-        // First: a backup that is there may not lack those that it goes on from.
+        // Lock the bases first: a stored backup must never lack them.
         self.lock_bases()?;
         let rest = mem::take(&mut self.rest);
         if self.id.is_none() {

@@ -1,4 +1,4 @@
-//! The little of XML that the answers of S3 need.
+//! The minimal XML parsing that S3 responses need.
 
 /// The contents of all elements of this name.
 pub(crate) fn elements<'a>(text: &'a str, name: &str) -> impl Iterator<Item = &'a str> {

@@ -1,4 +1,4 @@
-//! The plugin against a bucket in memory that others use too, and that fails as real ones do.
+//! Tests the plugin against a shared in-memory bucket that fails as real ones do.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Bound, rc::Rc};
 
@@ -113,7 +113,7 @@ impl Bucket {
     }
 }
 
-/// Starts the plugin. `serve` stands between it and the bucket.
+/// Starts the plugin. `serve` intercepts its requests to the bucket.
 fn start(mut serve: impl FnMut(&mut Bucket, &Request) -> Outcome + 'static) -> (S3, Rc<RefCell<Bucket>>) {
     let s3 = testing::plugin(r#"{"bucket": "backups", "part_mib": 5, "checksums": false}"#);
     let bucket = Rc::new(RefCell::new(Bucket::default()));
@@ -129,7 +129,7 @@ fn content(bytes: usize) -> Vec<u8> {
     (0..=250).collect::<Vec<u8>>().repeat(bytes / 251 + 1)[..bytes].to_vec()
 }
 
-/// Hands a backup over in pieces that do not add up to a part, as those of an encrypted one.
+/// Uploads a backup in chunks that do not align with parts, like those of an encrypted backup.
 fn keep(s3: &mut S3, content: &[u8]) -> Result<(), Failure> {
     const PIECE: usize = 262_208;
     let mut upload = s3.begin(Meta { id: ID.into(), revision: 7, ..Meta::default() })?;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Deserializer, de::Error};
 
 const MINUTES_PER_DAY: u64 = 24 * 60;
 
-/// Windows in a day at most.
+/// The maximum number of time windows per day.
 const WINDOWS_MAX: usize = 24;
 
 /// The longest pause between two calls. An emergency is not noticed meanwhile.
@@ -33,7 +33,7 @@ pub(crate) struct Keep {
     pub(crate) revisions: u32,
 }
 
-/// A time of day, from one minute up to another, which may be on the next day.
+/// A daily time window, to the minute. It may span midnight.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Window {

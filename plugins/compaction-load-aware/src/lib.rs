@@ -56,7 +56,7 @@ impl Compaction for LoadAware {
 }
 
 impl LoadAware {
-    /// The history to keep while the quota is near. `None` if it is not.
+    /// The history to keep while usage is near the quota. `None` otherwise.
     fn emergency(&self, input: &Input) -> Option<Keep> {
         let emergency = self.0.emergency.as_ref()?;
         let fullest = input.members.iter().map(|member| member.db_bytes).chain([input.db_bytes]).max()?;
@@ -80,7 +80,7 @@ impl LoadAware {
         None
     }
 
-    /// The members whose database is worth writing anew, the one with the most to free first.
+    /// The members that are worth defragmenting, the one with the most reclaimable space first.
     fn defragment(&self, input: &Input) -> Vec<MemberId> {
         let Some(percent) = self.0.defragment_free_percent else { return Vec::new() };
         let free = |member: &MemberSpace| member.db_bytes.saturating_sub(member.in_use_bytes);
@@ -104,7 +104,7 @@ fn target(input: &Input, keep: Keep, watcher_lag_max: Option<u32>) -> Option<Rev
     if let (Some(lag_max), Some(needed)) = (watcher_lag_max, input.slowest_watcher)
         && revision - needed <= Revision::from(lag_max)
     {
-        // A compaction also takes the keys at the revision itself that were overwritten, and the watcher needs those.
+        // A compaction also removes overwritten keys at the revision itself, and the watcher needs those.
         to = to.min(needed - 1);
     }
     if let Some(floor) = input.backup_floor {

@@ -3,7 +3,7 @@
 use kuorum_plugin_sdk::{FieldError, Prefix};
 use serde::Deserialize;
 
-/// Limits that the host takes.
+/// The maximum number of prefix limits that the host accepts.
 const LIMITS_MAX: usize = 256;
 
 /// The longest pause between two calls. A cluster may fill up meanwhile.
@@ -22,7 +22,7 @@ pub struct Config {
     pub(crate) check_seconds: u32,
 }
 
-/// The levels that raise an alarm. Each does so alone.
+/// The thresholds that raise an alarm. Reaching any one is enough.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Threshold {

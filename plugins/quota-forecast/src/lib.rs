@@ -1,5 +1,4 @@
-//! Warns before the cluster is full, raises the alarm in time, and limits what may lie below a prefix. README.md has the
-//! configuration.
+//! Warns before the cluster is full, raises the alarm in time, and limits usage per prefix. README.md has the configuration.
 
 mod config;
 
@@ -10,7 +9,7 @@ use kuorum_plugin_sdk::{
 
 use config::{Config, Limit, Threshold};
 
-/// The plugin. It has only its rules. Which alarm is raised, the host tells it each time.
+/// The plugin. It holds only its rules. The host passes the current alarm with each call.
 pub struct Forecast(Config);
 
 impl Plugin for Forecast {
@@ -51,19 +50,19 @@ impl Quota for Forecast {
 
 /// The space of the fullest member, in bytes.
 struct Space {
-    /// 0 if there is none.
+    /// 0 if there is no quota.
     quota: u64,
     in_use: u64,
-    /// In a second.
+    /// Bytes per second.
     growth: i64,
 }
 
 impl Space {
-    /// Why the threshold is reached. `None` if it is not. An alarm that is raised is left only at some distance:
+    /// Why the threshold is reached. `None` if it is not. A raised alarm clears with hysteresis: a margin of
     /// `calm_percent` of the quota, and twice the time.
     fn reason(&self, threshold: Threshold, is_raised: bool, calm_percent: u8) -> Option<String> {
         let in_use = self.in_use;
-        // Never all of the threshold, or an alarm would not end.
+        // The margin must stay below the threshold, or an alarm would never clear.
         let is_beyond = |most: u64| in_use >= most - part(self.quota, calm_percent).min(most / 2);
         let most = threshold.quota_percent.filter(|_| self.quota > 0).map(|percent| part(self.quota, percent));
         if most.is_some_and(is_beyond) {
@@ -78,14 +77,14 @@ impl Space {
         (minutes <= least).then(|| format!("the quota is reached in {minutes} minutes at this pace"))
     }
 
-    /// The time until the quota is reached. `None` if it is not, at this pace.
+    /// The time until the quota is reached. `None` if it is never reached at this growth rate.
     fn minutes_left(&self) -> Option<u64> {
         let growth = u64::try_from(self.growth).ok().filter(|growth| *growth > 0 && self.quota > 0)?;
         Some(self.quota.saturating_sub(self.in_use) / growth / 60)
     }
 }
 
-/// A limit as the host takes it. `None` if it is a part of a quota that is off.
+/// Converts a limit for the host. `None` if the limit is a fraction of the quota and the quota is disabled.
 fn limit_of(limit: &Limit, quota: u64) -> Option<PrefixLimit> {
     let share = limit.quota_percent.filter(|_| quota > 0).map(|percent| part(quota, percent));
     let max_bytes = limit.max_bytes.into_iter().chain(share).min();

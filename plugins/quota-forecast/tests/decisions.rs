@@ -6,7 +6,7 @@ use kuorum_plugin_sdk::{
 };
 use quota_forecast::Forecast;
 
-/// A cluster whose fullest member uses so much of a quota of 1000 bytes.
+/// A cluster whose fullest member uses `in_use_bytes` of a 1000-byte quota.
 fn cluster(in_use_bytes: u64, growth_bytes_per_s: i64, raised: Alarm) -> Input {
     let member = |member, in_use_bytes| MemberUsage { member, db_bytes: 1000, in_use_bytes, disk_free_bytes: 0 };
     let members = vec![member(1, 10), member(2, in_use_bytes)];

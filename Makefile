@@ -1,4 +1,4 @@
-# The commands of the project. `make test` is what the continuous build runs.
+# The commands of the project. CI runs `make test`.
 
 CARGO ?= cargo
 GO ?= go
@@ -27,10 +27,10 @@ KUORUM_BACKUP_MOMENTS ?= 5
 # Kills between backups, of one member and of three; some four seconds each.
 KUORUM_BACKUP_KILLS ?= 2
 
-# Times that a plugin is replaced under load; some twenty a second.
+# Plugin replacements under load; about twenty a second.
 KUORUM_PLUGIN_RELOADS ?= 60
 
-# The oracle's programs that are ours: a reader of log directories, a load made with etcd's client, a registry of images, a
+# Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, and a
 # generator of certificate chains.
 ORACLE_OWN := walcheck mixedload registry chains
 ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
@@ -43,7 +43,7 @@ ORACLE_SOURCES := $(wildcard tests/oracle/*.* tests/oracle/*/*.go)
 RUN_HOSTS := localhost,127.0.0.1,::1
 RUN_FLAGS := $(if $(ETCD_CORS),,--cors=http://127.0.0.1:2379) $(if $(ETCD_HOST_WHITELIST),,--host-whitelist=$(RUN_HOSTS))
 
-# A first start should come soon, so this program is built without optimizations. `build` makes the fast one.
+# A first start should be quick, so this binary is built without optimizations. `build` makes the optimized one.
 run:
 	@echo "Building Kuorum, to try it. The first time this takes some minutes. For the fast program: make build" >&2
 	@$(CARGO) build --profile trial --package kuorum --bin kuorum --no-default-features
@@ -65,11 +65,11 @@ lint:
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
 
-# The rules for Prometheus. `make setup` unpacks promtool if the system has none.
+# Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
 alerts:
 	PATH="$$PATH:$(TARGET)/tools" promtool test rules node/docs/grafana/alerts.test.yaml
 
-# The program and all tests, as the targets below want them.
+# Builds the binary and all tests for the targets below.
 compile:
 	$(CARGO) build --workspace --bins --tests
 
@@ -77,7 +77,7 @@ unit:
 	$(CARGO_TEST) --lib --bins $(TEST_NAMES:%=--test %)
 	$(CARGO_TEST) --doc
 
-# More seeds of the simulation than the unit tests run; some 10 ms each. It ends at the first that breaks a rule and says
+# More simulation seeds than the unit tests run; about 10 ms each. Stops at the first seed that violates an invariant and says
 # how to replay it.
 SEEDS ?= 0..10000
 
@@ -117,7 +117,7 @@ soak: build
 	$(CARGO) build --profile fast -p kuorum-tests --bin soak
 	KUORUM_BIN=$(TARGET)/release/kuorum $(TARGET)/fast/soak $(SOAK)
 
-# Kuorum beside a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
+# Compares Kuorum with a real etcd under the same load: about twenty-five minutes, or four. The table goes to $(TARGET)/bench.
 # Never part of `make test`. One row: make bench BENCH='--row "put, 100"'
 BENCH ?=
 
@@ -154,7 +154,7 @@ patroni: compile
 KUBERNETES := $(TARGET)/kubernetes
 KUBERNETES_MODULE := tests/clients/kubernetes
 KUBERNETES_VERSION = $(shell cd $(KUBERNETES_MODULE) && $(GO) list -m -f '{{.Version}}' k8s.io/kubernetes)
-# Without these the programs take themselves for version 0.
+# Without these linker settings the binaries report version 0.
 KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst ., ,$(KUBERNETES_VERSION:v%=%))) \
 	gitMinor=$(word 2,$(subst ., ,$(KUBERNETES_VERSION)))
 
@@ -169,7 +169,7 @@ $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum |
 	cd $(KUBERNETES_MODULE) && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $(KUBERNETES)/ \
 		-ldflags "-s -w $(KUBERNETES_FACTS:%=-X k8s.io/component-base/version.%)" tool
 
-# The tests that client libraries bring along: four minutes. Says what it needs. Never part of `make test`.
+# The client libraries' own test suites: four minutes. Says what it needs. Never part of `make test`.
 client-libraries: compile oracle
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/clients/libraries.py $(TARGET)/clients
 
@@ -186,7 +186,7 @@ $(ORACLE)/etcdctl: tests/oracle/go.mod tests/oracle/go.sum | go-present
 $(ORACLE)/etcdutl: tests/oracle/go.mod tests/oracle/go.sum | go-present
 	$(GO_BUILD) go.etcd.io/etcd/etcdutl/v3
 
-# A server that speaks S3, for plugins that keep backups. Its module is apart, so that etcd's needs nothing of its.
+# An S3-compatible server for backup target plugins. It has its own Go module, so that etcd's does not share its dependencies.
 $(ORACLE)/versitygw: tests/oracle/s3/go.mod tests/oracle/s3/go.sum | go-present
 	cd tests/oracle/s3 && CGO_ENABLED=0 $(GO) build -trimpath -buildvcs=false -o $@ github.com/versity/versitygw/cmd/versitygw
 
@@ -201,7 +201,7 @@ go-present:
 	[ -n "$$have" ] && [ "$$oldest" = "$(GO_MIN)" ] || { \
 		echo "Go $(GO_MIN) or newer is needed to build the etcd the suites compare with: '$(GO)' is $$($(GO) version)" >&2; exit 1; }
 
-# What `kuorum plugin build` looks for: the target's library, or what it builds that from.
+# Checks for what `kuorum plugin build` needs: the standard library for wasm32, or the source to build it from.
 wasm-present:
 	@ls "$$(rustc --print target-libdir --target wasm32-unknown-unknown 2>/dev/null)"/libstd-*.rlib >/dev/null 2>&1 || \
 		{ [ -x /usr/bin/wasm-ld ] && [ -d "$$(/usr/bin/rustc --print sysroot 2>/dev/null)/lib/rustlib/src/rust/library/std" ]; } || { \

@@ -1,4 +1,4 @@
-//! Bytes on the client port that are no gRPC.
+//! Bytes on the client port that are not gRPC.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

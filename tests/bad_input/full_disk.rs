@@ -1,5 +1,5 @@
-//! A disk that is full. Root mounts a small file system. Without root the process gets a bound on the size of its
-//! files instead, which makes writes fail in the same places.
+//! A full disk. When run as root, the test mounts a small file system. Otherwise the process gets a file size limit, which
+//! makes the same writes fail.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use kuorum_tests::subject::Subject;
 
 use crate::block_on;
 
-/// The size of the disk. It has room for one preallocated log segment of 64 MiB and some data.
+/// The size of the disk. It fits one preallocated WAL segment of 64 MiB and some data.
 const DISK_MIB: u64 = 150;
 /// The bound on the size of a file. It is below the size of any segment, so the first write behind it fails.
 const FILE_BYTES: u64 = 48 << 20;
@@ -73,7 +73,7 @@ fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_moment() {
     });
 }
 
-/// An operator who removes history to make room must not lose the member by that.
+/// An operator who compacts history to free space must not lose the member by that.
 #[test]
 fn a_compaction_on_a_full_disk_waits_for_room() {
     block_on(async {
@@ -139,7 +139,7 @@ fn an_audit_log_has_whole_lines_after_its_disk_was_full() {
     });
 }
 
-/// The disk has room for etcd's data, and at first none for the same data in another form.
+/// The disk fits etcd's data, but at first not a converted copy as well.
 #[test]
 fn an_etcd_is_replaced_only_where_there_is_room() {
     block_on(async {

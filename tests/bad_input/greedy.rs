@@ -167,7 +167,7 @@ fn large_answers_wait_for_room_and_small_ones_do_not() {
             longest
         })
         .await;
-        // A closed connection frees its room.
+        // A closed connection frees its share of the buffer.
         let mut kv = client.kv.clone();
         let (answer, ()) = tokio::join!(kv.range(request), async { drop(unread) });
         assert_eq!(answer.unwrap().into_inner().kvs.len(), 60);
@@ -265,7 +265,7 @@ fn half_a_greeting_on_the_peer_port_costs_nothing_and_ends() {
             seconds.push(taken);
             assert!(seconds.len() < 30, "{seconds:?}");
         }
-        // There are more connections than places. The oldest ones make room, so the member can still serve a page.
+        // There are more connections than slots. The oldest are evicted, so the member can still serve an HTTP endpoint.
         holds_up_nobody(PUT_WITHIN, async || {
             half.clear();
             half.extend((0..1_000).map(|_| begin()));
@@ -290,7 +290,7 @@ fn idle_connections_keep_out_neither_clients_nor_members() {
         member.ready().await;
         let idle: Vec<_> = (0..700).map_while(|_| std::net::TcpStream::connect(member.endpoint()).ok()).collect();
         assert!(idle.len() > 400, "only {} connections were taken", idle.len());
-        // Silent connections keep their places for two minutes, unless they have to make room.
+        // Idle connections keep their slots for two minutes, unless they are evicted.
         let deadline = Deadline::after(ANSWER_WITHIN);
         let put = pb::PutRequest { key: "a".into(), value: "1".into(), ..pb::PutRequest::default() };
         Client::new(&member.endpoint()).kv.put(put).await.unwrap();
@@ -371,7 +371,7 @@ fn status(connection: &mut TcpStream) -> String {
 #[test]
 fn requests_that_do_not_end_make_room_for_slow_ones() {
     const FLAGS: [&str; 1] = ["--max-client-buffer-bytes=64000000"];
-    // With these flags 13 of the requests have room, and each more ends another.
+    // With these flags 13 of the requests fit, and each further one evicts another.
     const REQUESTS: usize = 30;
     const ENDED: usize = 16;
     block_on(async {

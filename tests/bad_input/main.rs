@@ -1,8 +1,8 @@
 //! Bad input. The member reports each fault in one clear line or by the exact status, and a running member goes on.
 //!
 //! `start` has input that keeps a member from starting. `requests` has bad requests, and `connections` has bytes on
-//! the client port that are no gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
-//! or do not read. `secured` has clients that fail to speak TLS, and `full_disk` a disk without room.
+//! the client port that are not gRPC. `watches` and `greedy` have clients that flood their streams, ask for too much
+//! or do not read. `secured` has clients that fail the TLS handshake, and `full_disk` a disk without free space.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

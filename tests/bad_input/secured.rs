@@ -1,4 +1,4 @@
-//! Clients that connect where TLS is spoken, and say nothing, or something else, or very much.
+//! Clients that connect to a TLS port and send nothing, another protocol, or too much.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -21,7 +21,7 @@ const SILENT: usize = 1_000;
 const WATCHES: usize = 2_000;
 /// Others on the machine may be busy; whoever waits for silent handshakes waits for ten seconds.
 const PUT_WITHIN: Duration = Duration::from_secs(8);
-/// The head of a greeting in TLS, which promises 512 bytes.
+/// The start of a TLS handshake record that announces 512 bytes.
 const HALF_A_GREETING: [u8; 11] = [0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03];
 
 async fn secured_member() -> (Member, TempDir) {

@@ -1,5 +1,5 @@
-//! The rows for three members. They show load through all members, the pause when a leader ends, and how a member
-//! that slept catches up. CPU and memory count for all members together. While one sleeps, they count for the others.
+//! Benchmark rows for three members: load through all members, the pause when a leader stops, and how a paused member
+//! catches up. CPU and memory count for all members together. While one is paused, they count for the others.
 
 use std::time::{Duration, Instant};
 

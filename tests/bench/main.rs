@@ -3,7 +3,7 @@
 //! Prints each row once it is measured. Saves the table and the circumstances of the run below `target/bench`.
 //! Numbers of one machine mean little, so the project quotes only the ratios of one run.
 //!
-//! - [`stages`] has the rows, their content and their order. [`clusters`] has the rows for three members, and
+//! - [`stages`] has the rows of the table, their data and their order. [`clusters`] has the rows for three members, and
 //!   [`plugins`] those for plugins. [`upkeep`] has compaction, defragmentation, snapshot and restart of a large store.
 //! - [`workloads`] and [`watchers`] make the requests of the clients.
 //! - [`load`] is the light client.

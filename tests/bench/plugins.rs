@@ -22,13 +22,13 @@ use super::stages::{Plan, QUOTA, SETTLE, thousands};
 use super::workloads::{Keys, Puts, Source};
 
 const KEYS: Keys = Keys { prefix: "/bench/p/", count: 10_000 };
-/// The plugin of these rows. It judges puts below a prefix by the length of their values.
+/// The plugin of these rows. It checks the value length of puts under a prefix.
 const PLUGIN: &str = "bench";
 /// Differences of a few percent need more turns than other rows.
 const PAIRS_PER_TURN: usize = 3;
 const LOOK_AT_CHILD: Duration = Duration::from_micros(500);
 
-/// The plugin that judges the puts of a row.
+/// The plugin that checks the puts of a row.
 #[derive(Clone, Copy)]
 enum Asked {
     Nobody,
@@ -49,7 +49,7 @@ impl Asked {
         format!("put, {} clients, {with}", thousands(u64::try_from(clients).unwrap_or(0)))
     }
 
-    /// The prefix of the keys that the plugin judges.
+    /// The prefix of the keys that the plugin checks.
     fn prefix(self) -> Option<&'static str> {
         match self {
             Asked::Nobody => None,
@@ -109,7 +109,7 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
     Ok(())
 }
 
-/// Activates the plugin for the keys that it should judge, or turns it off.
+/// Activates the plugin for the keys that it should check, or turns it off.
 fn put_in_force(member: &Member, asked: Asked) -> Result<(), String> {
     let Some(prefix) = asked.prefix() else {
         // There is no plugin the first time.

@@ -23,7 +23,7 @@ use super::workloads::{Count, Fill, Keys, Kubernetes, Mixed, Puts, Reads, Source
 pub(crate) const SETTLE: Duration = Duration::from_millis(300);
 /// The number of clients that fill a store.
 pub(crate) const FILLING_CLIENTS: usize = 500;
-/// A quota with room for every row in either server.
+/// A quota that is large enough for every row on either server.
 pub(crate) const QUOTA: &str = "--quota-backend-bytes=16000000000";
 
 /// The sizes and times of a run.
@@ -40,10 +40,10 @@ pub(crate) struct Plan {
     pub(crate) old_revisions: u64,
     /// The entries that a member misses in its long nap. Servers keep some 15,000, and this is more.
     pub(crate) missed_entries: u64,
-    /// The number of keys for the rows of upkeep.
+    /// The number of keys for the maintenance rows.
     pub(crate) upkeep_keys: u64,
     pub(crate) upkeep_value_bytes: usize,
-    /// The clients that put beside the upkeep.
+    /// The number of clients that put during maintenance.
     pub(crate) upkeep_clients: usize,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains this text.

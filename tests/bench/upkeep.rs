@@ -1,7 +1,7 @@
-//! The rows of upkeep on a large store: puts beside a compaction of its history, beside a defragmentation and beside a
-//! snapshot, a restart after kill -9 in the middle of puts, and gets of random keys.
+//! Benchmark rows for maintenance of a large store: puts during a compaction, a defragmentation and a snapshot, a restart
+//! after kill -9 in the middle of puts, and gets of random keys.
 //!
-//! One server at a time has its store on the disk. Memory is the most that was seen while the row ran.
+//! One server at a time has its store on the disk. Memory is the peak while the row ran.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::workloads::{BulkFill, Fill, Keys, Puts, Reads, Source};
 
 /// Clients that fill the store.
 const CLIENTS: usize = 100;
-/// The largest value of a put beside the upkeep. Larger ones would fill the disk meanwhile.
+/// The largest value of a put during maintenance. Larger ones would fill the disk meanwhile.
 const PUT_BYTES_MAX: usize = 1_024;
 /// Clients beside a backup. More would write many times as much as the store holds meanwhile.
 const BACKUP_CLIENTS: usize = 10;
@@ -30,7 +30,7 @@ const BACKUP_LOOK_EVERY: Duration = Duration::from_secs(1);
 const OVERWRITTEN_ONE_IN: u64 = 2;
 /// The most that is written for that. Each value counts as 1 KiB at least.
 const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
-/// Room for the store and its history in either server.
+/// A quota that fits the store and its history on either server.
 const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -97,7 +97,7 @@ pub(crate) fn run(plan: &Plan, report: &mut Report) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the rows of a full backup to the disk of the data, and of its trial. etcd takes no backups.
+/// Runs the rows of a full backup to the data disk, and of its verification. etcd takes no backups.
 ///
 /// # Errors
 /// A sentence naming the row and what went wrong in it.
@@ -131,7 +131,7 @@ pub(crate) fn run_backup(plan: &Plan, report: &mut Report) -> Result<(), String>
     Ok(())
 }
 
-/// Puts for as long as the upkeep takes. Returns that time too.
+/// Puts for as long as the maintenance operation takes. Returns that time too.
 fn run_beside(
     member: &Member,
     (clients, source): (usize, Source),
@@ -196,7 +196,7 @@ async fn carry_out(port: u16, upkeep: Upkeep, measured: Duration) -> Result<(), 
     Ok(())
 }
 
-/// Puts until the upkeep beside them is over.
+/// Puts until the concurrent maintenance operation ends.
 struct Until<'a> {
     puts: Puts,
     is_over: &'a AtomicBool,

@@ -1,4 +1,4 @@
-//! The view of clients on a complete cluster.
+//! What clients see while all members are up.
 
 use std::time::Duration;
 

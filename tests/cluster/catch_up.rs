@@ -1,4 +1,4 @@
-//! Members that lack more than the others' logs hold get the whole state.
+//! Snapshot transfer: a member that lags behind the others' Raft logs receives a Raft snapshot.
 
 use std::time::Duration;
 

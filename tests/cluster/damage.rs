@@ -1,4 +1,4 @@
-//! Members whose data is damaged or differs: found, named, never believed, and given the data of the others.
+//! Corrupt or diverged members are detected, reported, never trusted, and repaired from the other members.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -206,7 +206,7 @@ fn flip(member: &Member, random: &mut Random) -> String {
     format!("{} at {at}", path.display())
 }
 
-/// Starts a member whose data was damaged. Returns whether it serves: it may end at once, or after a while.
+/// Starts a member whose data is corrupt. Returns whether it serves: it may exit at once, or after a while.
 async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], place: &str) -> bool {
     let read_before = cluster.members[number].log().matches(READ).count();
     cluster.members[number].start();
@@ -224,7 +224,7 @@ async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], p
         let found = answer.into_inner().kvs.into_iter().map(|kv| (kv.key, kv.value));
         assert!(found.eq(keys.iter().cloned()), "{place}: the member answers otherwise than the others");
     }
-    // It reads all its tables when it starts, and ends if one is damaged.
+    // The member reads all its tables at startup, and exits if one is corrupt.
     let (member, deadline) = (&mut cluster.members[number], Deadline::after(DONE_WITHIN));
     while member.is_running() && member.log().matches(READ).count() == read_before {
         assert!(!deadline.has_passed(), "{place}: it has not read its tables\n{}", member.log_tail());

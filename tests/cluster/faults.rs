@@ -1,8 +1,8 @@
 //! Many faults under load. Whatever happens to members and links, clients must see one store.
 //!
-//! Each round starts clients and watchers, breaks something, mends it, and lets every member take a write. Then three
+//! Each round starts clients and watchers, injects a fault, heals it, and lets every member take a write. Then three
 //! things must hold. All members have the same hash, the clients' history is linearizable, and the watchers got all
-//! of it in order and once. A failing round prints its kind, its seed and the place of its saved history.
+//! of it in order and once. A failing round prints its kind, its seed and the path of its saved history.
 
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ const FAULT_MILLISECONDS: (u64, u64) = (200, 2_800);
 /// A member that takes no write within this time after everything is mended counts as hanging.
 const MENDED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
-/// The size of a small disk. It has room for two log segments of 64 MiB and some data.
+/// The size of a small disk. It fits two WAL segments of 64 MiB and some data.
 const DISK_MIB: u64 = 200;
-/// The room that a full disk still has. A member can live with it, but it wants more for writes.
+/// The free space left on a full disk. A member keeps running with it, but needs more to accept writes.
 const SPARED_BYTES: u64 = 16 << 20;
 
 /// A cluster under test, with its network and disks.
@@ -293,7 +293,7 @@ fn clients_see_one_store_while_a_disk_is_full() {
     });
 }
 
-/// Disarms alarms until none is left. A member may raise its own once more before it has seen that there is room.
+/// Disarms alarms until none is left. A member may raise its alarm once more before it notices the free space.
 async fn disarm_all(stage: &mut Stage) {
     let deadline = Deadline::after(MENDED_WITHIN);
     let leader = stage.cluster.leader().await;

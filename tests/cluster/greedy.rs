@@ -1,5 +1,5 @@
-//! Requests of a few kilobytes that ask for far more. No member may die of one, neither at once nor when it reads its
-//! log again. Others must go on writing.
+//! Requests of a few kilobytes that ask for far more. No member may crash on one, neither at once nor when it replays its
+//! WAL. Other clients must go on writing.
 
 use std::time::Duration;
 

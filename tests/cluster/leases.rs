@@ -1,4 +1,4 @@
-//! The view of lease holders. One test has a client with thousands of leases, and others have leases that run out.
+//! What lease holders see. One test has a client with thousands of leases, and others have leases that expire.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The view of clients on a cluster that has lost members.
+//! What clients see when a cluster has lost members.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -81,7 +81,7 @@ fn writes_go_on_after_the_leader_is_killed() {
             let revision = put(&mut client, "k", &format!("{round} before")).await.unwrap();
             cluster.members[leader].kill();
             // The follower may not know yet that its leader is gone. Its unsent requests wait for the next leader. One that
-            // it has sent is refused if it was not carried out.
+            // it has sent is refused if it was not applied.
             let mut outcome = put(&mut client, "k", &format!("{round} after")).await;
             if outcome.as_ref().is_err_and(|refused| refused.message().ends_with("previous leader failure")) {
                 outcome = put(&mut client, "k", &format!("{round} after")).await;

@@ -1,12 +1,11 @@
-//! Several members. They must agree, survive the loss of some, and refuse changes that can't be agreed on.
+//! Multi-member clusters. Members must agree, survive the loss of some, and refuse changes without a quorum.
 //!
-//! `agreement` has a complete cluster, and `loss` one that has lost members. `catch_up` has members that lack much,
-//! and `membership` changes the members. `faults` breaks members and links under load. `greedy` has clients that
-//! could harm others, and `leases` the holders of leases. `secured` has members that show certificates, and
-//! `strangers` connections that the peer URL must refuse.
-//! `damage` has members whose data is damaged or wrong. `predecessor` has members in the place of a real etcd.
+//! `agreement` has a healthy cluster, and `loss` one that has lost members. `catch_up` has snapshot transfers,
+//! and `membership` membership changes. `faults` breaks members and links under load. `greedy` has clients that
+//! could harm others, and `leases` lease holders. `secured` has mTLS, and `strangers` connections that the peer URL must refuse.
+//! `damage` has corrupt or diverged members. `predecessor` migrates a real etcd cluster in place.
 //! `run_books` restores, deletes and moves a member's directory.
-//! `users` checks that all members judge alike. `discovery` has members that look for each other.
+//! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Members of a real etcd are stopped, and started again as members of Kuorum with the same flags and directories.
+//! etcd migration: real etcd members are stopped, and restarted as Kuorum members with the same flags and directories.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

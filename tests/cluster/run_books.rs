@@ -48,7 +48,7 @@ impl Site {
         assert!(shell.status().unwrap().success(), "{commands}");
     }
 
-    /// Starts a program, compares the value of the key, writes the next one, and kills the program.
+    /// Starts a server, compares the value of the key, writes the next one, and kills the server.
     async fn serves(&mut self, subject: Subject, expected: &str, next: &str) {
         self.member.subject = subject;
         self.member.start();

@@ -1,4 +1,4 @@
-//! Members that show certificates to each other and demand them of clients.
+//! mTLS between members, and between clients and members.
 
 use std::cell::{Cell, RefCell};
 use std::process::Command;
@@ -74,7 +74,7 @@ fn a_member_of_another_authority_is_kept_out_and_named() {
     let secured = Secured::by(&ours);
     block_on(async {
         let mut cluster = Cluster::secured(&Subject::kuorum(), 3, &secured);
-        // It believes the others, but they do not believe it.
+        // This member trusts the others, but they do not trust it.
         let stranger = Secured { member: other.sign("stranger", Holder::Member), ..secured.clone() };
         cluster.members[2].secured = Some(stranger);
         for member in &mut cluster.members {
@@ -141,7 +141,7 @@ fn certificates_and_authorities_change_and_no_request_fails() {
     };
     replace(&in_use.authorities, &[&old.file]);
     use_member(&by_old);
-    // What clients believe and show.
+    // The CAs that clients trust, and the certificates that they present.
     let both = home.path().join("both.pem");
     replace(&both, &[&old.file, &new.file]);
     let of_clients = |secured: &Secured| Secured { authorities: both.clone(), ..secured.clone() };
@@ -170,7 +170,7 @@ fn certificates_and_authorities_change_and_no_request_fails() {
             all_write(&rounds).await;
             use_member(&by_new);
             shown.replace(of_clients(&by_new));
-            // It believes the new authority alone.
+            // This client trusts only the new CA.
             all_look_again(&cluster.members, &by_new, true).await;
             all_write(&rounds).await;
             replace(&in_use.authorities, &[&new.file]);
@@ -179,7 +179,7 @@ fn certificates_and_authorities_change_and_no_request_fails() {
             ends.set(true);
         };
         tokio::join!(futures::future::join_all(clients), renewal);
-        // The old authority is of no use any more, and members find each other by the new one.
+        // The old CA is no longer accepted, and members authenticate each other with the new one.
         assert!(put(&mut Client::over(of_clients(&by_old).channel(&endpoints[0])), "a", "1").await.is_err());
         for member in &mut cluster.members {
             member.secured = Some(Secured { client: by_new.client.clone(), ..in_use.clone() });

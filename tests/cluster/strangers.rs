@@ -1,4 +1,4 @@
-//! Connections that the peer URL refuses, and the member's words about them.
+//! Connections that the peer URL refuses, and what the member logs about them.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

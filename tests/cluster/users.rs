@@ -1,4 +1,4 @@
-//! Every member knows the same users, and judges alike: one that was just asked, that slept, or that was given the whole state.
+//! Every member has the same users and authorizes alike: right after a change, after a pause, and after a snapshot transfer.
 
 use std::time::Duration;
 

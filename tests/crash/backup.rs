@@ -1,4 +1,4 @@
-//! Backups that a member takes by itself: any moment comes back, nothing half written counts, and damage is found.
+//! Automatic backups: point-in-time restore works, partial backups never count, and corruption is detected.
 
 use std::fs::DirEntry;
 use std::path::Path;
@@ -294,7 +294,7 @@ fn trouble_is_told_and_damage_is_found() {
         done(now(&[]));
         assert_eq!(trouble(), serde_json::Value::Null);
 
-        // Otherwise it might meet the damage as well, and write beside the backups.
+        // Otherwise the member might detect the corruption too, and write next to the backups.
         member.kill();
         let verify = || kuorum(&["backup", "verify", dir.to_str().unwrap()]);
         done(verify());
@@ -341,7 +341,7 @@ fn old_backups_make_room_for_new_ones() {
             return eprintln!("mounting is refused: nothing was tested");
         };
         let dir = format!("--backup-dir={}", disk.path().display());
-        // The disk has room for two full backups, and there would be ten before the first is old.
+        // The disk fits two full backups, and there would be ten before the first expires.
         let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=1s", "--backup-keep=10s"];
         let member = Member::started(&Subject::kuorum(), &flags).await;
         let (mut client, mut random) = (member.client(), Random::new(random::seed("backup room")));

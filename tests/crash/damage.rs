@@ -1,7 +1,7 @@
-//! Damage to the log (case 55; etcd#15069, #16596, #11488, #5230).
+//! WAL corruption (case 55; etcd#15069, #16596, #11488, #5230).
 //!
-//! A power cut leaves a torn tail, and the member starts without the torn record. Damage with valid records behind it
-//! is corruption. The member then refuses to start and names the place. It never serves without the missing data.
+//! A power cut leaves a torn tail, and the member starts without the torn WAL record. A bad record followed by valid ones
+//! is corruption. The member then refuses to start and reports the position. It never serves without the missing data.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

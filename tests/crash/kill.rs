@@ -1,8 +1,8 @@
 //! kill -9 under load, again and again (etcd#14370, etcd#14424, fjall#257).
 //!
-//! Writers note every acknowledgement. After each kill the member must come back with all of it. Each key stands at
-//! its acknowledged revision, or at a later write of the same writer that was on its way. Both halves of every txn
-//! are there, and the hash of the past is the same.
+//! Writers record every acknowledgement. After each kill the member must recover all acknowledged writes. Each key is at
+//! its acknowledged revision, or at a later in-flight write of the same writer. Both halves of every txn
+//! are there, and the hash of the history is the same.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,9 @@
-//! Crashes. Acknowledged writes must survive, damage must be noticed, and a hanging restart must be reported as such.
+//! Crashes. Acknowledged writes must survive, corruption must be detected, and a hanging restart must be reported as such.
 //!
-//! `backup` has those that a member takes by itself, and `restore_points` what they must never lose.
-//! `kill` kills members under load. `damage` has torn and corrupt logs. `restart` compares a member before and after,
-//! and `snapshot` comes back from a backup. `quota` fills a store and makes room again. `ring` moves a random history
-//! between etcd and Kuorum. `interrupted` kills the work that moves data.
+//! `backup` has automatic backups, and `restore_points` what they must never lose.
+//! `kill` kills members under load. `damage` has torn and corrupt WALs. `restart` compares a member before and after,
+//! and `snapshot` restores from a snapshot. `quota` fills a store and frees space again. `ring` moves a random history
+//! between etcd and Kuorum. `interrupted` kills snapshots, restores, imports and rebuilds.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

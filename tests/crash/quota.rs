@@ -1,4 +1,4 @@
-//! A small quota holds as etcd's does, and upkeep makes room under it again.
+//! A small quota is enforced as in etcd, and compaction and defragmentation free space under it again.
 
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{AlarmRequest, CompactionRequest, DefragmentRequest, PutRequest, StatusRequest};
@@ -34,7 +34,7 @@ async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
     panic!("a quota of {quota_bytes} bytes took twice as much");
 }
 
-/// Takes the history away, gives the room back and clears the alarm, as an operator would.
+/// Compacts, defragments and disarms the alarm, as an operator would.
 async fn make_room(client: &mut Client) {
     let status = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
     let revision = status.header.unwrap().revision;
@@ -47,12 +47,12 @@ async fn make_room(client: &mut Client) {
     }
 }
 
-/// How many puts fit under the quota at first, and after upkeep.
+/// How many puts fit under the quota at first, and after space is freed.
 async fn puts_under(subject: &Subject, quota_bytes: usize) -> [usize; 2] {
     let member = Member::started(subject, &[&format!("--quota-backend-bytes={quota_bytes}")]).await;
     let mut client = Client::new(&member.endpoint());
     let first = puts_until_full(&mut client, quota_bytes).await;
-    // The quota may see the new size a moment after the upkeep. Until then a small put would fit, and one like the others not.
+    // The quota may see the new size a moment after defragmentation. Until then a small put would fit, but not a usual one.
     for _ in 0..10 {
         make_room(&mut client).await;
         let put = PutRequest { key: "k0".into(), value: vec![0; VALUE_BYTES].into(), ..PutRequest::default() };

@@ -1,4 +1,4 @@
-//! Backups are what they claim: no restore point is lost in silence, and no two histories are mixed up.
+//! Backups are what they claim: no restore point is lost silently, and no two histories are mixed up.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

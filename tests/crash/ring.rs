@@ -1,4 +1,4 @@
-//! A random history goes from a real etcd to Kuorum and back, by snapshots. All three must tell the same of it.
+//! A random history goes from a real etcd to Kuorum and back, by snapshots. All three must serve the same history.
 //!
 //! `KUORUM_RING_KEYS=2000000` takes a large store. The test prints what each step took.
 

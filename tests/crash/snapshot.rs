@@ -279,7 +279,7 @@ fn users_go_from_etcd_to_kuorum_and_back() {
         etcd.ready().await;
         assert_eq!(told(&etcd.endpoint()), expected);
 
-        // The end of a log that the database lacks is judged by those users too.
+        // The WAL tail that the database lacks is authorized against those users too.
         source.kill();
         let from = format!("--restore-from={}", source.data_dir().display());
         let mut heir = Member::new(&Subject::kuorum(), &["--bcrypt-cost=4", &from]);

@@ -1,5 +1,4 @@
-//! Activations under load while leaders are killed. Once `activate` has answered, nothing follows that the policy
-//! refuses.
+//! Activations under load while leaders are killed. Once `activate` returns, no write that the policy refuses is applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

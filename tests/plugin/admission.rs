@@ -50,7 +50,7 @@ fn told(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
-/// A put that keeps the value of its key writes it again, so the plugin judges that value.
+/// A put that keeps the value of its key writes it again, so the plugin checks that value.
 #[test]
 fn a_value_that_is_kept_is_judged_as_one_that_is_written() {
     block_on(async {
@@ -91,7 +91,7 @@ fn what_a_policy_refuses_is_refused_through_every_member_and_at_any_depth() {
 
             let mut txn = pb::TxnRequest { success: vec![put_op("k", "12345")], ..Default::default() };
             for _ in 0..3 {
-                // The branch that is not taken is judged too, since nobody knows which one it will be.
+                // The branch that is not taken is checked too, since the branch is unknown at admission.
                 txn = pb::TxnRequest { failure: vec![op(Request::RequestTxn(txn))], ..Default::default() };
             }
             let refused = cluster.client(asked).kv.txn(txn).await.unwrap_err();
@@ -99,7 +99,7 @@ fn what_a_policy_refuses_is_refused_through_every_member_and_at_any_depth() {
             let txn = pb::TxnRequest { success: vec![put_op("k", "1234")], ..Default::default() };
             cluster.client(asked).kv.txn(txn).await.unwrap();
         }
-        // A member that was away knows the policy in force before it serves again.
+        // A member that was down loads the active policy before it serves again.
         let follower = cluster.follower().await;
         cluster.members[follower].kill();
         cluster.members[follower].start();
@@ -209,7 +209,7 @@ fn policies_that_read_each_others_keys_stay_serializable() {
     });
 }
 
-/// How often a member judged a write again because a key that was read had changed.
+/// How often a member repeated an admission check because a key in the read set had changed.
 fn judged_again(cluster: &Cluster, asked: usize) -> f64 {
     let metrics = crate::metrics(&cluster.members[asked]);
     let line = metrics.lines().find(|line| line.starts_with("plugin_judged_again_total{cause=\"read-set\"}"));

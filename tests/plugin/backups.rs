@@ -85,7 +85,7 @@ fn decisions_about_the_quota_hinder_no_restore() {
         let config = r#"{"limits":[{"prefix":"a/","max_keys":1}]}"#;
         load(&cluster, 0, &golden_path("quota-forecast"), &["--config-json", config]).json();
         ask(&cluster.members[0], &["activate", "quota-forecast"]).json();
-        // Each write is judged under a policy, and the last one is refused by what the plugin decided.
+        // Each write is admitted under a policy, and the plugin's decision refuses the last one.
         let (deadline, mut written) = (Deadline::after(ASKED_WITHIN), 0);
         while put(&cluster, 0, &format!("a/{written}"), "value").await.is_ok() {
             assert!(!deadline.has_passed(), "there is no limit after {written} writes");

@@ -117,7 +117,7 @@ fn output_that_can_not_be_written_is_told() {
     });
 }
 
-/// An instance that trapped is dropped, in a trial as in a member. So its next answer does not matter.
+/// An instance that trapped is dropped, in `plugin test` as in a member. So its next answer does not matter.
 #[test]
 fn a_trial_of_a_plugin_that_traps_says_that_it_traps() {
     let path = golden_path("probe");

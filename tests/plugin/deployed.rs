@@ -1,4 +1,4 @@
-//! The host's part of S3 as it is deployed: sources of keys, proxies, retries and read-ahead.
+//! The host's side of S3 in real deployments: credential sources, proxies, retries and read-ahead.
 //!
 //! Each server is a mock on loopback. Hosts behind a proxy have names below `localhost`, and the mock answers for them.
 

@@ -52,7 +52,7 @@ fn the_front_page_tells_the_truth() {
     shell.run(&format!("export ETCD_LISTEN_PEER_URLS={peer} ETCD_INITIAL_ADVERTISE_PEER_URLS={peer}"));
     shell.run(&format!("export ETCD_INITIAL_CLUSTER=default={peer}"));
     shell.run(&format!("export ETCDCTL_ENDPOINTS={client} KUORUM_ENDPOINTS={client}"));
-    // A reader leaves this command running and goes on in a second terminal. The program is built already.
+    // A reader leaves this command running and goes on in a second terminal. The binary is built already.
     let (first, others) = steps.split_first().expect("there are commands");
     assert_eq!(first.command, "make run");
     shell.run("CARGO=true CARGO_TARGET_DIR= make run >run.log 2>&1 &");

@@ -1,5 +1,5 @@
-//! Plugins that break, and files that are no plugins. Each gets its error, or its manifest decides about the request.
-//! That takes a bounded time, and the member serves on.
+//! Plugins that fail, and files that are not plugins. Each gets its error, or its manifest decides about the request.
+//! That takes a bounded time, and the member keeps serving.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +45,7 @@ async fn misbehaves(act: &str, on_failure: &str) -> Result<i64, Status> {
     let deadline = Deadline::after(BOUND);
     let told = put(&cluster, 0, "/bad/k", "v").await;
     assert!(!deadline.has_passed(), "{act} took {:?}", deadline.elapsed());
-    // The plugin judges the first of these puts, and not the second.
+    // The plugin checks the first of these puts, and not the second.
     put(&cluster, 0, "/good/after", "v").await.unwrap();
     put(&cluster, 0, "elsewhere", "v").await.unwrap();
     told
@@ -178,7 +178,7 @@ fn compile_bomb() -> String {
 
 const ATTEMPTS: usize = 8;
 
-/// A slow plugin delays only the requests that it judges. In shadow it delays none.
+/// A slow plugin delays only the requests that it checks. In shadow mode it delays none.
 #[test]
 fn a_slow_plugin_holds_up_nobody_else() {
     block_on(async {
@@ -239,7 +239,7 @@ const TWO_FACED: &str = r#"(module
         (i32.const 16))
     (func (export "kuorum:policy/admission@0.1.0#check") (param i32) (result i32) unreachable))"#;
 
-/// A plugin whose instances start slowly delays only the requests that it judges, enforced or in shadow.
+/// A plugin whose instances start slowly delays only the requests that it checks, enforced or in shadow mode.
 #[test]
 fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
     // Each attempt has a member of its own, since a plugin that goes on breaking is not asked.
@@ -301,7 +301,7 @@ fn a_damaged_cache_is_made_again() {
     });
 }
 
-/// Uploads that stop half way are bounded in number, and make room for others.
+/// Stalled uploads are bounded in number, and are evicted for new ones.
 #[test]
 fn uploads_that_do_not_go_on_make_room_for_others() {
     block_on(async {
@@ -381,7 +381,7 @@ fn a_member_that_could_not_prepare_a_plugin_tries_again() {
         killing.join().unwrap();
         assert_eq!(refused.message(), "the value is too long");
 
-        // Now the trouble lasts for longer than a request waits. Then a request passes that an open plugin can't judge,
+        // The fault outlasts the request timeout. A request that a fail-open plugin cannot check then passes,
         // and the operator sees it.
         restart_uncompiled(&mut cluster);
         let done = Arc::new(AtomicBool::new(false));

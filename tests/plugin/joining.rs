@@ -1,4 +1,4 @@
-//! Plugins on members that start again, slept past the log, or join.
+//! Plugins on members that restart, need a Raft snapshot, or join.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ fn members_that_start_again_or_slept_past_the_log_have_the_plugins_too() {
         assert_eq!((slot(&plugin, "current"), slot(&plugin, "previous")), (stands(2, "enforce"), stands(1, "off")));
         let list = ask(&cluster.members[sleeper], &["list"]).json();
         assert_eq!(list["policy_epoch"], 2);
-        // A member that was sent the rows has all of them, components too.
+        // A member that received a Raft snapshot has all records, components too.
         cluster.aligned().await;
         // A mark of the timeline may come between the two hashes, so that only one of the members has applied it.
         let deadline = Deadline::after(DONE_WITHIN);

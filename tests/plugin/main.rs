@@ -1,25 +1,25 @@
-//! Plugins as an operator meets them over the command line: brought into a cluster, put in force, and taken back.
+//! Plugins as an operator manages them on the command line: loaded into a cluster, activated, and rolled back.
 //!
 //! | module | subject |
 //! |---|---|
 //! | `golden` | components that every host has to load |
 //! | `lifecycle` | the state of plugins that all members agree on |
-//! | `joining` | that state on members that join, sleep or start again |
+//! | `joining` | that state on members that join, pause or restart |
 //! | `command_line` | output and mistakes |
 //! | `signed` | signatures that members demand |
 //! | `followed` | an operator's view of plugins at work |
 //! | `admission`, `compaction`, `quota` | the decisions of plugins |
 //! | `backups` | the decisions of plugins about backups |
-//! | `recorded` | requests that are recorded, and asked about again |
+//! | `recorded` | requests that are recorded and replayed |
 //! | `registry` | plugins from a registry of images |
 //! | `dashboard` | the metrics that the dashboard shows |
 //! | `hostile` | plugins that break |
 //! | `outside` | servers and directories that plugins are granted |
-//! | `deployed` | keys, proxies, retries and read-ahead on the way to S3 |
+//! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
 //! | `reloads` | many changes, which leave nothing behind |
 //! | `activation`, `mixed_load` | clients while plugins change |
 //! | `users` | plugins where authentication is on |
-//! | `streams` | long streams whose user loses the rights to them |
+//! | `streams` | long-lived streams whose user loses permission |
 //! | `guide` | the commands of the plugin guide and of the front page |
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]

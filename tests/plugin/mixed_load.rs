@@ -81,7 +81,7 @@ impl Drop for Load {
 }
 
 impl Report {
-    /// Shows the times. They are not judged, since they depend on the machine too.
+    /// Shows the times. They are not asserted, since they depend on the machine too.
     fn table(&self) -> String {
         let mut table =
             format!("{:>8} {:>8} {:>8} {:>8} {:>5}  while\n", "requests", "p50 us", "p99 us", "max us", "late");

@@ -32,7 +32,7 @@ fn shown(cluster: &Cluster, asked: usize) -> Value {
     quota(&cluster.members[asked], &["show", "--prefix", "greedy/", "--prefix", "modest/"]).json()
 }
 
-/// Waits until a decision with this alarm is in force.
+/// Waits until a decision with this alarm is active.
 async fn decided(cluster: &Cluster, asked: usize, alarm: &str) -> Value {
     let deadline = Deadline::after(DECIDED_WITHIN);
     loop {

@@ -1,4 +1,4 @@
-//! Requests that are recorded on a live cluster, and asked about again.
+//! Requests that are recorded on a live cluster, and replayed against a plugin.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -228,7 +228,7 @@ fn a_recorder_that_never_reads_holds_nobody_up() {
         assert_eq!(told + left_out, PILED_UP as u64);
         assert!(left_out > 0, "everything was kept for a recorder that did not read");
 
-        // There is room for a few recorders. One that hangs up makes room for another.
+        // There are slots for a few recorders. One that disconnects frees its slot.
         let mut others = Vec::new();
         let refused = loop {
             match plugins.record(request()).await {

@@ -1,4 +1,4 @@
-//! The long streams of the plugin service end with the rights of their user.
+//! The long-lived streams of the plugin service end when their user loses permission.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, Stdio};
@@ -22,7 +22,7 @@ use crate::{block_on, component, load};
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 
-/// A member with the plugin `guard` in force, and these users with the role root. Authentication is not enabled yet.
+/// A member with the plugin `guard` active, and these users with the role root. Authentication is not enabled yet.
 async fn member_with(flag: &str, users: &[&str]) -> (Cluster, Channel) {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &["--bcrypt-cost=4", flag]).await;
     load(&cluster, 0, &component(&cluster, "one", 0), &[]).json();

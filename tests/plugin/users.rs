@@ -1,4 +1,4 @@
-//! Plugins where authentication is on: they are told who asks, and root alone may change them.
+//! Plugins with authentication enabled: they see the caller's name, and only root may change them.
 
 use std::process::Command;
 

@@ -1,8 +1,8 @@
-//! `make soak` attacks three members, beside clients that behave well and must not notice.
+//! `make soak` attacks three members, while well-behaved clients run and must not notice.
 //!
-//! Clients first work undisturbed, and then beside one attack after the other, round after round. The soak fails in
-//! four cases. A member ends, a member takes too much memory, puts of the others become slow, or one of them loses an
-//! event or a lease.
+//! Clients first work undisturbed, and then during one attack after the other, round after round. The soak fails in
+//! four cases: a member exits, a member uses too much memory, the well-behaved clients' puts become slow, or one of these
+//! clients loses an event or a lease.
 //!
 //! - [`bystanders`] are the clients that behave well, with their figures.
 //! - [`attacks`] are the hostile clients.

@@ -1,4 +1,4 @@
-//! Authorities, the certificates that they sign, and members and clients that show them to each other.
+//! Test CAs, the certificates that they sign, and mTLS settings for members and clients.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::client::CALL_TIMEOUT;
 
-/// An authority that writes what it signs to a directory.
+/// A CA that writes the certificates that it signs to a directory.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
@@ -93,7 +93,7 @@ pub struct Secured {
 }
 
 impl Secured {
-    /// Has one authority sign a certificate for all members, and one for clients.
+    /// Has one CA sign a certificate for all members, and one for clients.
     pub fn by(authority: &Authority) -> Secured {
         let (member, client) = (authority.sign("member", Holder::Member), authority.sign("client", Holder::Client));
         Secured { authorities: authority.file.clone(), member, client }

@@ -48,7 +48,7 @@ impl Client {
         }
     }
 
-    /// Makes a put that a majority can take. On a busy machine another member may begin to lead, so a refused one is made again.
+    /// Makes a put while a quorum is up. A busy machine may cause a leader change, so a refused put is retried.
     pub async fn put_for_sure(&self, put: PutRequest) {
         let deadline = Deadline::after(TAKEN_WITHIN);
         while let Err(refused) = self.kv.clone().put(put.clone()).await {

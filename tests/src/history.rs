@@ -1,5 +1,4 @@
-//! The requests of a cluster's clients, with answers and times. The checkers judge them, and this module writes them
-//! as text.
+//! The requests of a cluster's clients, with responses and times. The checkers verify them; this module writes them as text.
 //!
 //! A history has one operation, event or notice a line. A failing run leaves such a file, and the tests of the
 //! checkers use the same language:

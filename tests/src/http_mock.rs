@@ -1,4 +1,4 @@
-//! An HTTP/1.1 server on loopback that answers as a test tells it, and keeps what it was asked.
+//! A mock HTTP/1.1 server on loopback that responds as a test tells it, and records the requests.
 
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::TcpListener;

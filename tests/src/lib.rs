@@ -1,11 +1,11 @@
 //! The harness of the black-box suites.
 //!
 //! Every suite drives the built binary over loopback and never links the server. To test a claim like "as etcd does
-//! it", a real etcd runs beside Kuorum. Both get the same requests, and the answers are compared as text.
+//! it", a real etcd runs next to Kuorum. Both get the same requests, and the answers are compared as text.
 //!
 //! - [`subject`] and [`member`] run the processes under test, each killed by its own id, on [`ports`] that stay free.
 //!   [`etcdctl`] and [`plugin_command`] run the command lines, and [`plugin_file`] makes plugins to load.
-//! - [`certificates`] makes authorities, and certificates for members and clients.
+//! - [`certificates`] makes CAs, and certificates for members and clients.
 //! - [`client`] has the gRPC clients of one member. [`raw`] calls with the test's own bytes.
 //! - [`names`] and [`request`] are the request language of the scripts. [`render`] writes answers so that two servers
 //!   compare.
@@ -15,13 +15,12 @@
 //!   difference.
 //! - [`cluster`] has several members, [`network`] the links between them, and [`small_disk`] disks that can be
 //!   filled.
-//! - [`recorder`] runs clients and watchers and writes their [`history`]. [`linearizability`] and [`watches`] judge
-//!   it.
+//! - [`recorder`] runs clients and watchers and writes their [`history`]. [`linearizability`] and [`watches`] check it.
 //! - [`http2`] is a client that speaks HTTP/2 by hand, and [`process`] measures the cost of a server process.
 //! - [`http_mock`] stands in for the servers that Kuorum calls.
 //! - [`guide`] is a shell that follows a page of the documentation.
-//! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`pace`] tells a
-//!   member that holds up others from a machine that does.
+//! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`pace`]
+//!   distinguishes a member that blocks clients from a machine that stalls.
 
 pub mod certificates;
 pub mod client;

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
     use crate::history::golden;
 
-    /// Judges a history with the rules and the search together, and again with the search alone.
+    /// Checks a history with the rules and the search together, and again with the search alone.
     fn judged(text: &str) -> String {
         let history = History::parse(text).unwrap();
         let searched = Writes::of(&history.operations).map(|writes| search_all(&history.operations, &writes));

@@ -1,4 +1,4 @@
-//! Servers with users: calls in somebody's name, and what is comparable of their answers.
+//! Servers with authentication: calls as a given user, and the comparable parts of their responses.
 
 use bytes::{Buf, Bytes};
 use kuorum_proto::authpb::{Permission, UserAddOptions, permission};

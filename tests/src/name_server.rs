@@ -1,7 +1,7 @@
-//! A name server for one domain, and the processes that ask it.
+//! A DNS server for one domain, and the processes that query it.
 //!
 //! It answers for `kuorum.test`: SRV records name members at `mPORT.kuorum.test`, and every host there is this machine. A
-//! process asks it once its `/etc/resolv.conf` is another, which takes a mount of its own.
+//! process queries it through a replaced `/etc/resolv.conf`, which needs a private mount.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -24,7 +24,7 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    /// Starts the server. It ends with the test's process. `None` if the system does not allow it.
+    /// Starts the server. It ends with the test's process. `None` if the OS does not allow it.
     pub fn start() -> Option<NameServer> {
         let mounts = Command::new("unshare").args(["--mount", "true"]).stderr(Stdio::null()).status();
         if !mounts.is_ok_and(|status| status.success()) {
@@ -58,7 +58,7 @@ impl NameServer {
         format!("http://m{port}.kuorum.test:{port}")
     }
 
-    /// The command in front of a program that is to ask this server. It writes a file to `home`.
+    /// The wrapper command for a process that is to query this server. It writes a file to `home`.
     pub fn wrapper(&self, home: &Path) -> Vec<OsString> {
         let settings = home.join("resolv.conf");
         std::fs::write(&settings, format!("nameserver {}\n", self.address)).expect("a test's directory is writable");

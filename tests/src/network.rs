@@ -1,12 +1,12 @@
 //! The network between the members of a cluster. A test can cut, hold or slow each direction between two members.
 //!
-//! A proxy stands before each member. The member advertises the proxy's address, so the others dial the proxy. A
-//! member writes only on connections that it dialed itself, and its greeting names it. So a connection is one
-//! direction of one pair. Only the answer to the greeting goes the other way.
+//! Each member is behind a proxy. The member advertises the proxy's address, so the others dial the proxy. A
+//! member writes only on connections that it dialed itself, and its handshake names it. So a connection is one
+//! direction of one pair. Only the handshake's reply goes the other way.
 //!
 //! ```text
 //!        bytes 0..8   magic
-//!              8..17  length, checksum and kind of the greeting's frame
+//!              8..17  length, checksum and kind of the handshake frame
 //!             17..28  protocol u16, stream u8, cluster u64
 //!             28..36  the caller's id, little-endian; what follows ends at byte 52
 //! ```
@@ -35,7 +35,7 @@ const PIECE_BYTES: usize = 64 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Condition {
     Open,
-    /// Connections break, and new ones break after the greeting.
+    /// Connections break, and new ones break after the handshake.
     Cut,
     /// Nothing arrives, and nobody is told. The bytes arrive once the link is open again, as TCP would repeat them.
     Held,

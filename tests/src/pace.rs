@@ -1,7 +1,7 @@
-//! Claims about pace, on a machine that may stand still.
+//! Latency assertions on a machine that may stall.
 //!
-//! Only the time shows that a member holds up nobody. But a busy machine holds up anybody, too, for seconds now and then. A
-//! member that is at fault does so every time. So an attempt in which somebody had to wait is made again.
+//! Only timing shows that a member blocks no client. But a busy machine also stalls, now and then for seconds. A faulty
+//! member blocks clients every time. So an attempt in which a client had to wait is retried.
 
 use std::time::Duration;
 

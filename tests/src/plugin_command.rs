@@ -1,4 +1,4 @@
-//! Runs `kuorum plugin` the way a program of an operator would.
+//! Runs `kuorum plugin` the way an operator's script would.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,8 +1,8 @@
 //! Ports for the servers of a test. They stay free while a server is down.
 //!
-//! A port from the system's own range is not safe. While a member is down, the system may give the member's port to
-//! any outgoing connection. Even the connection that asks whether the member is back may get it. So the ports come
-//! from below that range, in blocks. A process holds a block by a UDP socket on the block's first number, which no
+//! An ephemeral port is not safe. While a member is down, the OS may give the member's port to any outgoing
+//! connection, even the one that checks whether the member is back. So the ports come
+//! from below the ephemeral range, in blocks. A process holds a block by a UDP socket on the block's first number, which no
 //! server under test needs.
 
 use std::net::{TcpListener, UdpSocket};
@@ -10,9 +10,9 @@ use std::sync::Mutex;
 
 /// The lowest port. Well-known services use the ports below it.
 const LOWEST: u16 = 10_240;
-/// The usual start of the system's own range.
+/// The usual start of the ephemeral port range.
 const SYSTEM: u16 = 32_768;
-/// The file with the bounds of the system's own range.
+/// The file with the bounds of the ephemeral port range.
 const SYSTEM_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
 /// The number of ports in a block. A few clusters need as many.
 const BLOCK: u16 = 64;
@@ -57,7 +57,7 @@ fn free_port(blocks: &mut Vec<Block>) -> u16 {
     }
 }
 
-/// The start of the system's own range. Returns the usual start if there is hardly any room below.
+/// The start of the ephemeral port range. Returns the usual start if too few ports lie below it.
 fn system_begin() -> u16 {
     let range = std::fs::read_to_string(SYSTEM_RANGE).unwrap_or_default();
     let begin = range.split_whitespace().next().and_then(|number| number.parse().ok());

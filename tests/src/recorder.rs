@@ -3,7 +3,7 @@
 //! Half of the clients stay with one member each, so that somebody still asks a member that was cut off. The others
 //! ask any member. A client gives up a request without an answer, and its outcome is unknown. Watchers leave their
 //! stream at random, and when it falls silent. They resume where they were, on any member. [`crate::linearizability`]
-//! and [`crate::watches`] judge the result.
+//! and [`crate::watches`] check the result.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;

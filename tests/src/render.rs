@@ -38,7 +38,7 @@ pub(crate) fn header(header: Option<&pb::ResponseHeader>, names: &Names) -> Stri
     format!("rev={revision} (cluster {cluster_id} member {member_id} term {raft_term})")
 }
 
-/// Writes letters as they are and other bytes as `\xNN`. Long strings become a repetition, or their length and
+/// Writes plain characters as they are and other bytes as `\xNN`. Long strings become a repetition, or their length and
 /// checksum.
 pub fn show_bytes(bytes: &[u8]) -> String {
     if bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! A server that speaks S3, for plugins that keep backups there. It keeps its buckets in a directory.
+//! An S3-compatible server for backup target plugins. It keeps its buckets in a directory.
 
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;

@@ -29,7 +29,7 @@ impl SmallDisk {
     /// Fills the disk except for `spared_bytes`.
     pub fn fill(&self, spared_bytes: u64) {
         let mut filler = std::fs::File::create(self.filler()).expect("the disk takes one more file");
-        // The loop ends when there is no room for a page.
+        // The loop ends when there is no free space for a page.
         while filler.write_all(&[0; 4_096]).is_ok() {}
         let bytes = filler.metadata().expect("an open file has a length").len();
         filler.set_len(bytes.saturating_sub(spared_bytes)).expect("a file can be cut");

@@ -39,7 +39,7 @@ impl Subject {
     }
 }
 
-/// The path of a program of the real etcd. It is etcd, etcdctl or etcdutl.
+/// The path of a real etcd binary: etcd, etcdctl or etcdutl.
 pub fn oracle(program: &str) -> PathBuf {
     let directory = match std::env::var_os(ORACLE_VARIABLE) {
         Some(path) => PathBuf::from(path),

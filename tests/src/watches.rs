@@ -2,7 +2,7 @@
 //! on, in order and only once. All events of a revision come in one response. The same holds after a stream was lost
 //! and resumed. Progress is never ahead of an event.
 //!
-//! The measure is the store's past, as read at the end. The past is first compared with the requests. It must have
+//! The reference is the store's event history, as read at the end. It is first compared with the requests. It must have
 //! every acknowledged write, and fit every answer. Other events may come only from writes with an unknown outcome.
 
 use std::collections::{BTreeMap, HashMap};
@@ -116,8 +116,7 @@ struct Follower<'a> {
     name: &'a str,
     past: &'a Past<'a>,
     keys: Option<&'a Keys>,
-    /// The next place in the past. The watcher got all earlier events, or began after them. `None` until it has
-    /// begun.
+    /// The next position in the event history. The watcher got all earlier events, or began after them. `None` until it begins.
     place: Option<usize>,
     /// The newest revision in this stream's headers.
     header: i64,

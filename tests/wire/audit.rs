@@ -1,4 +1,4 @@
-//! The audit log: every way in is noted, and no secret.
+//! The audit log: requests on every entry point are logged, and no secret is.
 
 use std::time::Duration;
 

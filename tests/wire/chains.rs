@@ -1,4 +1,4 @@
-//! Generated certificate chains get the same verdict from Kuorum and from etcd, as client and as peer.
+//! Kuorum and etcd accept and reject the same generated certificate chains, from clients and from peers.
 //!
 //! The program `tests/oracle/chains` generates the chains and dials with them. `KUORUM_CHAINS` says how many.
 

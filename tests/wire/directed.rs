@@ -257,7 +257,7 @@ fn etcdctl_prints_the_same() {
     });
 }
 
-/// Compactions that come faster than they are carried out are not merged. The hash of each covers the changes since
+/// Compactions that come faster than they finish are not merged. The hash of each covers the changes since
 /// the one before. etcd must wait for each here, because it keeps no hash of a compaction that meets an unfinished
 /// one.
 #[test]

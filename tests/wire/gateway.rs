@@ -32,7 +32,7 @@ const HEADERS: [&str; 6] = [
     "www-authenticate",
 ];
 
-/// Letters of an answer that a difference shows.
+/// Characters of a response that a reported difference shows.
 const SHOWN_MAX: usize = 900;
 
 /// Requests and their bodies, in order. Later ones meet what earlier ones wrote.

@@ -1,11 +1,11 @@
 //! Wire parity. Kuorum and a real etcd get the same requests and must give the same answers.
 //!
 //! `edges` runs hand-picked scripts, and `random` generated ones. `encodings` sends bytes that no client library
-//! writes. `directed` has tests that a script cannot express, and `pages` compares the HTTP pages. `secured` asks whose
+//! writes. `directed` has tests that a script cannot express, and `pages` compares the HTTP endpoints. `secured` checks which
 //! certificates are accepted, and `users` makes every call for every kind of user. `doctored` proves
 //! that a wrong answer is noticed. `downgrade` takes a cluster one version down and up again. `audit` reads the audit log.
-//! `chains` compares the verdicts on generated certificate chains.
-//! `origins` sends what web pages send, and `waiters` looks at the queues of locks and elections.
+//! `chains` compares the verification of generated certificate chains.
+//! `origins` sends cross-origin requests, and `waiters` checks the queues of locks and elections.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

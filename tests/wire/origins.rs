@@ -1,4 +1,4 @@
-//! Requests of web pages on every way in. etcd serves them all, so there is nothing to compare.
+//! Cross-origin requests on every entry point. etcd serves them all, so there is nothing to compare.
 
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;

@@ -1,4 +1,4 @@
-//! The pages for probes and other members, compared with etcd's.
+//! The HTTP endpoints for probes and other members, compared with etcd's.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write as _};
@@ -29,7 +29,7 @@ const NOT_IN_KUORUM: &[&str] = &[
     "etcd_snap_",
     // The interface of etcd 2.
     "etcd_debugging_store_",
-    // The proxy that is another command of the same program.
+    // etcd's gRPC proxy, which is another subcommand of its binary.
     "etcd_grpc_proxy_",
     // The steps in which it sends events.
     "etcd_debugging_mvcc_pending_events_",

@@ -1,4 +1,4 @@
-//! Who is let in where clients have to show certificates, by Kuorum as by etcd.
+//! Client certificate authentication: Kuorum accepts the same clients as etcd.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Users, roles and tokens beside real etcd: every call in everybody's name, and random histories of both.
+//! Users, roles and tokens, compared with a real etcd: every call as every user, and random histories on both servers.
 
 mod streams;
 mod ways;
@@ -461,7 +461,7 @@ fn users_and_roles_outlive_a_restart() {
 }
 
 /// etcd looks for the permission of the same range at the first one with its key alone. It then adds another, and the wider one
-/// stays in force.
+/// stays in effect.
 #[test]
 fn a_permission_can_be_narrowed() {
     block_on(async {

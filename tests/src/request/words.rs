@@ -40,7 +40,7 @@ pub(super) fn keys_of(word: &str) -> Result<(Bytes, Bytes), String> {
     }
 }
 
-/// Reads a byte string. It has letters and `\xNN`. `""` is the empty one, and `text*N` a repetition.
+/// Reads a byte string of plain characters and `\xNN`. `""` is the empty one, and `text*N` a repetition.
 pub fn bytes_of(word: &str) -> Result<Bytes, String> {
     if word == "\"\"" {
         return Ok(Bytes::new());

@@ -1,5 +1,4 @@
-//! Everybody makes every call once more, and is known in another way: by a signed token, by a certificate, or over the JSON
-//! gateway.
+//! Every user makes every call again, authenticated another way: by a JWT, by a client certificate, or over the JSON gateway.
 
 use std::process::Command;
 use std::sync::LazyLock;

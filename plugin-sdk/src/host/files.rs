@@ -56,7 +56,7 @@ pub fn remove(grant: &str, path: &str) -> Result<(), FsError> {
 const RETRY_MS: u32 = 60_000;
 
 impl From<FsError> for Failure {
-    /// Only transient errors are retried.
+    /// Only errors that may clear by themselves become transient failures.
     fn from(error: FsError) -> Self {
         match error {
             FsError::Denied => Self::Permanent("a path that no grant covers".into()),

@@ -47,7 +47,7 @@ pub fn scan(scan: Scan) -> Result<Vec<Kv>, ReadError> {
 }
 
 impl From<ReadError> for Failure {
-    /// Only a read whose revision was compacted meanwhile is retried.
+    /// Only a revision that was compacted meanwhile becomes a transient failure.
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Denied => {

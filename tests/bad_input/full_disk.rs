@@ -14,7 +14,7 @@ use crate::block_on;
 
 /// The size of the disk. It fits one preallocated WAL segment of 64 MiB and some data.
 const DISK_MIB: u64 = 150;
-/// The bound on the size of a file. It is below the size of any segment, so the first write behind it fails.
+/// The file size limit. It is below the size of any WAL segment, so the first write past it fails.
 const FILE_BYTES: u64 = 48 << 20;
 /// The number of writes after which the disk must be full.
 const WRITES: usize = 800;
@@ -181,7 +181,7 @@ fn an_etcd_is_replaced_only_where_there_is_room() {
     });
 }
 
-/// Waits until the member, which must not end, has logged something.
+/// Waits until the member, which must not exit, has logged `words`.
 async fn said(member: &mut Member, words: &str) {
     let deadline = Deadline::after(ENDED_WITHIN);
     while !member.log().contains(words) {

@@ -180,7 +180,7 @@ fn reads_of_large_values_hold_up_nobody() {
     block_on(async {
         let mut member = Member::started(&Subject::kuorum(), &[]).await;
         fill(&member.ready().await, 60, 1 << 20).await;
-        // Each read looks at 60 MB and answers next to nothing.
+        // Each read scans 60 MB and returns next to nothing.
         let by_value = pb::RangeRequest {
             sort_target: pb::range_request::SortTarget::Value.into(),
             sort_order: pb::range_request::SortOrder::Descend.into(),
@@ -220,7 +220,7 @@ fn stands(connection: &TcpStream) -> bool {
 
 #[test]
 fn large_writes_of_many_clients_are_all_taken() {
-    // Together they are more than may be on its way to the disk.
+    // Together they exceed the limit on writes in flight.
     const WRITES: usize = 100;
     const VALUE_BYTES: usize = 1_400_000;
     block_on(async {
@@ -248,9 +248,8 @@ fn half_a_greeting_on_the_peer_port_costs_nothing_and_ends() {
             connection
         };
         let processes = [Process(member.id())];
-        // Taking them in costs something, which may last into the first seconds. Connections that cost something for as
-        // long as they stand show in each second. A second counts only if some still stand at its end: the member closes
-        // those that don't go on.
+        // Accepting the connections costs CPU, which may last into the first seconds. A cost per open connection shows in every
+        // second. A second counts only if some are still open at its end, because the member closes stalled ones.
         let (mut half, mut seconds) = (Vec::new(), Vec::new());
         loop {
             if !half.iter().any(stands) {
@@ -312,7 +311,7 @@ fn idle_connections_keep_out_neither_clients_nor_members() {
 #[test]
 fn snapshots_that_are_hardly_read_make_room_for_others() {
     const VALUES: usize = 8;
-    // As many as may be under way.
+    // The limit on requests in progress.
     const SLOW: usize = 4;
     block_on(async {
         let mut member = Member::started(&Subject::kuorum(), &[]).await;
@@ -334,7 +333,7 @@ fn snapshots_that_are_hardly_read_make_room_for_others() {
         };
         let bytes = tokio::time::timeout(ANSWER_WITHIN, read_whole).await.expect("a place becomes free").unwrap();
         assert!(bytes > VALUES << 20, "{bytes}");
-        // One of the slow clients lost its place, and is told why. The others go on.
+        // One of the slow clients lost its slot, and is told why. The others continue.
         let mut ends = Vec::new();
         for mut snapshot in slow {
             ends.push(loop {

@@ -19,7 +19,7 @@ use crate::block_on;
 
 const SILENT: usize = 1_000;
 const WATCHES: usize = 2_000;
-/// Others on the machine may be busy; whoever waits for silent handshakes waits for ten seconds.
+/// The machine may be busy. A put that is blocked by stalled handshakes takes ten seconds.
 const PUT_WITHIN: Duration = Duration::from_secs(8);
 /// The start of a TLS handshake record that announces 512 bytes.
 const HALF_A_GREETING: [u8; 11] = [0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03];
@@ -49,7 +49,7 @@ fn silent_handshakes_hold_up_nobody() {
         let silent: Vec<TcpStream> = (0..SILENT)
             .map(|number| {
                 let mut stream = TcpStream::connect(member.endpoint()).unwrap();
-                // Every other begins and does not go on.
+                // Every second client starts a handshake and stalls.
                 if number % 2 == 1 {
                     stream.write_all(&HALF_A_GREETING).unwrap();
                 }
@@ -58,7 +58,7 @@ fn silent_handshakes_hold_up_nobody() {
             .collect();
         let longest = put(&mut standing).await.max(put(&mut member.client()).await);
         assert!(longest < PUT_WITHIN, "a put took {longest:?} beside {SILENT} silent handshakes");
-        // Each is closed within the time of a handshake.
+        // Each connection is closed within the handshake timeout.
         let mut last = silent.into_iter().next_back().unwrap();
         last.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
         let ended = last.read(&mut [0; 64]);

@@ -17,13 +17,13 @@ use super::workloads::{Fill, Keys, Puts, Reads, Source, Updates};
 
 const MEMBERS: usize = 3;
 const KEYS: Keys = Keys { prefix: "/bench/m/", count: 10_000 };
-/// How often a leader ends in each way. Elections take a random time, so the median needs several.
+/// How often a leader is stopped in each way. Elections take a random time, so the median needs several.
 const ENDS: usize = 5;
-/// The time between two puts while a leader ends. It is the precision of the measured pause.
+/// The time between two puts while a leader stops. It is the precision of the measured pause.
 const PROBE_EVERY: Duration = Duration::from_millis(5);
-/// How many puts may be on their way while nobody leads. That is a minute of puts.
+/// How many puts may be in flight while there is no leader. That is a minute of puts.
 const PROBES_MAX: usize = 12_000;
-/// The entries that a member misses in a short nap, and those that come while it is woken. Both servers keep 5,000
+/// The entries that a member misses in a short pause, and those that arrive as it resumes. Both servers keep 5,000
 /// entries for a member that is behind. The sum stays below that, so neither needs a snapshot.
 const SHORT: NapLength = NapLength { missed: 4_000, beside: 900 };
 const CLIENTS_BESIDE: usize = 9;
@@ -110,7 +110,7 @@ enum End {
     Terminated,
 }
 
-/// Measures how long puts through a surviving member stand still when the leader ends.
+/// Measures how long puts through a surviving member stall when the leader stops.
 fn measure_ends(plan: &Plan, report: &mut Report) -> Result<(), String> {
     let rows = [
         ("3 members: pause of puts when the leader is killed", End::Killed),
@@ -195,7 +195,7 @@ enum Nap {
     Killed,
 }
 
-/// How many entries a member misses while it sleeps, and how many more come while it is woken.
+/// How many entries a member misses while it is paused, and how many more arrive as it resumes.
 #[derive(Clone, Copy)]
 struct NapLength {
     missed: u64,
@@ -208,7 +208,7 @@ impl NapLength {
     }
 }
 
-/// Measures a member that sleeps while the others take puts. It catches up while they take a few more.
+/// Measures a member that is paused while the others take puts. It catches up while they take a few more.
 fn measure_naps(plan: &Plan, length: NapLength, report: &mut Report) -> Result<(), String> {
     let missed = thousands(length.missed);
     let asleep = &format!("3 members: put, 99 clients, while a member sleeps through {missed}");
@@ -235,7 +235,7 @@ fn measure_naps(plan: &Plan, length: NapLength, report: &mut Report) -> Result<(
     Ok(())
 }
 
-/// The measurements of one nap.
+/// The measurements of one pause.
 struct Slept {
     meanwhile: Run,
     beside: Run,

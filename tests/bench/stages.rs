@@ -38,7 +38,7 @@ pub(crate) struct Plan {
     pub(crate) large_keys: u64,
     /// The number of revisions that the compaction removes.
     pub(crate) old_revisions: u64,
-    /// The entries that a member misses in its long nap. Servers keep some 15,000, and this is more.
+    /// The entries that a member misses in its long pause. Servers keep some 15,000, and this is more.
     pub(crate) missed_entries: u64,
     /// The number of keys for the maintenance rows.
     pub(crate) upkeep_keys: u64,
@@ -256,7 +256,7 @@ pub(crate) enum End {
     Killed,
 }
 
-/// Measures puts beside a compaction of many old revisions, and the same puts without one.
+/// Measures puts during a compaction of many old revisions, and the same puts without one.
 fn measure_compaction(plan: &Plan, report: &mut Report) -> Result<(), String> {
     let old = thousands(plan.old_revisions);
     let with = format!("put, 100 clients, while {old} revisions are compacted");

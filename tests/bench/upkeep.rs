@@ -23,10 +23,10 @@ use super::workloads::{BulkFill, Fill, Keys, Puts, Reads, Source};
 const CLIENTS: usize = 100;
 /// The largest value of a put during maintenance. Larger ones would fill the disk meanwhile.
 const PUT_BYTES_MAX: usize = 1_024;
-/// Clients beside a backup. More would write many times as much as the store holds meanwhile.
+/// Clients that put during a backup. More would write many times as much as the store holds meanwhile.
 const BACKUP_CLIENTS: usize = 10;
 const BACKUP_LOOK_EVERY: Duration = Duration::from_secs(1);
-/// One in so many keys has a second version when the history is compacted.
+/// One key in this many has a second version when the history is compacted.
 const OVERWRITTEN_ONE_IN: u64 = 2;
 /// The most that is written for that. Each value counts as 1 KiB at least.
 const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
@@ -34,7 +34,7 @@ const OVERWRITTEN_KIB_MAX: u64 = 2_000_000;
 const QUOTA: &str = "--quota-backend-bytes=100000000000";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The work of a member beside the puts.
+/// The maintenance operation that runs in parallel with the puts.
 #[derive(Clone, Copy)]
 enum Upkeep {
     Nothing,

@@ -11,8 +11,8 @@ use kuorum_tests::subject::Subject;
 
 use crate::{Watching, block_on, get, put};
 
-/// The log is cut every hundred entries and keeps ten. So a member that misses a few hundred needs more than the log, once it
-/// was silent for an election timeout.
+/// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred therefore needs a Raft
+/// snapshot, once it has been silent for an election timeout.
 const SHORT_LOG: [&str; 4] = [
     "--snapshot-count=100",
     "--snapshot-catchup-entries=10",
@@ -84,7 +84,7 @@ fn a_member_that_slept_past_the_log_has_everything_again_and_keeps_it() {
         let mut watch = Watching::open(&mut woken, "last", revision).await;
         assert_eq!(watch.next_revision().await, revision);
 
-        // The member starts again from the state that it got, killed or not.
+        // The member restarts from the Raft snapshot that it received, killed or not.
         for stop in ["TERM", "KILL"] {
             put(&mut client, "last", stop).await.unwrap();
             cluster.aligned().await;
@@ -120,7 +120,7 @@ fn watchers_of_a_member_that_was_given_the_state_miss_nothing() {
             assert_eq!(watch.next_revision().await, revision);
         }
         cluster.aligned().await;
-        // The connection may have held enough for Raft to go on from the log. Then this test has shown nothing.
+        // The connection may have buffered enough entries to catch up without a snapshot. Then this test has shown nothing.
         let later = put(&mut cluster.client(leader), "w", "later").await.unwrap();
         assert_eq!(watch.next_revision().await, later);
     });

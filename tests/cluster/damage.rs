@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// The line in the log of a member that has read all its tables.
 const READ: &str = "all tables of the store are intact";
 
-/// Has the other members take this one in anew.
+/// Rebuilds this member from the other members.
 pub(crate) fn rebuild(member: &Member) -> String {
     let mut command = Command::new(&member.subject.binary);
     let output = command.args(["member", "rebuild"]).args(member.arguments()).output().expect("the binary runs");
@@ -65,7 +65,7 @@ async fn corrupt_members(client: &mut Client) -> Vec<u64> {
     alarms.into_iter().map(|alarm| alarm.member_id).collect()
 }
 
-/// Waits for the alarm, sees that nothing wrong is served, and mends the member.
+/// Waits for the alarm, checks that nothing wrong is served, and repairs the member.
 async fn is_found_and_mended(mut cluster: Cluster) {
     let ids = cluster.ids().await;
     let deadline = Deadline::after(DONE_WITHIN);
@@ -73,7 +73,7 @@ async fn is_found_and_mended(mut cluster: Cluster) {
         assert!(!deadline.has_passed(), "no alarm:\n{}", cluster.members[0].log_tail());
         tokio::time::sleep(POLL).await;
     }
-    // The question goes through the log, so this member knows of the alarm, too.
+    // The request goes through the Raft log, so this member knows of the alarm, too.
     assert_eq!(corrupt_members(&mut cluster.client(2)).await, [ids[2]]);
     for serializable in [true, false] {
         let refused = get(&mut cluster.client(2), "b", serializable).await.unwrap_err();
@@ -193,7 +193,7 @@ fn files(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Flips one bit of one file, behind which there are not only zeros. Returns where.
+/// Flips one bit of one file, before its trailing zeros. Returns the position.
 fn flip(member: &Member, random: &mut Random) -> String {
     let mut all = Vec::new();
     files(&member.data_dir().join("member"), &mut all);
@@ -219,7 +219,7 @@ async fn serves(cluster: &mut Cluster, number: usize, keys: &[(Bytes, Bytes)], p
         range_end: Bytes::from_static(b"\0"),
         ..pb::RangeRequest::default()
     };
-    // An error is no wrong answer; the member finds out what is behind it.
+    // An error is not a wrong answer; the member goes on to find its cause.
     if let Ok(answer) = client.kv.range(all).await {
         let found = answer.into_inner().kvs.into_iter().map(|kv| (kv.key, kv.value));
         assert!(found.eq(keys.iter().cloned()), "{place}: the member answers otherwise than the others");

@@ -23,7 +23,7 @@ const ROUNDS_VARIABLE: &str = "KUORUM_FAULT_ROUNDS";
 /// The number of rounds of each kind. All kinds together take about a minute.
 const ROUNDS: u64 = 2;
 const MEMBERS: usize = 3;
-/// The log keeps far fewer entries for a missing member than a round writes, so some members need a snapshot.
+/// The Raft log keeps far fewer entries for a missing member than a round writes, so some members need a Raft snapshot.
 const FLAGS: [&str; 2] = ["--snapshot-count=200", "--snapshot-catchup-entries=100"];
 /// The number of clients. Two that stay with each member would be enough to see a stale one. As many again ask any
 /// member.
@@ -35,7 +35,7 @@ const ANSWERED_MIN: usize = 30;
 /// The shortest and the longest fault. The short one goes unnoticed, and the long one lasts well beyond the election
 /// timeout of a second.
 const FAULT_MILLISECONDS: (u64, u64) = (200, 2_800);
-/// A member that takes no write within this time after everything is mended counts as hanging.
+/// A member that takes no write within this time after all faults are healed counts as hanging.
 const MENDED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 /// The size of a small disk. It fits two WAL segments of 64 MiB and some data.
@@ -139,7 +139,7 @@ async fn started(seed: u64, prepare: impl FnOnce(&mut Stage)) -> Stage {
 /// Prepares nothing.
 fn as_it_is(_: &mut Stage) {}
 
-/// Runs one round with load, fault, load and the verdict.
+/// Runs one round: load, fault, load, and the checks.
 async fn run_round(stage: &mut Stage, name: &str, fault: &impl AsyncFn(&mut Stage)) {
     stage.write_through_all().await;
     let (before, _) = stage.cluster.aligned().await;
@@ -275,7 +275,7 @@ fn clients_see_one_store_while_a_disk_is_full() {
         let mut client = stage.cluster.client(number);
         let member = &mut stage.cluster.members[number];
         let deadline = Deadline::after(MENDED_WITHIN);
-        // A member that ends for that may need a moment.
+        // A member that exits for lack of space may need a moment.
         while get(&mut client, "mended", true).await.is_err() || !member.is_running() {
             if member.exited_within(Duration::ZERO).is_some() {
                 assert!(

@@ -51,8 +51,7 @@ async fn fill(client: &mut Client) {
     }
 }
 
-/// Case 80. The request is an entry of the log. Once each member read the store a hundred times for it, and again at
-/// each start.
+/// Case 80. The request is a Raft log entry. No member may read the store a hundred times for it, on apply or on replay.
 #[test]
 fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
     block_on(async {

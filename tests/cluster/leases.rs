@@ -17,7 +17,7 @@ use crate::{block_on, get};
 /// The number of leases. Renewed several times, they need more frames than HTTP/2 lets wait until a call takes them.
 const LEASES: i64 = 4_000;
 const ROUNDS: i64 = 4;
-/// The TTL of these leases. They must not run out while thousands are granted on a busy machine.
+/// The TTL of these leases. They must not expire while thousands are granted on a busy machine.
 const TTL: i64 = 600;
 /// The shortest TTL that members grant with their election timeout.
 const SHORT_TTL: i64 = 2;
@@ -30,8 +30,8 @@ async fn grant(client: &Client, id: i64, ttl: i64) {
     client.lease.clone().lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("a lease is granted");
 }
 
-/// Grants a short lease with a key, and looks at both when it is about to run out. Returns whether it was gone. `None` if that
-/// says nothing, since a busy machine took too long.
+/// Grants a short lease with a key, and checks both when it is about to expire. Returns whether it was gone. `None` if the
+/// result is inconclusive, because a busy machine took too long.
 async fn is_gone([granting, renewing, reading]: [Client; 3], id: i64, late: Duration) -> Option<bool> {
     let key = format!("service/{id}");
     grant(&granting, id, SHORT_TTL).await;
@@ -107,7 +107,7 @@ fn a_lease_is_gone_only_once_its_keys_are() {
     });
 }
 
-/// The keys of a lease can be more than one member could send another, and a leader that tried ended.
+/// The keys of a lease can exceed the size limit of a peer message. The leader must survive that.
 #[test]
 fn the_keys_of_a_lease_do_not_travel_between_members() {
     const KEYS: usize = 200;

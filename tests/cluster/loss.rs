@@ -15,7 +15,7 @@ use crate::{block_on, get, put};
 
 /// A member that waits for others gives up a request after ten seconds. This is far more.
 const GIVES_UP_WITHIN: Duration = Duration::from_secs(60);
-/// A member on its own could have done all that it does at a start.
+/// Enough time for a lone member to finish all its startup work.
 const LONGER_THAN_A_START: Duration = Duration::from_secs(6);
 
 /// Case 53. A minority serves serializable reads, and refuses everything that needs a quorum.
@@ -69,7 +69,7 @@ fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_others_are_
     });
 }
 
-/// A write that was on its way when its leader died is either done or refused. Later writes succeed.
+/// A write that was in flight when its leader died is either applied or refused. Later writes succeed.
 #[test]
 fn writes_go_on_after_the_leader_is_killed() {
     block_on(async {
@@ -99,7 +99,7 @@ fn writes_go_on_after_the_leader_is_killed() {
 /// must a write that was on its way to the leader.
 #[test]
 fn a_leader_that_is_killed_is_replaced_at_once() {
-    // On a busy machine nobody stands still for half as long.
+    // Even a busy machine does not stall a process for half as long.
     let election_timeout = Duration::from_secs(10);
     block_on(async {
         let flags = [format!("--election-timeout={}", election_timeout.as_millis())];
@@ -201,7 +201,7 @@ fn leases_survive_their_leader() {
     });
 }
 
-/// Clients may take all the places that a member has for them. Another member that restarts must still reach it.
+/// Clients may take all of a member's client connection slots. Another member that restarts must still reach it.
 #[test]
 fn members_find_each_other_beside_more_clients_than_there_are_places() {
     const FILES: &str = "--nofile=400:400";

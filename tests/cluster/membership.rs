@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::{block_on, get, put};
 
-/// The words of etcd's that start scripts wait for.
+/// The etcd message that startup scripts wait for.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// An action that takes longer counts as a hang. All of them normally take a second or two.
 const DONE_WITHIN: Duration = Duration::from_secs(60);
@@ -160,7 +160,7 @@ fn a_member_that_was_away_meets_those_who_came_meanwhile() {
     });
 }
 
-/// A network that gives out addresses may give each member another one's when all start at once.
+/// With dynamic addresses, each member may get another member's address when all start at once.
 #[test]
 fn members_whose_addresses_have_changed_hands_go_on() {
     block_on(async {
@@ -272,7 +272,7 @@ fn one_member_goes_on_alone_when_it_is_told_to_and_can_grow_again() {
         cluster.members[second].ready().await;
         put(&mut cluster.client(second), "k", "two").await.unwrap();
         cluster.aligned().await;
-        // Its store may not know the second member yet, and must not hear of it from the log.
+        // Its store may not know the second member yet, and must not learn of it from the WAL.
         cluster.members.iter_mut().for_each(Member::kill);
         cluster.members.truncate(1);
         cluster.members[0].flags.push("--force-new-cluster".to_owned());

@@ -109,7 +109,7 @@ fn an_etcd_cluster_goes_on_as_one_of_kuorum() {
         });
         let writing = tokio::task::spawn_local(Rc::clone(&writer).run());
         writer.goes_on().await;
-        // Each member ends with another part of the log, and with entries of which it does not know whether they count.
+        // Each member stops at a different WAL position, with entries that it does not know to be committed.
         let mut order = vec![0, 1, 2];
         order.rotate_left(usize::try_from(random.below(3)).unwrap());
         for number in &order {
@@ -187,7 +187,7 @@ fn a_member_takes_the_place_of_etcd_only_when_that_has_stopped() {
         refused(&mut heir, "an etcd runs on this data directory: stop it first");
         member.kill();
 
-        // Whenever it is killed, the next start goes on.
+        // Whenever the takeover is killed, the next start resumes it.
         let mut random = Random::new(seed("taking over"));
         member.subject = Subject::kuorum();
         for _ in 0..4 {

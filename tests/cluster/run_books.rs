@@ -101,7 +101,7 @@ impl Site {
         self.sh("rm -rf member; mv new/member .; rmdir new");
     }
 
-    /// Turns the files of a takeover into the layout of build 01855d9, which has Kuorum's in `kuorum`.
+    /// Converts the files of a takeover to the legacy layout, which keeps Kuorum's files in the directory `kuorum`.
     fn lay_out_beside(&self) {
         self.sh("mkdir kuorum; mv member kuorum; rm kuorum/member/snap; mv kuorum/member/before-takeover member");
         if self.wal_dir.is_some() {

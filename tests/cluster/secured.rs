@@ -15,10 +15,10 @@ use crate::{block_on, get, put};
 
 /// Clients that write while certificates change.
 const CLIENTS: usize = 8;
-/// A member looks at its files each second.
+/// A member polls its certificate files each second.
 const SEEN_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
-/// A member that is not let in is refused at once, and again with every try.
+/// An untrusted member is refused at once, and again on every retry.
 const REFUSED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Waits until a log has this line.
@@ -90,8 +90,8 @@ fn a_member_of_another_authority_is_kept_out_and_named() {
     });
 }
 
-/// A client that writes without pause, over a connection that stands and over new ones. Counts its rounds, and ends when told
-/// to; panics when a request fails.
+/// A client that writes without pause, over one long-lived connection and over new ones. Counts its rounds, and stops when
+/// told to; panics when a request fails.
 async fn writes(endpoint: &str, shown: &RefCell<Secured>, number: usize, rounds: &Cell<u32>, ends: &Cell<bool>) {
     let connect = || Client::over(shown.borrow().channel(endpoint));
     let mut standing = connect();
@@ -113,7 +113,7 @@ async fn all_write(rounds: &[Cell<u32>]) {
     }
 }
 
-/// Waits until every port of these members lets in whoever shows this, or none does.
+/// Waits until every port of these members accepts this certificate, or none does.
 async fn all_look_again(members: &[Member], shown: &Secured, lets_in: bool) {
     let deadline = Deadline::after(SEEN_WITHIN);
     for port in members.iter().flat_map(|member| [member.client_port, member.peer_port]) {

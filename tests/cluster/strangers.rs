@@ -30,7 +30,7 @@ const WELCOME: u8 = 7;
 const REFUSED: u8 = 8;
 /// The kind of a message, numbered as in `consensus/wire`.
 const HEARTBEAT: u8 = 6;
-/// The reason for which a member gives up for good. It has another data directory than the one it joined with.
+/// The refusal reason that stops a member permanently: its data directory is not the one that it joined with.
 const WIPED: u8 = 2;
 
 /// Encodes one frame as members do.
@@ -143,7 +143,7 @@ fn a_member_with_another_token_is_kept_out_and_told_why() {
     });
 }
 
-/// The same member without its memory could vote away writes that it has acknowledged.
+/// A member whose data was wiped could cast a vote that loses writes which it has acknowledged.
 #[test]
 fn a_member_that_lost_its_directory_is_sent_away() {
     block_on(async {

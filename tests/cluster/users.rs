@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 
 use crate::block_on;
 
-/// The log is cut every hundred entries and keeps ten.
+/// The Raft log is compacted every hundred entries and keeps ten.
 const FLAGS: [&str; 4] =
     ["--bcrypt-cost=4", "--snapshot-count=100", "--snapshot-catchup-entries=10", "--election-timeout=1000"];
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@ use kuorum_tests::subject::Subject;
 use crate::block_on;
 use crate::snapshot::{done, kuorum, restore_flags, words};
 
-/// The time without a write around a moment that is restored by its time. Members know moments to a twentieth of a second.
+/// The time without a write around a point that is restored by timestamp. Members record times to a twentieth of a second.
 const QUIET: Duration = Duration::from_millis(300);
 /// A member that needs longer for something counts as hanging.
 pub(crate) const DONE_WITHIN: Duration = Duration::from_secs(120);
@@ -93,7 +93,7 @@ async fn write(client: &mut Client, random: &mut Random, seconds: u64) -> Vec<Se
     seen
 }
 
-/// Restores a moment, and starts a member with it.
+/// Restores a point in time, and starts a member with it.
 pub(crate) async fn restored(dir: &Path, moment: &[&str]) -> (Member, Client) {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let mut flags = restore_flags(&member, dir);
@@ -104,7 +104,7 @@ pub(crate) async fn restored(dir: &Path, moment: &[&str]) -> (Member, Client) {
     (member, client)
 }
 
-/// Restores a moment, and compares the store with what a client saw.
+/// Restores a point in time, and compares the store with what a client saw.
 async fn check(dir: &Path, seen: &Seen, moment: &[&str]) {
     let (_member, mut client) = restored(dir, moment).await;
     let HashKvResponse { hash_revision: revision, compact_revision, .. } = seen.hash;
@@ -130,7 +130,7 @@ fn any_moment_comes_back_while_leases_run_out_and_history_is_compacted() {
         let flags = [dir.as_str(), "--backup-interval=1s", "--backup-full-interval=3s"];
         let member = Member::started(&Subject::kuorum(), &flags).await;
         let mut client = member.client();
-        // The first backup has to be there, since nothing before it can come back.
+        // The first backup must exist, since nothing before it can be restored.
         done(kuorum(&["backup", "now", "--endpoints", &member.endpoint()]));
         let moments = kuorum_tests::random::count(MOMENTS_VARIABLE, MOMENTS);
         let times = moments.div_ceil(5);
@@ -240,7 +240,7 @@ fn a_member_that_is_killed_leaves_no_half_backup() {
                 client.kv.put(PutRequest { key: key.into(), value: value.into(), ..Default::default() }).await.unwrap();
             }
             member.kill();
-            // What is whole can be restored, whatever was under way.
+            // Every complete backup can be restored, whatever was in progress.
             let listed = done(kuorum(&["backup", "list", home.path().to_str().unwrap()]));
             if listed.contains("full") {
                 done(kuorum(&["backup", "verify", home.path().to_str().unwrap()]));
@@ -252,7 +252,7 @@ fn a_member_that_is_killed_leaves_no_half_backup() {
         done(kuorum(&["backup", "now", "--endpoints", &member.endpoint()]));
         let seen = Seen { keys: keys_at(&mut client, newest.hash_revision).await, hash: newest, at: None };
         check(home.path(), &seen, &[]).await;
-        // A half may also be that of a backup which is just being taken.
+        // A partial file may also belong to a backup that is in progress.
         let deadline = Deadline::after(DONE_WITHIN);
         let is_half = |entry: std::io::Result<DirEntry>| {
             entry.is_ok_and(|entry| entry.file_name().to_string_lossy().ends_with(".part"))
@@ -304,7 +304,7 @@ fn trouble_is_told_and_damage_is_found() {
         assert!(files.len() >= 2);
         for file in files {
             let whole = std::fs::read(file).unwrap();
-            // Cut short, it is no backup any more, and nobody may take the others for all that there were.
+            // A truncated file is not a backup, and the remaining ones must not pass for the complete set.
             std::fs::write(file, &whole[..whole.len() - 1]).unwrap();
             let found = verify();
             assert!(!found.success && found.stderr.contains("is damaged"), "{}: {found:?}", file.display());
@@ -326,7 +326,7 @@ fn trouble_is_told_and_damage_is_found() {
     });
 }
 
-/// The whole backups that a member knows of, as JSON.
+/// The complete backups that a member knows of, as JSON.
 fn listed(member: &Member) -> Vec<serde_json::Value> {
     let listed = done(kuorum(&["backup", "list", "-o", "json", "--endpoints", &member.endpoint()]));
     let mut listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
@@ -403,7 +403,7 @@ fn backups_are_encrypted_for_whoever_has_the_secret_key() {
             let bytes = std::fs::read(entry.unwrap().path().join("backup")).unwrap();
             assert!(!bytes.windows(6).any(|text| text == b"nobody"), "a backup can be read by everybody");
         }
-        // The member can still try what it has just taken, though not each of many.
+        // The member can still verify the backup that it has just taken, though not each of many.
         let deadline = Deadline::after(DONE_WITHIN);
         let is_tried =
             || listed(&member).iter().any(|backup| backup["kind"] == "increment" && backup["verified"] == true);
@@ -411,7 +411,7 @@ fn backups_are_encrypted_for_whoever_has_the_secret_key() {
             assert!(!deadline.has_passed(), "{}", member.log_tail());
             client.kv.put(PutRequest { key: "key0".into(), ..Default::default() }).await.unwrap();
             now(&[]);
-            // It tries only the newest.
+            // It verifies only the newest.
             let trial = Deadline::after(Duration::from_secs(3));
             while !trial.has_passed() && !is_tried() {
                 tokio::time::sleep(Duration::from_millis(200)).await;

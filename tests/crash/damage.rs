@@ -20,7 +20,7 @@ const SECTOR: usize = 512;
 /// A refusal that takes longer counts as a hang.
 const REFUSED_WITHIN: Duration = Duration::from_secs(60);
 
-/// Makes a killed member that has acknowledged a hundred puts. Returns its newest log segment too.
+/// Makes a killed member that has acknowledged a hundred puts. Returns its newest WAL segment too.
 async fn killed_member() -> (Member, PathBuf) {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;
     let mut client = member.ready().await;
@@ -122,7 +122,7 @@ fn a_flipped_bit_in_the_middle_is_refused() {
         std::fs::write(&segment, &bytes).unwrap();
         member.start();
         match member.ready_within(REFUSED_WITHIN).await {
-            // A member may repair its log from another copy, but then nothing may be missing.
+            // A member may repair its WAL from another copy, but then nothing may be missing.
             Ok(mut client) => assert_eq!(count(&mut client).await, KEYS),
             Err(_) => {
                 let status = member.exited_within(REFUSED_WITHIN);

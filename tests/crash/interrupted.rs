@@ -104,7 +104,7 @@ fn a_restore_is_done_again() {
         for moment in moments_of(async || drop(done(kuorum(&words(&flags))))).await {
             std::fs::remove_dir_all(member.data_dir()).unwrap();
             kill_after(moment, begin(&words(&flags))).await;
-            // It is refused if the first try got to its end. Then the member starts all the same.
+            // The retry is refused if the first attempt completed. The member must start either way.
             let again = kuorum(&words(&flags));
             assert!(again.success || again.stderr.contains("not empty"), "{again:?}");
             assert_eq!(start(&mut member).await, expected);

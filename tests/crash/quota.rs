@@ -69,7 +69,7 @@ fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_upkeep() {
         for quota_mib in [2, 16, 64] {
             let etcd = puts_under(&Subject::etcd(), quota_mib << 20).await;
             let kuorum = puts_under(&Subject::kuorum(), quota_mib << 20).await;
-            // etcd looks at its size ten times a second, and so takes more than the quota from a quick client. On a busy
+            // etcd checks its size ten times a second, and so takes more than the quota from a quick client. On a busy
             // machine it may take a good deal less.
             let whole = (quota_mib << 20) / VALUE_BYTES;
             for (kuorum, etcd) in kuorum.into_iter().zip(etcd) {

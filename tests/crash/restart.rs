@@ -276,7 +276,7 @@ fn a_port_is_waited_for_while_its_last_owner_ends() {
         let mut member = Member::new(&Subject::kuorum(), &[]);
         for _ in 0..20 {
             let taken = std::net::TcpListener::bind(member.endpoint()).unwrap();
-            // The member asks for a second. Nothing is shown if this test itself stood still for most of it.
+            // The member retries for a second. The test is inconclusive if it stalled for most of that itself.
             let fair = Deadline::after(Duration::from_millis(700));
             member.start();
             tokio::time::sleep(Duration::from_millis(300)).await;

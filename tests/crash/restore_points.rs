@@ -102,7 +102,7 @@ async fn put(member: &Member, value: &str) -> i64 {
     read.into_inner().header.unwrap().revision
 }
 
-/// A put that gets into the log, and that apply refuses.
+/// A put that gets into the Raft log, and that apply refuses.
 fn refused_put() -> PutRequest {
     PutRequest { key: "refused".into(), lease: 0xdead, ..Default::default() }
 }

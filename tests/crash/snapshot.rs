@@ -141,7 +141,7 @@ fn a_killed_etcds_directory_is_taken_with_the_end_of_its_log() {
     block_on(async {
         let mut source = Member::started(&Subject::etcd(), &[]).await;
         let leases = fill(&source.endpoint());
-        // etcd writes its database ten times a second, so the last of these puts are only in the log.
+        // etcd writes its database ten times a second, so the last of these puts are only in the WAL.
         let mut client = source.ready().await;
         for number in 0..200 {
             let (key, value) = (format!("late{number}").into(), "1".into());

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use crate::{block_on, load, put, write_file};
 
-/// Rounds in which two writers each try to break what two policies keep.
+/// Rounds in which two writers race to violate the invariant of two policies (write skew).
 const SKEW_ROUNDS: usize = 150;
 
 /// Writes the probe under another name, for puts and deletes of keys with this prefix.
@@ -136,7 +136,7 @@ fn a_plugin_that_denies_everything_does_not_lock_the_operator_out() {
             pb::TxnRequest { success: vec![op(Request::RequestDeleteRange(delete("a", "z")))], ..Default::default() };
         assert_eq!(told(&client.kv.txn(range).await.unwrap_err()), denied);
 
-        // Plugins are not asked about these: deletes, alone and in a transaction, compactions, leases that exist,
+        // Plugins are not called for these: deletes, alone and in a transaction, compactions, leases that exist,
         // alarms, members and plugins.
         client.kv.delete_range(delete("a", "")).await.unwrap();
         let single =
@@ -216,7 +216,7 @@ fn judged_again(cluster: &Cluster, asked: usize) -> f64 {
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok()).expect("the series is always there")
 }
 
-/// A plugin that warns and one in shadow keep nobody from writing.
+/// Neither a plugin that warns nor one in shadow mode blocks a write.
 #[test]
 fn warnings_and_shadows_change_nothing() {
     block_on(async {

@@ -11,7 +11,7 @@ use kuorum_tests::subject::Subject;
 use crate::outside::kuorum;
 use crate::{POLL, block_on, load, put};
 
-/// The time for the backup thread to ask a plugin that was just activated.
+/// The time for the backup thread to call a plugin that was just activated.
 const ASKED_WITHIN: Duration = Duration::from_secs(60);
 
 #[test]
@@ -30,7 +30,7 @@ fn a_plugin_in_force_decides_when_to_back_up() {
             assert!(!deadline.has_passed(), "{}", cluster.members[0].log_tail());
             tokio::time::sleep(POLL).await;
         }
-        // Those that were taken before are still tried, which leaves notes.
+        // Backups that were taken before are still verified, which leaves note files.
         let is_backup = |name: &str| name.ends_with("-full") || name.ends_with("-increment");
         let backups = || {
             let entries = std::fs::read_dir(home.path()).unwrap();

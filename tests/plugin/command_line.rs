@@ -183,7 +183,7 @@ fn a_member_looks_at_what_it_is_to_load() {
     });
 }
 
-/// Every command refuses a word that can't be a plugin's name, and shows it so that it harms no terminal.
+/// Every command refuses an invalid plugin name, and escapes it so that it harms no terminal.
 #[test]
 fn words_that_are_no_name_are_refused_in_one_line() {
     block_on(async {
@@ -201,7 +201,7 @@ fn words_that_are_no_name_are_refused_in_one_line() {
     });
 }
 
-/// A member that goes away while it is followed is named.
+/// The error names a member that goes away while it is tailed.
 #[test]
 fn a_connection_that_breaks_is_told_as_one() {
     block_on(async {

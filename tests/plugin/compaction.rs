@@ -19,7 +19,7 @@ const NATIVE: [&str; 2] = ["--auto-compaction-mode=periodic", "--auto-compaction
 /// No plugin can have the last minute compacted. The marks of the timeline are some seconds apart.
 const OLD_WITHIN: Duration = Duration::from_secs(100);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
-/// A few looks of the native schedule, and of the thread that asks plugins.
+/// A few polls of the native schedule, and of the thread that calls plugins.
 const A_WHILE: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(100);
 const VALUE_BYTES: usize = 100_000;
@@ -99,7 +99,7 @@ fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
         keeps_everything(&cluster, leader).await;
 
         // The next leader goes on by the same timeline. It compacts nothing by the native schedule before the plugin
-        // was asked.
+        // was called.
         cluster.members[leader].kill();
         let next = cluster.leader().await;
         let revision = write(&cluster, next, 50).await;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{POLL, block_on, component, load, put};
 
-/// A plugin of compaction.
+/// A compaction plugin.
 const KEEPER: &str = "compaction-load-aware";
 /// Its configuration, with which it plans each second.
 const KEPT: &str = r#"{"keep":{"minutes":0,"revisions":100},"check_seconds":1}"#;
@@ -21,7 +21,7 @@ const PLANNED_WITHIN: Duration = Duration::from_secs(60);
 /// Labels that Prometheus gives to the series of a target.
 const OF_PROMETHEUS: [&str; 4] = ["job", "instance", "cluster", "pod"];
 
-/// The metrics of a page, each with its labels and their values.
+/// The metrics of a scrape, each with its labels and their values.
 fn on_page(page: &str) -> BTreeMap<&str, BTreeSet<(&str, &str)>> {
     let mut metrics: BTreeMap<&str, BTreeSet<(&str, &str)>> = BTreeMap::new();
     for line in page.lines().filter(|line| !line.starts_with('#')) {
@@ -74,7 +74,7 @@ fn names_of(query: &str) -> Names<'_> {
     names
 }
 
-/// The first thing that a query names and that is not on a page.
+/// The first metric or label that a query names and that the scrape lacks.
 fn missing(target: &Value, known: &BTreeMap<&str, BTreeSet<(&str, &str)>>) -> Option<String> {
     let query = target["expr"].as_str().unwrap();
     let mut names = names_of(query);

@@ -138,7 +138,7 @@ fn a_quarantined_plugin_is_seen_wherever_an_operator_looks() {
         }
         put(&cluster, 0, "/elsewhere/a", vec![b'v'; 1]).await.unwrap();
 
-        // Other revisions of the plugin are not blamed for it, and neither is a plugin that nobody asks.
+        // Other revisions of the plugin are not blamed for it, and neither is a plugin that is never called.
         load(&cluster, 0, &path, &[]).json();
         assert!(metrics(member).contains("plugin_quarantined{plugin=\"guard\"} 1"));
         ask(member, &["activate", "guard"]).json();

@@ -40,7 +40,7 @@ fn every_golden_component_is_made_ready() {
             assert_eq!((&loaded["ready"], &loaded["members"][0]["state"]), (&json!(true), &json!("ready")), "{loaded}");
         }
 
-        // A core module is asked as a component is.
+        // A core module is called like a component.
         ask(&cluster.members[0], &["activate", "core-admission"]).json();
         put(&cluster, 0, "k", vec![b'v'; 1_000]).await.unwrap();
         let refused = put(&cluster, 0, "k", vec![b'v'; 1_001]).await.unwrap_err();

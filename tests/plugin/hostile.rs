@@ -76,7 +76,7 @@ fn a_call_that_breaks_is_refused_alone() {
     });
 }
 
-/// A plugin that goes on breaking is quarantined for a while, and asked again once it has rested.
+/// A plugin that keeps failing is quarantined for a while, and is called again afterwards.
 #[test]
 fn a_plugin_that_goes_on_breaking_is_left_alone_for_a_while() {
     block_on(async {
@@ -242,7 +242,7 @@ const TWO_FACED: &str = r#"(module
 /// A plugin whose instances start slowly delays only the requests that it checks, enforced or in shadow mode.
 #[test]
 fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
-    // Each attempt has a member of its own, since a plugin that goes on breaking is not asked.
+    // Each attempt has its own member, since a plugin that keeps failing is quarantined.
     block_on(holds_up_nobody(Duration::from_secs(1), async || {
         let mut longest = Duration::ZERO;
         let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
@@ -272,7 +272,7 @@ fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
     }));
 }
 
-/// Compiled code that has rotted on the disk is made again, and the log says so.
+/// Compiled code that is corrupt on disk is recompiled, and the member logs that.
 #[test]
 fn a_damaged_cache_is_made_again() {
     block_on(async {
@@ -311,7 +311,7 @@ fn uploads_that_do_not_go_on_make_room_for_others() {
             let begin = PluginUploadBegin { sha256: vec![number; 32].into(), component_bytes: 300_000 };
             PluginUploadRequest { part: Some(Part::Begin(begin)) }
         };
-        // As many as may be under way.
+        // The limit on uploads in progress.
         let mut held = Vec::new();
         for number in 0..16 {
             let (parts, stream) = tokio::sync::mpsc::channel(2);
@@ -340,7 +340,7 @@ fn compiler_of(member: u32) -> Option<String> {
     })
 }
 
-/// Kills processes that compile for this member until enough of them are dead, like a system that lacks memory.
+/// Kills this member's compiler processes until enough of them are dead, like the OOM killer.
 fn kill_compilers(
     member: u32,
     mut is_enough: impl FnMut(usize) -> bool + Send + 'static,
@@ -360,12 +360,12 @@ fn kill_compilers(
     })
 }
 
-/// A preparation that failed for a reason of the member's own is tried again. Nobody has to load the plugin anew.
+/// A preparation that failed for a reason local to the member is retried. Nobody has to reload the plugin.
 #[test]
 fn a_member_that_could_not_prepare_a_plugin_tries_again() {
     block_on(async {
         let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
-        // The plugin fails open. A member that took its own trouble for the plugin's would let everything pass.
+        // The plugin fails open. A member that mistook its own failure for the plugin's would let everything pass.
         let file = write_file(&cluster, "probe", &PluginFile::golden("probe").with_manifest(&manifest("open")));
         let killing = kill_compilers(cluster.members[0].id(), |killed| killed > 0);
         let refused = load(&cluster, 0, &file, &["--name", "probe", "--config-json", "{\"value_bytes_max\":0}"]);

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::{block_on, component, inspected, load, prepared, slot, stands};
 
-/// The log is cut every hundred entries and keeps ten. A member that misses a few hundred needs more than the log, once it was
-/// silent for an election timeout.
+/// The Raft log is compacted every hundred entries and keeps ten. A member that misses a few hundred needs a Raft snapshot,
+/// once it has been silent for an election timeout.
 const SHORT_LOG: [&str; 4] = [
     "--snapshot-count=100",
     "--snapshot-catchup-entries=10",

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::{block_on, component, inspected, load, prepared, slot, stands, write_file};
 
-/// More than two entries hold.
+/// Larger than two Raft log entries can hold.
 const LARGE_BYTES: usize = 600_000;
 
 #[test]

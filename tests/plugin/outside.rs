@@ -128,7 +128,7 @@ fn locked_backups_stay_and_hinder_no_new_ones() {
         let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
         load(&cluster, 0, &golden_path("backup-s3"), &known).json();
         ask(&cluster.members[0], &["activate", "backup-s3"]).json();
-        // The second attempt waits ten times as long as the first one took, which is long on a busy machine.
+        // The second verification waits ten times as long as the first one took, which is long on a busy machine.
         let deadline = Deadline::after(Duration::from_secs(300));
         let log = || cluster.members[0].log();
         while !(log().contains(" is locked until ") && log().matches("verified backup").count() >= 2) {

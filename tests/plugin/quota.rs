@@ -18,11 +18,11 @@ use crate::{block_on, load, put, write_file};
 const MIB: usize = 1 << 20;
 const QUOTA_BYTES: usize = 64 * MIB;
 const VALUE_BYTES: usize = 256 << 10;
-/// A plugin is asked each second, on a machine that may be busy.
+/// A plugin is called each second, on a machine that may be busy.
 const DECIDED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Bytes that the store can't make fewer, since its tables are compressed.
+/// Incompressible bytes, since the store compresses its tables.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut random = Random::new(1);
     std::iter::repeat_with(|| random.number().to_le_bytes()).flatten().take(bytes).collect()
@@ -124,7 +124,7 @@ fn a_greedy_prefix_is_stopped_before_the_cluster_is_full_and_goes_on_after_upkee
     });
 }
 
-/// A plugin of quota that answers as told. Nobody asks it about requests.
+/// A quota plugin that answers as told. It is not called for requests.
 async fn with_probe(answer: &str) -> Cluster {
     let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
     put(&cluster, 0, "k", "value").await.unwrap();

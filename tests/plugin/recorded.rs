@@ -20,7 +20,7 @@ const LOADED_FOR: Duration = Duration::from_secs(3);
 /// How long to wait for lines that are too many.
 const QUIET: Duration = Duration::from_millis(300);
 const DRAINED_WITHIN: Duration = Duration::from_secs(60);
-/// More than waits for a recorder.
+/// More records than a recorder's queue holds.
 const PILED_UP: usize = 3_000;
 const VALUE_BYTES: usize = 8 << 10;
 

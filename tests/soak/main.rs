@@ -33,7 +33,7 @@ const REST: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: u64 = 512 << 20;
 /// The memory that a member may take. It covers the bytes above and the member's own needs.
 const MEMORY_MIB: u64 = 1_280;
-/// How much slower the slowest hundredth of puts may become under attack.
+/// The factor by which the p99 put latency may grow under attack.
 const SLOWER_MAX: f64 = 3.0;
 /// The least latency for that comparison. A quiet member on an idle machine answers so fast that noise alone would
 /// make it three times slower.

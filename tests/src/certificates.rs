@@ -32,15 +32,15 @@ pub struct Pair {
     pub key: PathBuf,
 }
 
-/// For whom a certificate is.
+/// The role of a certificate's holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
-    /// Another member or its clients may call it, and it may call.
+    /// Valid for both serverAuth and clientAuth.
     Member,
     Client,
-    /// One that was a client until 2020.
+    /// A client whose certificate expired in 2020.
     LateClient,
-    /// One that may be called alone.
+    /// Valid for serverAuth only.
     Server,
 }
 
@@ -84,7 +84,7 @@ impl Authority {
     }
 }
 
-/// The files by which the members of a test know each other and their clients.
+/// The TLS files with which the members of a test authenticate each other and their clients.
 #[derive(Clone, Debug)]
 pub struct Secured {
     pub authorities: PathBuf,
@@ -149,7 +149,7 @@ impl Secured {
     }
 }
 
-/// Replaces a file as those who renew certificates do: at once and whole.
+/// Replaces a file atomically, as certificate renewal tools do.
 pub fn replace(file: &Path, from: &[&Path]) {
     let text: Vec<u8> = from.iter().flat_map(|path| std::fs::read(path).expect("a file can be read")).collect();
     let part = file.with_extension("part");

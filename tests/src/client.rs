@@ -61,7 +61,7 @@ impl Client {
         let call = maintenance.status(StatusRequest {});
         match tokio::time::timeout(Duration::from_secs(2), call).await {
             Ok(Ok(answer)) => answer.into_inner().leader != 0,
-            // With authentication on a member tells strangers nothing, which it does once it serves.
+            // With authentication on, a member refuses anonymous callers, which shows that it serves.
             Ok(Err(status)) => status.message().ends_with("user name is empty"),
             Err(_) => false,
         }

@@ -16,9 +16,9 @@ const LEADER_WITHIN: Duration = Duration::from_secs(60);
 /// A member that is still behind after this time counts as hanging.
 const ALIGNED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
-/// The log waits so long for a member that is silent, with an election timeout of a second.
+/// How long the Raft log is retained for a silent member, with an election timeout of a second.
 pub const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
-/// The election timeout, unless a test names another. A busy machine may let a process stand still for some seconds. The
+/// The election timeout, unless a test names another. A busy machine may stall a process for some seconds. The
 /// others then must not elect another leader, since requests fail by that. They still replace a leader at once whose
 /// process has ended. The suite `faults` runs with the usual timeout.
 const PATIENT: &str = "--election-timeout=3000";
@@ -36,7 +36,7 @@ impl Cluster {
         cluster
     }
 
-    /// Like [`Cluster::new`], but the members show certificates to each other and to their clients.
+    /// Like [`Cluster::new`], but with mTLS between members and for clients.
     pub fn secured(subject: &Subject, count: usize, secured: &Secured) -> Cluster {
         let mut cluster = Cluster { members: (0..count).map(|_| Member::new(subject, &[PATIENT])).collect() };
         for member in &mut cluster.members {

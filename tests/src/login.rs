@@ -24,8 +24,7 @@ impl Call {
     }
 }
 
-/// Makes a call and says what came of it: the error as clients see it, or the answer without what differs between any two
-/// clusters.
+/// Makes a call and returns its result: the error as clients see it, or the response without cluster-specific fields.
 pub async fn told(channel: &Channel, call: &Call, token: Option<&str>) -> String {
     match raw::call_as(channel, call.method, call.message.clone(), token).await {
         Ok(answer) => format!("ok {}", shown(call.method, answer)),
@@ -70,7 +69,7 @@ pub async fn log_in_when_ready(channel: &Channel, name: &str, password: &str) ->
     loop {
         match log_in(channel, name, password).await {
             Ok(token) => return token,
-            // A connection of before the restart breaks first.
+            // A connection from before the restart fails first.
             Err(status) if is_of_transport(&status) && !deadline.has_passed() => {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }

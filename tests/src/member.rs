@@ -20,7 +20,7 @@ use crate::subject::{Subject, isolated};
 /// A member that is not ready within this time counts as hanging. Both servers start in well under a second on an
 /// idle machine.
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// The time between two questions to a starting member.
+/// The interval at which a starting member is polled.
 const READY_POLL: Duration = Duration::from_millis(20);
 /// How many lines of the log a failure prints.
 const LOG_TAIL_LINES: usize = 30;

@@ -96,7 +96,7 @@ impl Network {
         Network { links, ids: Vec::new(), stop: Some(stop), thread: Some(thread) }
     }
 
-    /// Sets the ids with which the members greet, by number.
+    /// Sets the ids that the members send in their handshakes, by number.
     pub fn introduce(&mut self, ids: Vec<u64>) {
         self.ids = ids;
     }

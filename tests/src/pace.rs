@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const ATTEMPTS: usize = 4;
 
-/// Makes attempts until nobody waits for longer than `most` in one. An attempt returns the longest time that anybody waited.
+/// Retries until no client waits longer than `most` in one attempt. An attempt returns its longest wait.
 ///
 /// # Panics
 /// Panics when somebody waited for longer in every attempt.

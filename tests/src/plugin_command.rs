@@ -37,7 +37,7 @@ impl Printed {
     }
 }
 
-/// Runs `kuorum plugin` with only these words.
+/// Runs `kuorum plugin` with only these arguments.
 pub fn plugin(words: &[&str]) -> Printed {
     run("plugin", words)
 }
@@ -48,7 +48,7 @@ pub fn quota(member: &Member, words: &[&str]) -> Printed {
     run("quota", &[words, &["--endpoints", &endpoint, "--output", "json"]].concat())
 }
 
-/// Runs `kuorum backup` with only these words.
+/// Runs `kuorum backup` with only these arguments.
 pub fn backup(words: &[&str]) -> Printed {
     run("backup", words)
 }
@@ -57,7 +57,7 @@ fn run(command: &str, words: &[&str]) -> Printed {
     run_with(&[], &[&[command], words].concat())
 }
 
-/// Runs `kuorum` with these words and environment variables.
+/// Runs `kuorum` with these arguments and environment variables.
 pub fn run_with(variables: &[(&str, &str)], words: &[&str]) -> Printed {
     let output =
         isolated(Subject::kuorum().binary).envs(variables.iter().copied()).args(words).stdin(Stdio::null()).output();
@@ -146,7 +146,7 @@ impl Recorder {
         Recorder { child, _errors: errors }
     }
 
-    /// Ends the recording as an operator does at the keyboard. Returns what it says of itself.
+    /// Ends the recording as an operator does at the keyboard. Returns its summary.
     pub fn ended(mut self) -> Value {
         let status = Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().expect("kill(1) runs");
         assert!(status.success(), "the recording has ended by itself");
@@ -163,7 +163,7 @@ impl Drop for Recorder {
     }
 }
 
-/// Reads the member's page of metrics.
+/// Scrapes the member's metrics endpoint.
 pub fn metrics(member: &Member) -> String {
     let mut stream = TcpStream::connect(member.endpoint()).expect("the port takes connections");
     stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a socket takes a timeout");

@@ -65,7 +65,7 @@ pub struct Load {
     /// True when gets may be stale. The checkers must then notice it.
     pub serializable: bool,
     pub seed: u64,
-    /// The place of the saved history when the test fails.
+    /// The path of the saved history when the test fails.
     pub saved_as: PathBuf,
 }
 
@@ -367,7 +367,7 @@ fn outcome_of(status: &Status) -> Outcome {
     let words = format!("{:?} {}", status.code(), status.message()).replace('\n', " ");
     let is_unsent = words.contains("tcp connect error");
     match status.code() {
-        // The member refused these before the log, or the store did without a change. An unsent request never
+        // The member refused these before the Raft log, or the store did without a change. An unsent request never
         // happened either.
         Code::ResourceExhausted | Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
             Outcome::Refused(words)

@@ -120,7 +120,7 @@ struct Follower<'a> {
     place: Option<usize>,
     /// The newest revision in this stream's headers.
     header: i64,
-    /// The same in those with events.
+    /// The newest revision in the headers of responses with events.
     told: i64,
 }
 

@@ -63,7 +63,7 @@ fn calls_are_noted_whichever_way_they_come_in() {
         assert_eq!(lines[0], r#"- UserAdd [{"name":"root"}] OK"#);
         assert_eq!(lines[setup.len()], r#"- Authenticate [{"name":"ann"}] OK"#);
 
-        // The file goes, and the next one is begun.
+        // The file is renamed, and the member opens a new one.
         std::fs::rename(&file, &old).unwrap();
         member.signal("HUP");
         let deadline = Deadline::after(WRITTEN_WITHIN);

@@ -14,7 +14,7 @@ use crate::block_on;
 
 /// The chains that share one CA file. The names of their roots fit into a handshake.
 const CHAINS_PER_ROUND: u64 = 500;
-/// The ways in which a chain is shown, in the order of [`verdicts`].
+/// The ways in which a chain is presented, in the order of [`verdicts`].
 const WAYS: [&str; 4] = ["client", "peer", "client, with a CRL and allowed hosts", "peer, with a CRL and allowed CNs"];
 
 fn chains(arguments: &[&str]) -> Vec<String> {

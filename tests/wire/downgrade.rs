@@ -11,7 +11,7 @@ use kuorum_tests::subject::Subject;
 
 use crate::block_on;
 
-/// Both look every four seconds at what the cluster is to work at.
+/// Both servers check the target cluster version every four seconds.
 const CHANGED_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 

@@ -108,7 +108,7 @@ fn odd_messages_mean_what_they_mean_to_etcd() {
     });
 }
 
-/// Go's clientv3 3.5.0 gives its server a name that is none.
+/// Go's clientv3 3.5.0 sends an invalid server name.
 #[test]
 fn a_client_may_call_its_server_anything() {
     block_on(async {

@@ -61,7 +61,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("kv/range", "{}"),
     ("kv/range", "{}{"),
     ("kv/range", "{} rest"),
-    // No JSON, or another than the message wants.
+    // Invalid JSON, or JSON of the wrong type for the message.
     ("kv/range", "null"),
     ("kv/range", "[]"),
     ("kv/range", "5"),
@@ -161,7 +161,7 @@ fn masked(mut value: Value) -> Value {
     value
 }
 
-/// The lines of a body. What is no JSON fails the test.
+/// The lines of a body. Invalid JSON fails the test.
 fn shown(lines: &[String]) -> Vec<Value> {
     lines.iter().map(|line| masked(serde_json::from_str(line).expect("every line is JSON"))).collect()
 }

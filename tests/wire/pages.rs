@@ -46,12 +46,12 @@ const NOT_IN_KUORUM: &[&str] = &[
 /// A member that has not decided on its versions within this time never will. The comparison then fails.
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
-/// The parts of a page that must be the same. They are the status line, the meaningful headers and the body.
+/// The parts of an HTTP response that must be the same: the status line, the meaningful headers and the body.
 fn page(member: &Member, port: u16, request: &str) -> String {
     page_for(member, port, request, "")
 }
 
-/// Asks for a page with a body in the request, see [`page`].
+/// Requests an HTTP endpoint with a body, see [`page`].
 fn page_for(member: &Member, port: u16, request: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the port takes connections");
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();

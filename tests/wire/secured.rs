@@ -11,7 +11,7 @@ use kuorum_tests::subject::Subject;
 
 use crate::block_on;
 
-/// A put with these files. Both tools wait for a connection that never stands, so not for long.
+/// A put with these files. Both tools wait for a connection that is never established, so their timeout is short.
 fn put(member: &Member, authorities: Option<&Path>, shown: Option<&Pair>) -> Printed {
     let mut arguments = vec!["--command-timeout=2s".to_owned(), "--dial-timeout=1s".to_owned()];
     arguments.extend(authorities.map(|file| format!("--cacert={}", file.display())));

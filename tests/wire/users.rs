@@ -22,9 +22,9 @@ use tonic::transport::Channel;
 
 use crate::block_on;
 
-/// Cheap passwords, and tokens that end while a test waits.
+/// Cheap password hashes, and tokens that expire while a test waits.
 const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--auth-token-ttl=10"];
-/// etcd looks for tokens that have ended once a second.
+/// etcd checks for expired tokens once a second.
 const TOKEN_ENDS: Duration = Duration::from_secs(12);
 
 /// The ranges that a role permits: one key, a range, a prefix, all keys from one on.
@@ -259,7 +259,7 @@ fn everybody_may_do_what_etcd_lets_them_do() {
     });
 }
 
-/// Makes every call in the name of each. `told` gives both answers to a call, which it is told the number of.
+/// Makes every call as every user. `told` takes a call and its number, and returns both servers' responses.
 async fn compare_all(askers: &[&str], mut told: impl AsyncFnMut(&Call, &str, usize) -> [String; 2]) {
     let mut differences = Vec::new();
     for asker in askers {
@@ -510,7 +510,7 @@ async fn exchange(method: &str, key: &str) {
     pair.tokens.swap(0, 1);
     let list = Call::new("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {});
     pair.done(&list, "root").await;
-    // A change of users ends them all.
+    // A change of users invalidates all tokens.
     pair.done(&add_role("a"), "root").await;
     let range = pb::RangeRequest { key: "a".into(), ..pb::RangeRequest::default() };
     let [ours, etcds] = pair.told(&Call::new("/etcdserverpb.KV/Range", &range), "root").await;

@@ -22,7 +22,7 @@ struct Probe {
     trigger: Option<String>,
     /// The kind of misbehaviour.
     act: Act,
-    /// The answer when it is asked about the quota.
+    /// The answer to a quota call.
     quota: Answer,
     /// Makes the plugin reject its own configuration.
     invalid: bool,

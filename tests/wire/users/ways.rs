@@ -66,7 +66,7 @@ fn users_with_signed_tokens_may_do_the_same() {
         fill(&pair).await;
         pair.done(&enable(), "nobody").await;
         compare_all(&USERS, async |call, asker, number| {
-            // What root changes ends all tokens.
+            // A change by root invalidates all tokens.
             if number == 0 || asker == "root" {
                 pair.log_in(asker).await;
             }

@@ -13,7 +13,7 @@ The server accepts the flags of etcd 3.7 and some of its own. `kuorum --help` pr
 - A flag on the command line wins over its environment variable. A `--config-file` replaces all flags and variables.
 - The YAML key is the flag's name unless the table gives another. `a.b` is the key `b` in the section `a`.
 - Lists are comma separated. In YAML they are sequences, except for `--host-whitelist`, `--cors`, `--backup-recipients`,
-  `--feature-gates` and the `-urls` flags, which are one string.
+  `--feature-gates`, `--initial-cluster` and the `-urls` flags, which are one string.
 - A flag marked **No effect** is accepted with a warning, so that a configuration written for etcd still starts.
 "#;
 

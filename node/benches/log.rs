@@ -17,27 +17,27 @@ const ENTRIES: u64 = 4_096;
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 4 << 20, unsafe_no_fsync: false };
 
 /// An empty WAL and its directory.
-struct Empty {
+struct EmptyWal {
     log: Log,
     _dir: Option<TempDir>,
 }
 
-impl Empty {
-    fn on(disk: Arc<dyn Disk>, dir: Option<TempDir>) -> Empty {
+impl EmptyWal {
+    fn on(disk: Arc<dyn Disk>, dir: Option<TempDir>) -> EmptyWal {
         let log =
             Log::create(disk, Metadata { node_id: 1, cluster_id: 1, data_dir: 0 }, OPTIONS).expect("the disk is empty");
-        Empty { log, _dir: dir }
+        EmptyWal { log, _dir: dir }
     }
 
-    fn in_memory() -> Empty {
-        Empty::on(Arc::new(MemDisk::new()), None)
+    fn in_memory() -> EmptyWal {
+        EmptyWal::on(Arc::new(MemDisk::new()), None)
     }
 
     /// Uses the build directory, since the temporary directory may be a tmpfs.
-    fn in_files() -> Empty {
+    fn in_files() -> EmptyWal {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
         let disk = FileDisk::open(dir.path()).expect("a new directory is nobody's");
-        Empty::on(Arc::new(disk), Some(dir))
+        EmptyWal::on(Arc::new(disk), Some(dir))
     }
 }
 
@@ -53,11 +53,11 @@ fn append(criterion: &mut Criterion) {
     let entries = entries();
     let mut group = criterion.benchmark_group("log/append");
     group.throughput(Throughput::Elements(ENTRIES));
-    let disks = [("memory", Empty::in_memory as fn() -> Empty), ("file", Empty::in_files)];
+    let disks = [("memory", EmptyWal::in_memory as fn() -> EmptyWal), ("file", EmptyWal::in_files)];
     for (disk, make) in disks {
         for batch in [1, 16, 256] {
             group.bench_with_input(BenchmarkId::new(disk, batch), &batch, |bencher, batch| {
-                let round = |empty: &mut Empty| {
+                let round = |empty: &mut EmptyWal| {
                     for entries in entries.chunks(*batch) {
                         let state = HardState { term: Term::new(1), vote: 1, commit: entries[0].index - 1 };
                         empty.log.append(entries, Some(&state), false).expect("the disk has free space");

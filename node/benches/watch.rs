@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use kuorum::bench::{Member, Watchers, encode_event, encode_response, put_payload};
+use kuorum::bench::{Member, BenchWatchers, encode_event, encode_response, put_payload};
 use kuorum_proto::etcdserverpb::PutRequest;
 use kuorum_proto::mvccpb::KeyValue;
 use load::VALUE_BYTES;
@@ -30,7 +30,7 @@ fn publish(criterion: &mut Criterion) {
     ] {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the build directory can be written");
         let mut member = Member::new(dir.path(), None);
-        let mut watchers = Watchers::new(member.store.clone());
+        let mut watchers = BenchWatchers::new(member.store.clone());
         for (key, range_end) in ranges {
             watchers.watch(key, range_end);
         }

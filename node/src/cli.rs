@@ -160,7 +160,7 @@ const UNWRITABLE: &str = "standard output can't be written";
 
 /// Writes to standard output, with control characters escaped. A closed pipe is not an error.
 fn print(text: &str) -> anyhow::Result<()> {
-    match io::stdout().write_all(kuorum_base::trace::escaped_lines(text).as_bytes()) {
+    match io::stdout().write_all(kuorum_base::logging::escaped_lines(text).as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error).context(UNWRITABLE),
         Ok(()) | Err(_) => Ok(()),
     }
@@ -168,7 +168,7 @@ fn print(text: &str) -> anyhow::Result<()> {
 
 /// Writes a line to standard error, with control characters escaped. Ignores write errors.
 pub fn say(line: &str) {
-    writeln!(io::stderr(), "{}", kuorum_base::trace::escaped_lines(line)).ok();
+    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped_lines(line)).ok();
 }
 
 /// Runs a command's network I/O on a runtime of its own.

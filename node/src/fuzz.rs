@@ -8,8 +8,8 @@ use std::path::Path;
 
 use kuorum_api::{http, rpc};
 use kuorum_maintenance::{backup, snapshot};
-use kuorum_raft::transport::frame::Kind;
-use kuorum_raft::{catch_up, consensus, transport};
+use kuorum_raft::transport::frame::FrameKind;
+use kuorum_raft::{snapshot_transfer, consensus, transport};
 use kuorum_state::command;
 use kuorum_wal as wal;
 
@@ -49,12 +49,12 @@ pub fn write_seeds(name: &str, corpus: &Path) -> std::io::Result<()> {
 }
 
 fn peer_seeds() -> Vec<Vec<u8>> {
-    transport::fuzz::seeds([consensus::fuzz::payloads(), catch_up::fuzz::payloads()].concat())
+    transport::fuzz::seeds([consensus::fuzz::payloads(), snapshot_transfer::fuzz::payloads()].concat())
 }
 
 fn check_peer_frames(input: &[u8]) -> bool {
     transport::fuzz::check(input, |kind, payload| match kind {
-        Kind::Head | Kind::Rows | Kind::End => catch_up::fuzz::check(kind, payload),
+        FrameKind::Head | FrameKind::Rows | FrameKind::End => snapshot_transfer::fuzz::check(kind, payload),
         _ => consensus::fuzz::check(kind, payload),
     })
 }
@@ -74,8 +74,8 @@ mod tests {
         for _ in 0..random.random_range(1..4) {
             let other = &seeds[random.random_range(..seeds.len())];
             // Headers and lengths are at or next to non-zero bytes.
-            let mut places = std::iter::repeat_with(|| random.random_range(..=input.len())).take(50);
-            let at = places.find(|at| input.get(at.saturating_sub(1)) != Some(&0)).unwrap_or(0);
+            let mut positions = std::iter::repeat_with(|| random.random_range(..=input.len())).take(50);
+            let at = positions.find(|at| input.get(at.saturating_sub(1)) != Some(&0)).unwrap_or(0);
             let from = random.random_range(..other.len());
             let new = match random.random_range(0..4) {
                 0 => vec![random.random()],
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn each_target_has_a_program() {
+    fn each_target_has_a_binary() {
         let manifest = include_str!("../fuzz/Cargo.toml");
         assert!(TARGETS.iter().all(|target| manifest.contains(&format!("name = \"{}\"", target.name))));
     }

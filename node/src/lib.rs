@@ -42,7 +42,7 @@ pub mod plugin {
 
 /// Logging, in the format of etcd's log lines.
 pub mod trace {
-    pub use kuorum_base::trace::{
+    pub use kuorum_base::logging::{
         Caller, Field, FieldValue, Level, LogConfig, LogFormat, LogOutput, Rotation, Shown, flush, init, is_enabled,
         write,
     };

@@ -6,10 +6,10 @@
 //!
 //! - `world` is the event queue: thread steps, frames, faults, clients.
 //! - `process` has a member's parts, thread by thread. `member` has its disk and store, which outlive a process.
-//! - `surroundings` is the environment of a Raft round. `rows` has Raft snapshots in transit.
+//! - `environment` is the environment of a Raft round. `snapshots` has Raft snapshots in transit.
 //! - `client`, `watching` and `operator` send requests, watch, and change members and plugins.
 //! - `network` and `faults` inject faults.
-//! - `checker` and `shown` verify the invariants, with `history` and `policies` as the reference model.
+//! - `checker` and `replies` verify the invariants, with `history` and `policies` as the reference model.
 //!
 //! A run is a function of its seed: calling [`run`] twice gives the same trace. A violation is reported with its seed, which
 //! `sim --seed N` replays. Compiled only for tests and with the feature `sim`.
@@ -25,9 +25,9 @@ mod plan;
 mod policies;
 mod process;
 mod random;
-mod rows;
-mod shown;
-mod surroundings;
+mod snapshots;
+mod replies;
+mod environment;
 mod watching;
 mod world;
 
@@ -56,7 +56,7 @@ pub fn run(seed: u64, traces: bool) -> Outcome {
 #[cfg(test)]
 fn run_policies(seed: u64) -> (Outcome, u64) {
     let mut world = World::new(seed, false);
-    world.turn_to_policies();
+    world.focus_on_policies();
     let outcome = run_world(&mut world);
     (outcome, world.policy_epoch())
 }

@@ -34,7 +34,7 @@ fn a_component_becomes_code() {
 }
 
 #[test]
-fn what_is_wrong_is_one_line() {
+fn an_error_is_one_line() {
     let mut truncated = wat::parse_str(COMPONENT).unwrap();
     truncated.truncate(truncated.len() - 1);
     let module = r#"(module (@custom "kuorum-manifest" "{}") (import "env" "time" (func)))"#;
@@ -45,9 +45,9 @@ fn what_is_wrong_is_one_line() {
         (module, "a core module that can't be made a component"),
     ] {
         let output = compile(&file);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains(part) && said.trim_end().lines().count() == 1, "{said}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains(part) && stderr.trim_end().lines().count() == 1, "{stderr}");
         assert!(output.stdout.is_empty());
     }
 }
@@ -63,7 +63,7 @@ fn niceness(stat: &str) -> i64 {
 }
 
 #[test]
-fn it_limits_itself_before_it_reads() {
+fn the_compiler_sets_its_limits_before_it_reads() {
     let own_nice = niceness(&std::fs::read_to_string("/proc/self/stat").unwrap());
     for (words, policy, nicer_by) in [
         (&["plugin-compile", "when-idle"][..], libc::SCHED_IDLE, 5),
@@ -114,7 +114,7 @@ fn slow() -> Vec<u8> {
 }
 
 #[test]
-fn limits_end_it() {
+fn resource_limits_end_the_compiler() {
     use std::os::unix::process::ExitStatusExt as _;
     let limited = |limit: &str| {
         let script = format!("{limit}; exec {KUORUM} plugin-compile");

@@ -18,9 +18,9 @@ const OPTIONS: LogOptions = LogOptions { segment_bytes: 64 * 1024, unsafe_no_fsy
 fn walcheck(args: &[&str]) -> String {
     let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/oracle");
     let directory = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
-    let program = directory.join("walcheck");
-    assert!(program.exists(), "{} is missing: run `make oracle`, or set KUORUM_ORACLE_DIR", program.display());
-    let output = Command::new(&program).args(args).output().unwrap();
+    let binary = directory.join("walcheck");
+    assert!(binary.exists(), "{} is missing: run `make oracle`, or set KUORUM_ORACLE_DIR", binary.display());
+    let output = Command::new(&binary).args(args).output().unwrap();
     assert!(output.status.success(), "walcheck {args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
@@ -45,7 +45,7 @@ fn open(path: &Path) -> (Log, Recovered) {
 }
 
 /// Appends a typical history: batches, a new leader's overwrite, snapshot marks and releases.
-fn append_life(log: &mut Log, first: u64, base_term: u64) {
+fn append_history(log: &mut Log, first: u64, base_term: u64) {
     let mut index = first;
     for round in 0..120_u64 {
         let term = base_term + round / 40;
@@ -75,12 +75,12 @@ fn append_life(log: &mut Log, first: u64, base_term: u64) {
 }
 
 #[test]
-fn etcd_reads_our_log() {
+fn etcd_reads_our_wal() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("wal");
     let metadata = Metadata { node_id: u64::MAX - 5, cluster_id: 12, data_dir: u64::MAX };
     let mut log = Log::create(Arc::new(FileDisk::open(&path).unwrap()), metadata, OPTIONS).unwrap();
-    append_life(&mut log, 1, 1);
+    append_history(&mut log, 1, 1);
     drop(log);
     let theirs = walcheck(&["read", path.to_str().unwrap()]);
     assert_eq!(describe(&open(&path).1), theirs);
@@ -88,7 +88,7 @@ fn etcd_reads_our_log() {
 }
 
 #[test]
-fn we_read_etcds_log_and_go_on_with_it() {
+fn we_read_and_continue_etcds_wal() {
     for seed in 1..6 {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("wal");
@@ -97,7 +97,7 @@ fn we_read_etcds_log_and_go_on_with_it() {
         let (mut log, recovered) = open(&path);
         assert_eq!(describe(&recovered), theirs, "seed {seed}");
         let first = log.last_index().next();
-        append_life(&mut log, first.get(), recovered.hard_state.term.get());
+        append_history(&mut log, first.get(), recovered.hard_state.term.get());
         drop(log);
         let theirs = walcheck(&["read", path.to_str().unwrap()]);
         assert_eq!(describe(&open(&path).1), theirs, "seed {seed}, continued");

@@ -29,7 +29,7 @@ pub(super) struct TlsFlags {
 
 impl TlsFlags {
     /// Completes the flags from the environment.
-    pub(super) fn resolve(&self) -> Result<Access, UsageError> {
+    pub(super) fn resolve(&self) -> Result<ClientTls, UsageError> {
         let file = |flag: &Option<PathBuf>, variable: &str| {
             let path = flag.clone().or_else(|| std::env::var(variable).ok().map(PathBuf::from));
             path.filter(|path| !path.as_os_str().is_empty())
@@ -42,7 +42,7 @@ impl TlsFlags {
         let (authorities, believes_anyone) = (file(&self.cacert, "KUORUM_CACERT"), self.insecure_skip_tls_verify);
         let uses_tls = !self.insecure_transport || believes_anyone || authorities.is_some() || when_calling.is_some();
         let tls = SecurityConfig { when_calling, authorities, believes_anyone, ..SecurityConfig::default() };
-        Ok(Access { tls, uses_tls })
+        Ok(ClientTls { tls, uses_tls })
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) const CONNECTION_HEADING: &str = "Connection (with authentication on,
 
 pub(super) struct MemberEndpoint {
     pub(super) url: String,
-    pub(super) access: Access,
+    pub(super) access: ClientTls,
 }
 
 impl MemberFlags {
@@ -81,13 +81,13 @@ pub(super) fn endpoints(flag: Option<&str>) -> String {
 }
 
 /// A command's TLS settings.
-pub(super) struct Access {
+pub(super) struct ClientTls {
     tls: SecurityConfig,
     /// Whether endpoints without a scheme use TLS.
     uses_tls: bool,
 }
 
-impl Access {
+impl ClientTls {
     /// The URL of an endpoint. Adds the scheme if it is missing.
     pub(super) fn url(&self, endpoint: &str) -> String {
         match (endpoint.contains("://"), self.uses_tls) {

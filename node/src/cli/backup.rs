@@ -10,18 +10,18 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_maintenance::backup::{self, CHILD_FLAG, Moment, Wanted};
-use kuorum_maintenance::encryption::Keys;
+use kuorum_maintenance::backup::{self, CHILD_FLAG, RestorePoint, RestoreRequest};
+use kuorum_maintenance::encryption::DecryptionKeys;
 use kuorum_proto::kuorum::v1::BackupTakeRequest;
 
 use super::UsageError;
 use super::access::MemberFlags;
 use super::plugin::arguments::PluginSetup;
-use super::plugin::keeper::{self, Keeper};
+use super::plugin::local_target::{self, LocalTarget};
 use super::plugin::output;
-use super::plugin::trial::Scratch;
+use super::plugin::test_run::ScratchDir;
 use super::snapshot::{self, RestoreArgs, SnapshotCommand, VerifyFlags};
-use crate::server::Source;
+use crate::server::RestoreInput;
 
 /// The most faults of backups that an error names.
 const FAULTS_SHOWN: usize = 10;
@@ -52,7 +52,7 @@ pub(super) enum BackupCommand {
         output: OutputFlag,
         #[command(flatten)]
         member: MemberFlags,
-        #[command(flatten, next_help_heading = keeper::HEADING)]
+        #[command(flatten, next_help_heading = local_target::HEADING)]
         plugin: PluginSetup,
     },
     /// Check all backups in a directory.
@@ -69,7 +69,7 @@ pub(super) enum BackupCommand {
         verify: VerifyFlags,
         #[command(flatten)]
         output: OutputFlag,
-        #[command(flatten, next_help_heading = keeper::HEADING)]
+        #[command(flatten, next_help_heading = local_target::HEADING)]
         plugin: PluginSetup,
     },
     /// Create the data directory of a new cluster's member. The same as `kuorum snapshot restore`.
@@ -80,11 +80,11 @@ pub(super) enum BackupCommand {
 pub(super) struct OutputFlag {
     /// The output format.
     #[arg(short = 'o', long = "output", default_value = "text")]
-    format: Output,
+    format: BackupFormat,
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum Output {
+enum BackupFormat {
     Text,
     Json,
 }
@@ -105,11 +105,11 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
         BackupCommand::List { dir: None, output, member, .. } => {
             show::list_of_member(member::list(&member.resolve()?)?, output.format);
         }
-        BackupCommand::List { dir: Some(component), output, plugin, .. } if keeper::is_component(&component) => {
-            show::list(&Keeper::open(&component, &plugin)?.list()?, output.format);
+        BackupCommand::List { dir: Some(component), output, plugin, .. } if local_target::is_component(&component) => {
+            show::list(&LocalTarget::open(&component, &plugin)?.list()?, output.format);
         }
         BackupCommand::List { dir: Some(dir), output, plugin, .. } => {
-            keeper::refuse_flags(&dir, &plugin)?;
+            local_target::refuse_flags(&dir, &plugin)?;
             show::list(&backup::inventory(&dir, None)?, output.format);
         }
         BackupCommand::Verify { dir, for_member: Some(id), verify, output, .. } => {
@@ -118,17 +118,17 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
             kuorum_base::progress::show(None);
             let text = io::read_to_string(io::stdin())?;
             let keys =
-                if text.is_empty() { Keys::default() } else { Keys::parse(&text).map_err(anyhow::Error::msg)? };
+                if text.is_empty() { DecryptionKeys::default() } else { DecryptionKeys::parse(&text).map_err(anyhow::Error::msg)? };
             // The member has already had the earlier backups of the chain verified.
-            try_one(&dir, (&id, keys), &verify.work_dir(), output.format)?;
+            verify_one(&dir, (&id, keys), &verify.work_dir(), output.format)?;
         }
-        BackupCommand::Verify { dir: component, verify, output, plugin, .. } if keeper::is_component(&component) => {
-            let copies = Scratch::within(&verify.work_dir())?;
-            Keeper::open(&component, &plugin)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, &copies.0)?;
+        BackupCommand::Verify { dir: component, verify, output, plugin, .. } if local_target::is_component(&component) => {
+            let copies = ScratchDir::within(&verify.work_dir())?;
+            LocalTarget::open(&component, &plugin)?.fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, &copies.0)?;
             verify_all(&copies.0, &verify, output.format)?;
         }
         BackupCommand::Verify { dir, verify, output, plugin, .. } => {
-            keeper::refuse_flags(&dir, &plugin)?;
+            local_target::refuse_flags(&dir, &plugin)?;
             verify_all(&dir, &verify, output.format)?;
         }
         BackupCommand::Restore(arguments) => snapshot::execute(SnapshotCommand::Restore(arguments))?,
@@ -137,12 +137,12 @@ pub(super) fn execute(command: BackupCommand) -> anyhow::Result<()> {
 }
 
 /// Checks every backup in a directory, and restores the newest.
-fn verify_all(dir: &Path, flags: &VerifyFlags, format: Output) -> anyhow::Result<()> {
-    let keys = Keys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
+fn verify_all(dir: &Path, flags: &VerifyFlags, format: BackupFormat) -> anyhow::Result<()> {
+    let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
     let (inventory, faults) = backup::check(dir, &keys).with_context(|| dir.display().to_string())?;
     inventory.gaps().iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
     let chain = inventory.newest().map_err(|error| anyhow!("{}: {error}", dir.display()));
-    let verified = chain.and_then(|chain| try_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
+    let verified = chain.and_then(|chain| verify_one(dir, (&chain[chain.len() - 1].id, keys), &flags.work_dir(), format));
     if faults.is_empty() {
         return verified;
     }
@@ -154,10 +154,10 @@ fn verify_all(dir: &Path, flags: &VerifyFlags, format: Output) -> anyhow::Result
 }
 
 /// Verifies a backup by restoring it into a temporary directory.
-fn try_one(dir: &Path, (id, keys): (&str, Keys), work_dir: &Path, format: Output) -> anyhow::Result<()> {
+fn verify_one(dir: &Path, (id, keys): (&str, DecryptionKeys), work_dir: &Path, format: BackupFormat) -> anyhow::Result<()> {
     let open = || {
         let incoming = backup::open_one(dir, id, keys).with_context(|| dir.display().to_string())?;
-        Ok(Source { incoming, name: dir, bump_revision: 0 })
+        Ok(RestoreInput { incoming, name: dir, bump_revision: 0 })
     };
     show::verified(id, &snapshot::restore_and_remove(open, work_dir)?, format);
     Ok(())

@@ -3,15 +3,15 @@
 //! The credentials come from an environment variable, because every user of the machine can read a process's arguments.
 
 use anyhow::anyhow;
-use kuorum_net::channel::{Channel, Login};
+use kuorum_net::channel::{Channel, TokenInterceptor};
 
-/// `NAME:PASSWORD`, like etcdctl's ETCDCTL_USER.
+/// `MAGIC:PASSWORD`, like etcdctl's ETCDCTL_USER.
 const USER_VARIABLE: &str = "KUORUM_USER";
 
 /// Logs in as the user that the variable names, if it is set.
-pub(super) async fn of_variable(channel: &Channel) -> anyhow::Result<Login> {
-    let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(Login::default()) };
+pub(super) async fn from_environment(channel: &Channel) -> anyhow::Result<TokenInterceptor> {
+    let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
     let (name, password) =
         user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
-    Login::of_user(channel, name, password).await
+    TokenInterceptor::authenticate(channel, name, password).await
 }

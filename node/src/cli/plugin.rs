@@ -6,15 +6,15 @@ pub(super) mod arguments;
 mod bench;
 mod build;
 mod connection;
-pub(super) mod keeper;
-mod keeping;
+pub(super) mod local_target;
+mod target_test;
 mod load;
 mod local_host;
 mod mode;
 mod new;
 pub(super) mod output;
-mod outside;
-mod questions;
+mod grants;
+mod cases;
 pub mod quota;
 mod record;
 mod recording;
@@ -23,7 +23,7 @@ mod replay;
 mod show;
 mod tail;
 mod toolchain;
-pub(super) mod trial;
+pub(super) mod test_run;
 mod wildcard;
 
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ use std::process::ExitCode;
 
 use kuorum_proto::kuorum::v1::PluginMode;
 
-use self::arguments::{Change, ClusterFlags, PluginArgs, PluginCommand, SetMode};
+use self::arguments::{ChangeArgs, ClusterFlags, PluginArgs, PluginCommand, SetModeArgs};
 use super::block_on;
 
 /// Runs `kuorum plugin` with these arguments.
@@ -41,15 +41,15 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// Returns false if the command has failed and has already printed why.
 pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<bool> {
-    let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetMode| {
+    let set_mode = |cluster: &ClusterFlags, mode: PluginMode, set: &SetModeArgs| {
         connection::with(cluster, async |connection| mode::set(connection, output, mode, set).await)
     };
     match command {
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
         PluginCommand::Push(push) => block_on(load::push(output, &push)),
-        PluginCommand::Test(test) => trial::test(output, &test),
-        PluginCommand::Fetch { from, to } => trial::fetch(output, &from, &to),
+        PluginCommand::Test(test) => test_run::test(output, &test),
+        PluginCommand::Fetch { from, to } => test_run::fetch(output, &from, &to),
         PluginCommand::Bench(bench) => bench::bench(output, &bench),
         PluginCommand::Replay(replay) => replay::replay(output, &replay),
         PluginCommand::Load(on) => {
@@ -65,8 +65,8 @@ pub(super) fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Res
         PluginCommand::Shadow(on) => set_mode(&on.cluster, PluginMode::Shadow, &on.args),
         PluginCommand::Activate(on) => set_mode(&on.cluster, PluginMode::Enforce, &on.args),
         PluginCommand::Off { name, revision, expected_epoch, cluster } => {
-            let change = Change { name, expected_epoch, allow_missing_members: false };
-            set_mode(&cluster, PluginMode::Off, &SetMode { revision, change })
+            let change = ChangeArgs { name, expected_epoch, allow_missing_members: false };
+            set_mode(&cluster, PluginMode::Off, &SetModeArgs { revision, change })
         }
         PluginCommand::Rollback(on) => {
             connection::with(&on.cluster, async |connection| mode::roll_back(connection, output, &on.args).await)

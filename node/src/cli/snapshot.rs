@@ -12,15 +12,15 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use kuorum_config::{Command, Config, RestoreConfig, RestoreMoment};
-use kuorum_maintenance::backup::Wanted;
-use kuorum_maintenance::snapshot::{Contents, Restored};
+use kuorum_maintenance::backup::RestoreRequest;
+use kuorum_maintenance::snapshot::{SnapshotStatus, RestoreSummary};
 
 use super::UsageError;
 use super::access::MemberFlags;
 use super::plugin::arguments::PluginSetup;
-use super::plugin::keeper::{self, Keeper};
-use super::plugin::trial::Scratch;
-use crate::server::{self, Source};
+use super::plugin::local_target::{self, LocalTarget};
+use super::plugin::test_run::ScratchDir;
+use crate::server::{self, RestoreInput};
 
 #[derive(Subcommand, Debug)]
 pub(super) enum SnapshotCommand {
@@ -61,7 +61,7 @@ pub(super) enum SnapshotCommand {
 pub(super) struct EtcdutlFlags {
     /// The output format.
     #[arg(short, long, value_name = "FORMAT", default_value = "simple")]
-    write_out: Format,
+    write_out: SnapshotFormat,
     /// Has no effect. etcdutl waits this long for a file lock.
     #[arg(long, hide = true)]
     timeout: Option<OsString>,
@@ -71,7 +71,7 @@ pub(super) struct EtcdutlFlags {
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum Format {
+enum SnapshotFormat {
     Simple,
     Table,
     Json,
@@ -146,7 +146,7 @@ pub(super) struct RestoreArgs {
     work_dir: Option<PathBuf>,
     #[command(flatten)]
     common: EtcdutlFlags,
-    #[command(flatten, next_help_heading = keeper::HEADING)]
+    #[command(flatten, next_help_heading = local_target::HEADING)]
     plugin: PluginSetup,
 }
 
@@ -189,7 +189,7 @@ pub(super) fn execute(command: SnapshotCommand) -> anyhow::Result<()> {
             save::save(&member.url, &member.access, &file)?
         }
         SnapshotCommand::Status { file, common } => {
-            let contents = Contents::read(&file).with_context(|| file.display().to_string())?;
+            let contents = SnapshotStatus::read(&file).with_context(|| file.display().to_string())?;
             output::contents(&contents, common.write_out)
         }
         SnapshotCommand::Restore(arguments) => output::restored(&restore(&arguments)?, arguments.common.write_out),
@@ -202,16 +202,16 @@ pub(super) fn execute(command: SnapshotCommand) -> anyhow::Result<()> {
     })
 }
 
-fn restore(arguments: &RestoreArgs) -> anyhow::Result<Restored> {
+fn restore(arguments: &RestoreArgs) -> anyhow::Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
     let config = configuration(arguments.server_flags()?)?;
     let from = config.restore.as_ref().context("no snapshot is named")?;
-    let restored = if keeper::is_component(&from.file) {
-        restore_kept(&config, from, plugin, work_dir.as_deref())?
+    let restored = if local_target::is_component(&from.file) {
+        restore_from_plugin(&config, from, plugin, work_dir.as_deref())?
     } else if work_dir.is_some() {
         bail!("--work-dir is for a backup-target plugin, and {} is not one", from.file.display())
     } else {
-        keeper::refuse_flags(&from.file, plugin)?;
+        local_target::refuse_flags(&from.file, plugin)?;
         server::into_new_dir(&config, from)?
     };
     restored.report().iter().for_each(|line| super::say(line));
@@ -219,20 +219,20 @@ fn restore(arguments: &RestoreArgs) -> anyhow::Result<Restored> {
 }
 
 /// Restores from a backup-target plugin. The backups are first copied to `work_dir`, or next to the new data directory.
-fn restore_kept(
+fn restore_from_plugin(
     config: &Config,
     from: &RestoreConfig,
     setup: &PluginSetup,
     work_dir: Option<&Path>,
-) -> anyhow::Result<Restored> {
+) -> anyhow::Result<RestoreSummary> {
     server::check_is_new(config)?;
     let data_dir = std::path::absolute(&config.member.data_dir)?;
     let work_dir = std::path::absolute(work_dir.or(data_dir.parent()).unwrap_or(&data_dir))?;
     if work_dir.starts_with(&data_dir) {
         bail!("--work-dir {} is in the new data directory: name another directory", work_dir.display());
     }
-    let copies = Scratch::within(&work_dir)?;
-    Keeper::open(&from.file, setup)?.fetch(Wanted { moment: from.moment.into(), cluster: from.cluster }, &copies.0)?;
+    let copies = ScratchDir::within(&work_dir)?;
+    LocalTarget::open(&from.file, setup)?.fetch(RestoreRequest { point: from.moment.into(), cluster: from.cluster }, &copies.0)?;
     server::into_new_dir(config, &RestoreConfig { file: copies.0.clone(), cluster: None, ..from.clone() })
 }
 
@@ -247,10 +247,10 @@ fn configuration(flags: Vec<OsString>) -> anyhow::Result<Config> {
 
 /// Restores a snapshot into a temporary directory.
 pub(super) fn restore_and_remove<'a>(
-    open: impl FnOnce() -> anyhow::Result<Source<'a>>,
+    open: impl FnOnce() -> anyhow::Result<RestoreInput<'a>>,
     work_dir: &Path,
-) -> anyhow::Result<Restored> {
-    let scratch = Scratch::within(work_dir)?;
+) -> anyhow::Result<RestoreSummary> {
+    let scratch = ScratchDir::within(work_dir)?;
     let mut config = configuration(Vec::new())?;
     config.member.data_dir.clone_from(&scratch.0);
     server::make_new_dir(&config, open)

@@ -48,7 +48,7 @@ impl From<clap::Error> for UsageError {
 pub(super) fn redact(text: &str) -> String {
     let head = text.split_inclusive([':', '=', '@']).next().unwrap_or_default();
     let head: String = head.chars().take(REPEATED_CHARS_MAX).collect();
-    format!("{}{}", kuorum_base::trace::escaped(&head), if head == text { "" } else { "..." })
+    format!("{}{}", kuorum_base::logging::escaped(&head), if head == text { "" } else { "..." })
 }
 
 /// The command, flag or value that is most similar to the mistyped one.

@@ -5,36 +5,36 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use kuorum_config::{BackupConfig, Config};
-use kuorum_maintenance::backup::{self, Parts, Places, Running};
-use kuorum_state::policy::backup::Schedule;
+use kuorum_maintenance::backup::{self, BackupDeps, BackupTargets, BackupThreads};
+use kuorum_state::policy::backup::BuiltinBackupSchedule;
 
-use super::base::Base;
+use super::handles::SharedHandles;
 
 /// The directory for backups in progress, below `member`.
 pub(super) const DIR: &str = "backup";
 
-pub(super) fn start(config: &Config, base: &Base, stop: &Receiver<()>) -> std::io::Result<Running> {
+pub(super) fn start(config: &Config, handles: &SharedHandles, stop: &Receiver<()>) -> std::io::Result<BackupThreads> {
     let BackupConfig { dir, recipients, full_interval, interval, keep } = &config.backup;
-    let parts = Parts {
-        store: base.state.store.clone(),
-        consensus: base.links.handle.clone(),
-        members: base.state.members.clone(),
-        facts: Arc::clone(&base.facts),
-        places: Places { dir: dir.clone(), roster: base.roster.clone() },
+    let parts = BackupDeps {
+        store: handles.state.store.clone(),
+        consensus: handles.links.handle.clone(),
+        members: handles.state.members.clone(),
+        facts: Arc::clone(&handles.facts),
+        targets: BackupTargets { dir: dir.clone(), plugins: handles.loaded_plugins.clone() },
         recipients: recipients.clone(),
-        schedule: Schedule {
+        schedule: BuiltinBackupSchedule {
             full_interval_ms: milliseconds(*full_interval),
             increment_interval_ms: milliseconds(*interval),
             keep_ms: milliseconds(*keep),
         },
-        roster: base.roster.clone(),
-        registry: base.state.plugins.clone(),
-        handle: base.backups.clone(),
-        is_forced_alone: config.cluster.force_new,
-        started: base.started,
+        plugins: handles.loaded_plugins.clone(),
+        registry: handles.state.plugins.clone(),
+        handle: handles.backups.clone(),
+        force_new_cluster: config.cluster.force_new,
+        started: handles.started,
         stop: stop.clone(),
     };
-    backup::start(parts, base.member_dir.join(DIR), (base.tap.clone(), base.wal.clone()), base.space.gate.clone())
+    backup::start(parts, handles.member_dir.join(DIR), (handles.tap.clone(), handles.wal.clone()), handles.space.admitter.clone())
 }
 
 fn milliseconds(duration: Duration) -> u64 {

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use kuorum_wal::{Index, SnapshotMark, Term};
 use serde::{Deserialize, Serialize};
 
-use super::damage::Damage;
+use super::corruption::CorruptionError;
 
 const FILE: &str = "current";
 const TEMPORARY: &str = "current.tmp";
@@ -21,7 +21,7 @@ pub(super) const FIRST: &str = "store";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Named {
+struct CurrentFile {
     store: String,
     index: u64,
     term: u64,
@@ -32,19 +32,19 @@ struct Named {
     crc32c: Option<u32>,
 }
 
-impl Named {
-    fn sum(&self) -> u32 {
-        let Named { store, index, term, voters, learners, crc32c: _ } = self;
+impl CurrentFile {
+    fn checksum(&self) -> u32 {
+        let CurrentFile { store, index, term, voters, learners, crc32c: _ } = self;
         crc32c::crc32c(format!("{store} {index} {term} {voters:?} {learners:?}").as_bytes())
     }
 
     fn is_intact(&self) -> bool {
-        self.crc32c.is_none_or(|sum| sum == self.sum())
+        self.crc32c.is_none_or(|checksum| checksum == self.checksum())
     }
 }
 
 /// The store in use.
-pub(super) struct Current {
+pub(super) struct StoreInUse {
     /// The name of its directory.
     pub(super) store: String,
     /// The Raft snapshot that the store was made from, if any.
@@ -55,35 +55,35 @@ pub(super) struct Current {
 pub(super) fn switch(member_dir: &Path, store: &str, mark: &SnapshotMark) -> io::Result<()> {
     let (index, term) = (mark.index.get(), mark.term.get());
     let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
-    let mut named = Named { store: store.to_owned(), index, term, voters, learners, crc32c: None };
-    named.crc32c = Some(named.sum());
+    let mut content = CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None };
+    content.crc32c = Some(content.checksum());
     let temporary = member_dir.join(TEMPORARY);
     let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(&named)?)?;
+    file.write_all(&serde_json::to_vec(&content)?)?;
     file.sync_all()?;
     fs::rename(&temporary, member_dir.join(FILE))?;
     File::open(member_dir)?.sync_all()
 }
 
 /// Finds the store in use, and removes the others.
-pub(super) fn find(member_dir: &Path) -> anyhow::Result<Current> {
+pub(super) fn find(member_dir: &Path) -> anyhow::Result<StoreInUse> {
     let path = member_dir.join(FILE);
     let current = match fs::read(&path) {
         Ok(bytes) => {
-            let read = serde_json::from_slice::<Named>(&bytes).ok();
-            let Some(named) = read.filter(|named| is_store(&named.store) && named.is_intact()) else {
-                return Err(Damage(format!("{}: does not name the store in use", path.display())).into());
+            let read = serde_json::from_slice::<CurrentFile>(&bytes).ok();
+            let Some(content) = read.filter(|content| is_store(&content.store) && content.is_intact()) else {
+                return Err(CorruptionError(format!("{}: does not name the store in use", path.display())).into());
             };
-            let Named { store, index, term, voters, learners, .. } = named;
+            let CurrentFile { store, index, term, voters, learners, .. } = content;
             let (index, term) = (Index::new(index), Term::new(term));
-            Current { store, mark: Some(SnapshotMark { index, term, voters, learners }) }
+            StoreInUse { store, mark: Some(SnapshotMark { index, term, voters, learners }) }
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let is_whole = member_dir.join(FIRST).exists() || !has_stores(member_dir)?;
-            if !is_whole {
-                return Err(Damage(format!("{}: lost, and with it which store is in use", path.display())).into());
+            let is_intact = member_dir.join(FIRST).exists() || !has_stores(member_dir)?;
+            if !is_intact {
+                return Err(CorruptionError(format!("{}: lost, and with it which store is in use", path.display())).into());
             }
-            Current { store: FIRST.to_owned(), mark: None }
+            StoreInUse { store: FIRST.to_owned(), mark: None }
         }
         Err(error) => return Err(error).with_context(|| path.display().to_string()),
     };
@@ -98,13 +98,13 @@ pub(super) fn is_store(name: &str) -> bool {
 
 /// Whether a directory entry belongs to a store.
 pub(super) fn is_known(name: &str) -> bool {
-    [FILE, TEMPORARY].contains(&name) || is_store(name) || store_of_dump(name).is_some()
+    [FILE, TEMPORARY].contains(&name) || is_store(name) || store_of_checkpoint(name).is_some()
 }
 
 /// The store to which an index checkpoint belongs.
-fn store_of_dump(name: &str) -> Option<String> {
-    let dump = name.strip_suffix(".tmp").unwrap_or(name);
-    dump.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
+fn store_of_checkpoint(name: &str) -> Option<String> {
+    let checkpoint = name.strip_suffix(".tmp").unwrap_or(name);
+    checkpoint.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
 }
 
 /// Whether the directory has any store, in use or not.
@@ -124,7 +124,7 @@ fn remove_others(member_dir: &Path, current: &str) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
         // A checkpoint that was being written when its store was removed outlives that store.
-        if store_of_dump(&name).is_some_and(|store| store != current) {
+        if store_of_checkpoint(&name).is_some_and(|store| store != current) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_store_named_last_is_in_use_and_the_others_go() {
+    fn the_store_named_last_is_in_use_and_the_others_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         for store in ["store", "store-a", "store-1f", "storeroom"] {
             fs::create_dir(dir.path().join(store)).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_stores_and_their_dumps_are_known() {
+    fn only_names_of_stores_and_their_checkpoints_are_known() {
         for name in ["store", "store-1f", "index", "index-1f", "current"] {
             assert!(is_known(name), "{name}");
         }

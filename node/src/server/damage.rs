@@ -15,51 +15,51 @@ use anyhow::Context as _;
 use kuorum_api::service::{Node, others_are_quorum};
 use kuorum_base::{error, fatal, info, warn};
 use kuorum_config::Config;
-use kuorum_maintenance::maintenance::scrub;
+use kuorum_maintenance::background::scrub;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::LogError;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use super::front::patience;
+use super::api::timeout;
 use super::hashes;
-use super::predecessor::{self, Place};
-use super::raft::hand_over;
-use super::rebuild::{self, NOTE};
+use super::takeover::{self, DataLocation};
+use super::raft::transfer_leadership;
+use super::rebuild::{self, CORRUPTION_MARKER};
 
 /// How often a corrupt member checks whether the others have a quorum without it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error message.
 // A lock, since the thread that panics may not be the one that starts the node.
-static OPENING: Mutex<Option<Opening>> = Mutex::new(None);
+static OPENING: Mutex<Option<OpeningDir>> = Mutex::new(None);
 
 #[derive(Clone)]
-struct Opening {
+struct OpeningDir {
     data_dir: PathBuf,
     has_others: bool,
 }
 
 /// A corruption error with a plain message.
 #[derive(Debug)]
-pub(super) struct Damage(pub(super) String);
+pub(super) struct CorruptionError(pub(super) String);
 
-impl fmt::Display for Damage {
+impl fmt::Display for CorruptionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Damage {}
+impl std::error::Error for CorruptionError {}
 
 /// Opens the data directory. Rebuilds it if it is corrupt and the flags allow that.
 ///
 /// # Errors
 /// One sentence that says what is wrong, where, and what to do.
-pub(super) fn open(config: &Config) -> anyhow::Result<(Place, DataDir)> {
+pub(super) fn open(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
     let error = match open_once(config) {
-        Err(error) if is_damage(&error) || is_unreadable(&error) => error,
+        Err(error) if is_corruption(&error) || is_unreadable(&error) => error,
         opened => return opened,
     };
     if !has_others(config) {
@@ -79,22 +79,22 @@ pub(super) fn open(config: &Config) -> anyhow::Result<(Place, DataDir)> {
     open_once(config)
 }
 
-fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
-    let place = predecessor::settle(config)?;
-    let config = &place.config;
+fn open_once(config: &Config) -> anyhow::Result<(DataLocation, DataDir)> {
+    let location = takeover::settle_data_dir(config)?;
+    let config = &location.config;
     if !config.cluster.force_new {
         rebuild::finish(config)?;
     }
-    let marker = note_path(&config.member.data_dir);
+    let marker = marker_path(&config.member.data_dir);
     match fs::read_to_string(&marker) {
         // With --force-new-cluster no other member has the data.
         Ok(text) if config.cluster.force_new => warn!("the data is corrupt", damage = text.trim()),
-        Ok(text) => return Err(Damage(format!("{}: {}", marker.display(), text.trim())).into()),
+        Ok(text) => return Err(CorruptionError(format!("{}: {}", marker.display(), text.trim())).into()),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) if error.kind() == ErrorKind::NotADirectory => {}
         Err(error) => return Err(error).with_context(|| marker.display().to_string()),
     }
-    *OPENING.lock() = Some(Opening { data_dir: config.member.data_dir.clone(), has_others: has_others(config) });
+    *OPENING.lock() = Some(OpeningDir { data_dir: config.member.data_dir.clone(), has_others: has_others(config) });
     let opened = DataDir::open(config);
     *OPENING.lock() = None;
     let data = opened?;
@@ -103,8 +103,8 @@ fn open_once(config: &Config) -> anyhow::Result<(Place, DataDir)> {
         fs::remove_file(&marker).ok();
         rebuild::forget(config);
     }
-    hashes::check_at_start(config, &data, patience(config))?;
-    Ok((place, data))
+    hashes::check_at_start(config, &data, timeout(config))?;
+    Ok((location, data))
 }
 
 /// Whether other members may have the data.
@@ -112,13 +112,13 @@ pub(super) fn has_others(config: &Config) -> bool {
     config.cluster.initial.len() > 1 || config.cluster.discovery.is_some()
 }
 
-fn note_path(data_dir: &Path) -> PathBuf {
-    data_dir.join("member").join(NOTE)
+fn marker_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("member").join(CORRUPTION_MARKER)
 }
 
 /// Whether the data differs from what was written. Other errors may be fixed by a retry or by other flags.
-fn is_damage(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| cause.is::<Damage>()) || has_cause(error, LogError::is_damage, StorageError::is_damage)
+fn is_corruption(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| cause.is::<CorruptionError>()) || has_cause(error, LogError::is_damage, StorageError::is_corruption)
 }
 
 /// Whether the disk returned a read error, which may be transient.
@@ -126,24 +126,24 @@ fn is_unreadable(error: &anyhow::Error) -> bool {
     has_cause(error, LogError::is_unreadable, StorageError::is_unreadable)
 }
 
-fn has_cause(error: &anyhow::Error, of_log: fn(&LogError) -> bool, of_store: fn(&StorageError) -> bool) -> bool {
-    error.chain().any(|cause| cause.downcast_ref().is_some_and(of_log) || cause.downcast_ref().is_some_and(of_store))
+fn has_cause(error: &anyhow::Error, wal_test: fn(&LogError) -> bool, store_test: fn(&StorageError) -> bool) -> bool {
+    error.chain().any(|cause| cause.downcast_ref().is_some_and(wal_test) || cause.downcast_ref().is_some_and(store_test))
 }
 
 /// Records corruption that was found after [`open`], so that the next start detects it there.
-pub(super) fn noted(config: &Config, error: anyhow::Error) -> anyhow::Error {
-    if is_damage(&error) && has_others(config) {
-        note(&config.member.data_dir, &format!("{error:#}"));
+pub(super) fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::Error {
+    if is_corruption(&error) && has_others(config) {
+        write_marker(&config.member.data_dir, &format!("{error:#}"));
     }
     error
 }
 
 /// Starts the scrub thread, with the handler for corrupt tables.
-pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
+pub(super) fn start_scrub(config: &Config, node: &Arc<Node>) -> std::io::Result<()> {
     let (node, data_dir, store) = (Arc::clone(node), config.member.data_dir.clone(), node.store.clone());
-    let found = move |error: &StorageError, damaged: &Store| {
-        let is_replaced = || node.store.get() != *damaged;
-        let mut is_told = false;
+    let found = move |error: &StorageError, corrupt: &Store| {
+        let is_replaced = || node.store.get() != *corrupt;
+        let mut is_logged = false;
         // Without this member the others could neither serve nor re-add it.
         while !others_are_quorum(&node) && !is_replaced() {
             if node.members.list().len() < 2 {
@@ -152,45 +152,45 @@ pub(super) fn watch_for(config: &Config, node: &Arc<Node>) -> std::io::Result<()
                     error = error.to_string()
                 );
             }
-            if !std::mem::replace(&mut is_told, true) {
+            if !std::mem::replace(&mut is_logged, true) {
                 error!(
                     "the data is corrupt; the member exits for a rebuild once the other members are a quorum \
                      without it: start those that are down, or add one",
                     error = error.to_string()
                 );
             }
-            std::thread::sleep(LOOK_INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         if is_replaced() {
             // A Raft snapshot has replaced the corrupt store.
             return;
         }
-        note(&data_dir, &error.to_string());
-        hand_over(&node);
+        write_marker(&data_dir, &error.to_string());
+        transfer_leadership(&node);
         fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = error.to_string())
     };
-    scrub::start(scrub::Parts { store, found: Box::new(found) })
+    scrub::start(scrub::ScrubParts { store, on_corruption: Box::new(found) })
 }
 
 /// Writes the corruption marker for the next start. Best effort: if the write fails, the corruption is found again.
-pub(super) fn note(data_dir: &Path, found: &str) {
-    fs::write(note_path(data_dir), format!("{found}\n")).ok();
+pub(super) fn write_marker(data_dir: &Path, found: &str) {
+    fs::write(marker_path(data_dir), format!("{found}\n")).ok();
 }
 
 /// Exits with advice if the engine panics while it opens the store.
-pub(super) fn end_if_opening(panic: &str) {
+pub(super) fn exit_if_opening(panic: &str) {
     let Some(opening) = OPENING.try_lock().and_then(|opening| opening.clone()) else { return };
     let found = format!("the engine fails while it opens the store: {panic}");
     let advice = match opening.has_others {
         true => {
-            note(&opening.data_dir, &found);
+            write_marker(&opening.data_dir, &found);
             "to give this member the data of the others, run `kuorum member rebuild` with the flags that it is started with, \
              and start it again"
         }
         false => "--initial-cluster names no other member that may have the data: name them, or restore a backup",
     };
-    kuorum_base::trace::flush();
+    kuorum_base::logging::flush();
     let line = format!("kuorum: {}: {found}; {advice}", opening.data_dir.display());
-    writeln!(io::stderr(), "{}", kuorum_base::trace::escaped(&line)).ok();
+    writeln!(io::stderr(), "{}", kuorum_base::logging::escaped(&line)).ok();
     std::process::exit(1);
 }

@@ -10,7 +10,7 @@
 //! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty, and
 //! receives those entries, or a Raft snapshot, from the others.
 //! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or they are
-//! made from etcd's data (see `predecessor`).
+//! made from etcd's data (see `takeover`).
 //! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches back to
 //! the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
@@ -26,58 +26,58 @@ use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Url};
-use kuorum_raft::catch_up;
-use kuorum_state::cluster::{self, ClusterId, FOUNDING_TERM, Identity, Member, MemberId, Members, founding_entries};
-use kuorum_store::mvcc::filter::Floor;
-use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
+use kuorum_raft::snapshot_transfer;
+use kuorum_state::cluster::{self, ClusterId, BOOTSTRAP_TERM, MemberIdentity, Member, MemberId, Members, bootstrap_entries};
+use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::{self, Storage};
 use kuorum_wal::{
     Disk, EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark,
 };
 
-use super::current::{self, Current};
-use super::{backups, damage, discovery, join, move_in, predecessor, rebuild, recovery, restore};
+use super::current::{self, StoreInUse};
+use super::{backups, corruption, discovery, join, move_in, takeover, rebuild, recovery, restore};
 
 /// The directory of self-signed certificates.
 const SELF_SIGNED_DIR: &str = "fixtures";
 /// How long a start waits for the previous process to release its files, which happens after it releases its ports.
-pub(super) const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_POLL: Duration = Duration::from_millis(20);
 /// The names in `<data-dir>/member`.
-const MEMBER_ENTRIES: [&str; 6] = ["lock", "wal", STORE_HALF_MADE, "index.tmp", PLUGINS, backups::DIR];
+const MEMBER_ENTRIES: [&str; 6] = ["lock", "wal", STORE_TEMPORARY, "index.tmp", PLUGINS, backups::DIR];
 /// The directory of compiled plugins.
 pub(super) const PLUGINS: &str = "plugins";
 
 /// The content of `lock` after a restore. Each start empties the file.
 pub(super) const NEVER_STARTED: &[u8] = b"restored\n";
 /// The name of a store until it is complete. A leftover one is discarded.
-pub(super) const STORE_HALF_MADE: &str = "store.new";
+pub(super) const STORE_TEMPORARY: &str = "store.new";
 
 /// An opened data directory.
 pub(super) struct DataDir {
     pub(super) path: PathBuf,
-    pub(super) identity: Identity,
+    pub(super) identity: MemberIdentity,
     /// A random id of this data directory; 0 if its WAL has none.
-    pub(super) number: u64,
+    pub(super) id: u64,
     pub(super) log: Log,
     pub(super) recovered: Recovered,
     pub(super) store: Store,
     /// The name of the store's directory.
     pub(super) store_name: String,
-    pub(super) writer: Writer,
-    pub(super) applied: AppliedMark,
+    pub(super) writer: StoreWriter,
+    pub(super) applied: LastApplied,
     pub(super) members: Members,
     /// Released when the process ends.
     pub(super) lock: File,
 }
 
 /// Whether the directory contains a WAL of Kuorum or etcd.
-pub(super) fn has_log(wal_dir: &Path) -> anyhow::Result<bool> {
+pub(super) fn has_wal(wal_dir: &Path) -> anyhow::Result<bool> {
     Ok(wal_dir.exists() && Log::exists(&FileDisk::open_to_read(wal_dir)?)?)
 }
 
 /// Removes the WAL's files from the directory, and nothing else.
-pub(super) fn remove_log(wal_dir: &Path) -> std::io::Result<()> {
+pub(super) fn remove_wal(wal_dir: &Path) -> std::io::Result<()> {
     for entry in fs::read_dir(wal_dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "wal") || path.ends_with(kuorum_wal::TMP_NAME) {
@@ -92,11 +92,11 @@ impl DataDir {
     pub(super) fn open(config: &Config) -> anyhow::Result<DataDir> {
         let path = &config.member.data_dir;
         let member_dir = path.join("member");
-        let [is_made, is_wal_made] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
+        let [is_created, is_wal_created] = [path, &config.member.wal_dir()].map(|dir| !dir.exists());
         make_dir(path)?;
         make_dir(&member_dir)?;
         check_is_not_overlaid(&member_dir)?;
-        let lock = lock(&member_dir.join("lock"), LOCK_PATIENCE)?;
+        let lock = lock(&member_dir.join("lock"), LOCK_TIMEOUT)?;
         // Keeps the lock during the cleanup below.
         let held = lock.try_clone().with_context(|| member_dir.display().to_string())?;
         let is_first_start = fs::read_dir(&member_dir)?.count() == 1;
@@ -105,11 +105,11 @@ impl DataDir {
             // Best effort: the next start copes with leftovers.
             let wal_dir = config.member.wal_dir();
             // Opening fails if another member has started to use the directory meanwhile.
-            if is_wal_made && wal_dir.exists() && FileDisk::open(&wal_dir).is_ok() {
+            if is_wal_created && wal_dir.exists() && FileDisk::open(&wal_dir).is_ok() {
                 fs::remove_dir_all(wal_dir).ok();
             }
             fs::remove_dir_all(&member_dir).ok();
-            if is_made {
+            if is_created {
                 fs::remove_dir(path).ok();
             }
         }
@@ -122,59 +122,59 @@ impl DataDir {
         let member_dir = path.join("member");
         let config = &discovery::with_members(config, &member_dir)?;
         restore::at_first_start(config, &member_dir)?;
-        warn_of_foreign_files(&path, &|name| ["member", SELF_SIGNED_DIR].contains(&name))?;
-        warn_of_foreign_files(&member_dir, &|name| {
+        warn_of_unknown_files(&path, &|name| ["member", SELF_SIGNED_DIR].contains(&name))?;
+        warn_of_unknown_files(&member_dir, &|name| {
             MEMBER_ENTRIES.contains(&name)
                 || current::is_known(name)
                 || rebuild::is_known(name)
                 || discovery::is_known(name)
-                || predecessor::is_known(name)
+                || takeover::is_known(name)
                 || move_in::is_known(name)
         })?;
 
-        let Current { store: store_name, mark } = current::find(&member_dir)?;
+        let StoreInUse { store: store_name, mark } = current::find(&member_dir)?;
         let store_dir = member_dir.join(&store_name);
         let store_exists = storage::has_entries(&store_dir).with_context(|| store_dir.display().to_string())?;
-        let dump = DumpReader::start(member_dir.join(catch_up::index_dump(&store_name)))?;
-        let (mut log, mut recovered) = open_log(config, store_exists, mark.as_ref())?;
+        let checkpoint = CheckpointReader::start(member_dir.join(snapshot_transfer::checkpoint_name(&store_name)))?;
+        let (mut log, mut recovered) = open_wal(config, store_exists, mark.as_ref())?;
         let founders = founders(config, &recovered);
-        let logged = Identity {
+        let wal_identity = MemberIdentity {
             cluster_id: ClusterId(recovered.metadata.cluster_id),
             member_id: MemberId(recovered.metadata.node_id),
         };
-        let (store, mut writer, mut applied) = open_store(config, &store_dir, dump)?;
-        let members = match store.sys_get(cluster::IDENTITY_ROW)? {
+        let (store, mut writer, mut applied) = open_store(config, &store_dir, checkpoint)?;
+        let members = match store.sys_get(cluster::IDENTITY_KEY)? {
             Some(row) => {
-                check_identity(&row, logged, &store_dir)?;
+                check_identity(&row, wal_identity, &store_dir)?;
                 recovery::members(&store)?
             }
             None => {
                 let (founders, mark) = founders;
                 applied = mark;
-                recovery::found_store((&store, &mut writer), logged, founders, applied)?
+                recovery::bootstrap_store((&store, &mut writer), wal_identity, founders, applied)?
             }
         };
-        if members.was_removed(logged.member_id) {
+        if members.was_removed(wal_identity.member_id) {
             // Start scripts match on etcd's wording.
             bail!(
                 "{}: the member has been permanently removed from the cluster: the data directory of member {} is of no more use; \
                  to run the member again, add it anew (member add) and start it with an empty directory",
                 path.display(),
-                logged.member_id
+                wal_identity.member_id
             );
         }
         if config.cluster.force_new {
-            go_on_alone(logged.member_id, &members, &mut writer, applied)?;
+            force_new_cluster(wal_identity.member_id, &members, &mut writer, applied)?;
             store.persist()?;
-            forget_changes(&mut log, &mut recovered, applied)?;
+            blank_conf_changes(&mut log, &mut recovered, applied)?;
         }
-        check_own_urls(config, logged, &members)?;
-        check_reach(&recovered, applied, &store_dir)?;
-        let number = recovered.metadata.data_dir;
+        check_own_urls(config, wal_identity, &members)?;
+        check_wal_covers_store(&recovered, applied, &store_dir)?;
+        let id = recovered.metadata.data_dir;
         Ok(DataDir {
             path,
-            identity: logged,
-            number,
+            identity: wal_identity,
+            id,
             log,
             recovered,
             store,
@@ -208,7 +208,7 @@ fn check_is_not_overlaid(member_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Derives the member id and the cluster id from the flags, by etcd's rules.
-pub(super) fn identity_from_flags(config: &Config) -> Identity {
+pub(super) fn identity_from_flags(config: &Config) -> MemberIdentity {
     let member_ids: Vec<MemberId> = config
         .cluster
         .initial
@@ -216,7 +216,7 @@ pub(super) fn identity_from_flags(config: &Config) -> Identity {
         .map(|urls| MemberId::at_bootstrap(&texts(urls), &config.cluster.token))
         .collect();
     let own = texts(&config.cluster.initial[&config.member.name]);
-    Identity { cluster_id: ClusterId::of(&member_ids), member_id: MemberId::at_bootstrap(&own, &config.cluster.token) }
+    MemberIdentity { cluster_id: ClusterId::of(&member_ids), member_id: MemberId::at_bootstrap(&own, &config.cluster.token) }
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {
@@ -236,26 +236,26 @@ pub(super) fn members_from_flags(config: &Config) -> Vec<Member> {
 
 /// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries. Otherwise
 /// no member is known until the WAL is applied.
-fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, AppliedMark) {
+fn founders(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
     let own = members_from_flags(config);
-    let begins = |members: &[Member]| recovered.entries.starts_with(&founding_entries(members));
+    let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
     let index = Index::new(own.len() as u64);
     if recovered.hard_state.commit >= index && begins(&own) {
-        return (own, AppliedMark { index, term: FOUNDING_TERM });
+        return (own, LastApplied { index, term: BOOTSTRAP_TERM });
     }
-    (Vec::new(), AppliedMark::default())
+    (Vec::new(), LastApplied::default())
 }
 
 /// Makes this member the only one of its cluster (--force-new-cluster). Its whole Raft log counts as committed from now on:
 /// any entry may have been committed, and no other member is left to ask.
-fn go_on_alone(own: MemberId, members: &Members, writer: &mut Writer, applied: AppliedMark) -> anyhow::Result<()> {
+fn force_new_cluster(own: MemberId, members: &Members, writer: &mut StoreWriter, applied: LastApplied) -> anyhow::Result<()> {
     if members.get(own).is_none() {
         bail!(
             "--force-new-cluster: the store does not know member {own} as one of its cluster; give it a member's directory"
         );
     }
     if members.keep_only(own) {
-        for (name, row) in members.to_rows() {
+        for (name, row) in members.to_records() {
             writer.sys_put(name, row);
         }
         writer.commit(applied)?;
@@ -266,7 +266,7 @@ fn go_on_alone(own: MemberId, members: &Members, writer: &mut Writer, applied: A
 
 /// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because no
 /// other member shares this Raft log any more.
-fn forget_changes(log: &mut Log, recovered: &mut Recovered, applied: AppliedMark) -> anyhow::Result<()> {
+fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> anyhow::Result<()> {
     let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
     let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
     for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
@@ -282,7 +282,7 @@ fn forget_changes(log: &mut Log, recovered: &mut Recovered, applied: AppliedMark
 }
 
 /// Checks that the store's applied index lies within the WAL. A gap means lost data.
-fn check_reach(recovered: &Recovered, applied: AppliedMark, store_dir: &Path) -> anyhow::Result<()> {
+fn check_wal_covers_store(recovered: &Recovered, applied: LastApplied, store_dir: &Path) -> anyhow::Result<()> {
     let first = recovered.snapshot.index;
     let last = recovered.entries.last().map_or(first, |entry| entry.index);
     if (first..=last).contains(&applied.index) {
@@ -294,27 +294,27 @@ fn check_reach(recovered: &Recovered, applied: AppliedMark, store_dir: &Path) ->
         applied.index,
         first + 1
     );
-    Err(damage::Damage(found).into())
+    Err(corruption::CorruptionError(found).into())
 }
 
-fn check_identity(row: &[u8], logged: Identity, store_dir: &Path) -> anyhow::Result<()> {
-    let stored: Identity = serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
-    if stored != logged {
+fn check_identity(row: &[u8], wal_identity: MemberIdentity, store_dir: &Path) -> anyhow::Result<()> {
+    let stored: MemberIdentity = serde_json::from_slice(row).context("the store's identity can't be read; restore it")?;
+    if stored != wal_identity {
         bail!(
             "{}: the store belongs to member {} of cluster {}, the WAL to member {} of cluster {}: \
              put the directories back that belong together, or remove the data directory to start anew",
             store_dir.display(),
             stored.member_id,
             stored.cluster_id,
-            logged.member_id,
-            logged.cluster_id
+            wal_identity.member_id,
+            wal_identity.cluster_id
         );
     }
     Ok(())
 }
 
 /// Refuses another member's directory, since two processes would then share one id.
-fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> anyhow::Result<()> {
+fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> anyhow::Result<()> {
     let advertised = texts(&config.cluster.advertise_peer_urls);
     let taken = |member: &Member| {
         member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
@@ -348,49 +348,49 @@ fn check_own_urls(config: &Config, identity: Identity, members: &Members) -> any
 }
 
 /// Refuses to bootstrap with flags that describe no valid cluster.
-pub(super) fn check_is_fit(config: &Config) -> anyhow::Result<()> {
+pub(super) fn check_can_bootstrap(config: &Config) -> anyhow::Result<()> {
     let cluster = &config.cluster;
-    let is_there = || join::lead_to_same_places(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
+    let is_there = || join::resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
     let elsewhere = cluster.elsewhere.as_ref().filter(|_| !is_there());
     elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow::anyhow!("{unfit}")))
 }
 
-fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) -> anyhow::Result<(Log, Recovered)> {
+fn open_wal(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) -> anyhow::Result<(Log, Recovered)> {
     let wal_dir = config.member.wal_dir();
     make_dir(&wal_dir)?;
-    let place = || wal_dir.display().to_string();
+    let context = || wal_dir.display().to_string();
     let options = LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() };
-    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(place)?);
-    if !Log::exists(&*disk).with_context(place)? {
-        check_is_fit(config)?;
+    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(context)?);
+    if !Log::exists(&*disk).with_context(context)? {
+        check_can_bootstrap(config)?;
         if store_exists {
             let found = format!(
                 "{}: no WAL, but a store: acknowledged writes may be missing. Put the WAL back if you have it (see \
                  --wal-dir)",
                 wal_dir.display()
             );
-            return Err(damage::Damage(found).into());
+            return Err(corruption::CorruptionError(found).into());
         }
         let identity = match config.cluster.joins_existing {
-            true => join::existing(config)?,
+            true => join::fetch_identity(config)?,
             false => {
                 let identity = identity_from_flags(config);
                 let others = join::check_not_bootstrapped(config, identity.member_id)?;
-                join::check_same_beginning(others, identity.cluster_id)?;
+                join::check_same_cluster_id(others, identity.cluster_id)?;
                 identity
             }
         };
         let data_dir = rand::random::<u64>().max(1);
         let metadata = Metadata { node_id: identity.member_id.0, cluster_id: identity.cluster_id.0, data_dir };
-        drop(Log::create(Arc::clone(&disk), metadata, options).with_context(place)?);
+        drop(Log::create(Arc::clone(&disk), metadata, options).with_context(context)?);
     }
-    let (mut log, mut recovered) = recovery::open_log(&disk, options, mark).with_context(place)?;
-    check_no_restored_log(config, recovered.metadata)?;
+    let (mut log, mut recovered) = recovery::open_wal(&disk, options, mark).with_context(context)?;
+    check_no_restored_wal(config, recovered.metadata)?;
     let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default() && !store_exists;
     if is_new && recovered.metadata.node_id == identity_from_flags(config).member_id.0 && !config.cluster.joins_existing
     {
         let founders = members_from_flags(config);
-        (recovered.entries, recovered.hard_state) = recovery::found_log(&mut log, &founders).with_context(place)?;
+        (recovered.entries, recovered.hard_state) = recovery::bootstrap_wal(&mut log, &founders).with_context(context)?;
     }
     if let Some(torn) = &recovered.torn_tail {
         warn!(
@@ -401,14 +401,14 @@ fn open_log(config: &Config, store_exists: bool, mark: Option<&SnapshotMark>) ->
             damage = torn.damage
         );
     }
-    for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ASIDE)) {
+    for name in recovered.foreign.iter().filter(|name| !name.starts_with(move_in::ETCD_FILES_DIR)) {
         warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
     }
     Ok((log, recovered))
 }
 
 /// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored store.
-fn check_no_restored_log(config: &Config, used: Metadata) -> anyhow::Result<()> {
+fn check_no_restored_wal(config: &Config, used: Metadata) -> anyhow::Result<()> {
     let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
     let unused_dir = config.member.data_dir.join("member").join("wal");
     // Usually there is none.
@@ -425,26 +425,26 @@ fn check_no_restored_log(config: &Config, used: Metadata) -> anyhow::Result<()> 
 }
 
 /// Reads the index checkpoint in parallel with opening the WAL and the engine.
-struct DumpReader {
+struct CheckpointReader {
     path: PathBuf,
-    thread: std::thread::JoinHandle<Option<mvcc::DumpedIndex>>,
+    thread: std::thread::JoinHandle<Option<mvcc::LoadedCheckpoint>>,
 }
 
-impl DumpReader {
-    fn start(path: PathBuf) -> anyhow::Result<DumpReader> {
+impl CheckpointReader {
+    fn start(path: PathBuf) -> anyhow::Result<CheckpointReader> {
         let read_path = path.clone();
         let thread =
-            std::thread::Builder::new().name("index-read".into()).spawn(move || mvcc::DumpedIndex::read(&read_path));
-        Ok(DumpReader { path, thread: thread.context("starting a thread")? })
+            std::thread::Builder::new().name("index-read".into()).spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
+        Ok(CheckpointReader { path, thread: thread.context("starting a thread")? })
     }
 }
 
-fn open_store(config: &Config, store_dir: &Path, dump: DumpReader) -> anyhow::Result<(Store, Writer, AppliedMark)> {
-    let floor = Floor::new();
+fn open_store(config: &Config, store_dir: &Path, checkpoint: CheckpointReader) -> anyhow::Result<(Store, StoreWriter, LastApplied)> {
+    let floor = CompactionFloor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
-    let options = MvccOptions::new(dump.path, config.compaction.batch_revisions_max);
-    let dumped = dump.thread.join().expect("reading an index checkpoint never panics");
-    mvcc::open_with(storage, floor, options, dumped).with_context(|| store_dir.display().to_string())
+    let options = MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max);
+    let loaded_index = checkpoint.thread.join().expect("reading an index checkpoint never panics");
+    mvcc::open_with(storage, floor, options, loaded_index).with_context(|| store_dir.display().to_string())
 }
 
 pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
@@ -464,22 +464,22 @@ pub(super) fn make_dir(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Retries a lock until the timeout, since the process that holds it may be about to exit.
-pub(super) fn try_for(patience: Duration, lock: impl Fn() -> Result<(), TryLockError>) -> Result<(), TryLockError> {
+pub(super) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLockError>) -> Result<(), TryLockError> {
     let waiting = Stopwatch::start();
     loop {
         let locked = lock();
-        if !matches!(locked, Err(TryLockError::WouldBlock)) || waiting.elapsed() >= patience {
+        if !matches!(locked, Err(TryLockError::WouldBlock)) || waiting.elapsed() >= timeout {
             return locked;
         }
-        std::thread::sleep(LOCK_PAUSE);
+        std::thread::sleep(LOCK_POLL);
     }
 }
 
 /// Takes the lock of a directory.
-pub(super) fn lock(path: &Path, patience: Duration) -> anyhow::Result<File> {
+pub(super) fn lock(path: &Path, timeout: Duration) -> anyhow::Result<File> {
     let file = File::create(path)
         .map_err(|error| anyhow::anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
-    match try_for(patience, || file.try_lock()) {
+    match retry_lock(timeout, || file.try_lock()) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             bail!("{}: another process serves this data directory; stop it or use another --data-dir", path.display())
@@ -489,7 +489,7 @@ pub(super) fn lock(path: &Path, patience: Duration) -> anyhow::Result<File> {
 }
 
 /// Logs a warning for each unknown file, and leaves it alone.
-fn warn_of_foreign_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow::Result<()> {
+fn warn_of_unknown_files(dir: &Path, is_known: &dyn Fn(&str) -> bool) -> anyhow::Result<()> {
     for entry in fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let name = entry.with_context(|| dir.display().to_string())?.file_name();
         if !name.to_str().is_some_and(is_known) {
@@ -515,7 +515,7 @@ mod tests {
         let starts = |name: &str| {
             let own = Member { name: name.to_owned(), ..member(1, "http://10.0.0.1:2380") };
             let members = Members::new(vec![own, member(2, "http://localhost:2380")]);
-            let identity = Identity { cluster_id: ClusterId(7), member_id: MemberId(1) };
+            let identity = MemberIdentity { cluster_id: ClusterId(7), member_id: MemberId(1) };
             check_own_urls(&config, identity, &members).is_ok()
         };
         assert!(starts("default") && !starts("b"));

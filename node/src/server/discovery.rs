@@ -17,7 +17,7 @@ use anyhow::Context as _;
 use kuorum_base::{info, warn};
 use kuorum_config::{self as config, Config, Discovery};
 
-use super::data_dir::{has_log, identity_from_flags};
+use super::data_dir::{has_wal, identity_from_flags};
 
 const FILE: &str = "discovered";
 const TEMPORARY: &str = "discovered.tmp";
@@ -42,7 +42,7 @@ pub(super) fn with_members(config: &Config, member_dir: &Path) -> anyhow::Result
                 Some(etcd) => etcd.wal_dir.clone(),
                 None => config.member.wal_dir(),
             };
-            if has_log(&wal_dir).with_context(|| wal_dir.display().to_string())? {
+            if has_wal(&wal_dir).with_context(|| wal_dir.display().to_string())? {
                 warn!("discovery is ignored since the member has a WAL", "wal-dir" = wal_dir.display().to_string());
                 return Ok(config);
             }

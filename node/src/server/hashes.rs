@@ -8,65 +8,65 @@ use axum::http::{Request, StatusCode};
 use kuorum_api::http::{CLUSTER_ID, HASH_KV};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Url};
-use kuorum_maintenance::maintenance::corruption::{Finding, Others, Told, judge, told_of};
-use kuorum_net::tls::Credentials;
+use kuorum_maintenance::background::corruption::{HashComparison, PeerHashes, HashReply, compare_hashes, reply_of_error};
+use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{ClusterId, Member, MemberId, Members};
 use kuorum_store::mvcc::revision::Revision;
 use serde::Deserialize;
 
 use super::data_dir::DataDir;
-use super::{damage, join};
+use super::{corruption, join};
 
 /// The timeout of a hash request to a running member, which reads its whole store.
-const PATIENCE: Duration = Duration::from_secs(120);
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay and the number of retries for a member that has not reached the revision yet.
-const BEHIND_PAUSE: Duration = Duration::from_millis(100);
+const BEHIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 const BEHIND_RETRIES_MAX: u32 = 20;
 /// The timeout of the liveness probe that precedes a hash request. At startup, the others may still be starting too.
-const THERE_PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The other members of this one's cluster.
-pub(super) struct OtherMembers {
+pub(super) struct PeerHashClient {
     pub(super) members: Members,
     pub(super) own: MemberId,
     pub(super) cluster: ClusterId,
-    pub(super) patience: Duration,
-    pub(super) credentials: Credentials,
+    pub(super) timeout: Duration,
+    pub(super) credentials: TlsCredentials,
 }
 
-impl OtherMembers {
-    pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: Credentials) -> OtherMembers {
-        OtherMembers { members, own, cluster, patience: PATIENCE, credentials }
+impl PeerHashClient {
+    pub(super) fn new(members: Members, own: MemberId, cluster: ClusterId, credentials: TlsCredentials) -> PeerHashClient {
+        PeerHashClient { members, own, cluster, timeout: HASH_TIMEOUT, credentials }
     }
 }
 
-impl Others for OtherMembers {
-    async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, Told)> {
+impl PeerHashes for PeerHashClient {
+    async fn request_hashes(&self, revision: Revision) -> Vec<(MemberId, HashReply)> {
         let others: Vec<Member> = self.members.list().into_iter().filter(|member| member.id != self.own).collect();
         let ask = async |member: Member| {
-            let answer = tokio::time::timeout(self.patience, self.ask_one(&member, revision)).await;
-            let told = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
+            let answer = tokio::time::timeout(self.timeout, self.request_from(&member, revision)).await;
+            let reply = answer.context("no answer in time").and_then(|answer| answer).unwrap_or_else(|error| {
                 warn!(
                     "failed hash kv request",
                     "remote-peer-id" = member.id.to_string(),
                     "requested-revision" = revision.0,
                     error = format!("{error:#}")
                 );
-                Told::Nothing
+                HashReply::Nothing
             });
-            (member.id, told)
+            (member.id, reply)
         };
         futures::future::join_all(others.into_iter().map(ask)).await
     }
 }
 
-impl OtherMembers {
+impl PeerHashClient {
     /// Tries each of a member's peer URLs until one answers.
-    async fn ask_one(&self, member: &Member, revision: Revision) -> anyhow::Result<Told> {
+    async fn request_from(&self, member: &Member, revision: Revision) -> anyhow::Result<HashReply> {
         let mut last = anyhow::anyhow!("it has no peer URL");
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
-            match ask_at(&url, &self.credentials, self.cluster, revision).await {
-                Ok(told) => return Ok(told),
+            match request_at(&url, &self.credentials, self.cluster, revision).await {
+                Ok(reply) => return Ok(reply),
                 Err(error) => last = error.context(url.text().to_owned()),
             }
         }
@@ -76,15 +76,15 @@ impl OtherMembers {
 
 /// The endpoint's response, in etcd's format.
 #[derive(Deserialize)]
-struct Page {
+struct HashResponse {
     #[serde(default)]
     hash: u32,
     #[serde(default)]
     compact_revision: i64,
 }
 
-async fn ask_at(url: &Url, credentials: &Credentials, cluster: ClusterId, revision: Revision) -> anyhow::Result<Told> {
-    tokio::time::timeout(THERE_PATIENCE, join::page(url, credentials, Request::get("/version").body(Body::empty())?))
+async fn request_at(url: &Url, credentials: &TlsCredentials, cluster: ClusterId, revision: Revision) -> anyhow::Result<HashReply> {
+    tokio::time::timeout(PROBE_TIMEOUT, join::page(url, credentials, Request::get("/version").body(Body::empty())?))
         .await
         .context("it does not serve")??;
     for _ in 0..BEHIND_RETRIES_MAX {
@@ -94,11 +94,11 @@ async fn ask_at(url: &Url, credentials: &Credentials, cluster: ClusterId, revisi
         let text = String::from_utf8_lossy(response.body());
         match response.status() {
             StatusCode::OK => {
-                let Page { hash, compact_revision } = serde_json::from_slice(response.body())?;
-                return Ok(Told::Hash { hash, compacted: compact_revision });
+                let HashResponse { hash, compact_revision } = serde_json::from_slice(response.body())?;
+                return Ok(HashReply::Hash { hash, compacted: compact_revision });
             }
-            StatusCode::BAD_REQUEST if text.contains("future revision") => tokio::time::sleep(BEHIND_PAUSE).await,
-            StatusCode::INTERNAL_SERVER_ERROR => return Ok(Told::Damaged(text.trim().to_owned())),
+            StatusCode::BAD_REQUEST if text.contains("future revision") => tokio::time::sleep(BEHIND_RETRY_DELAY).await,
+            StatusCode::INTERNAL_SERVER_ERROR => return Ok(HashReply::Damaged(text.trim().to_owned())),
             _ => bail!("{}", text.trim()),
         }
     }
@@ -109,36 +109,36 @@ async fn ask_at(url: &Url, credentials: &Credentials, cluster: ClusterId, revisi
 ///
 /// # Errors
 /// If the hash differs from another member's, and no quorum shares it.
-pub(super) fn check_at_start(config: &Config, data: &DataDir, patience: Duration) -> anyhow::Result<()> {
+pub(super) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration) -> anyhow::Result<()> {
     let (own, revision) = (data.identity.member_id, data.store.revision());
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
         return Ok(());
     }
-    info!("starting initial corruption check", "local-member-id" = own.to_string(), timeout = patience);
-    let told = match data.store.hash(0) {
-        Ok(hash) => Told::Hash { hash: hash.hash, compacted: hash.compact_revision },
-        Err(error) => told_of(&error),
+    info!("starting initial corruption check", "local-member-id" = own.to_string(), timeout = timeout);
+    let reply = match data.store.hash(0) {
+        Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
+        Err(error) => reply_of_error(&error),
     };
-    let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
-    let others = OtherMembers::new(data.members.clone(), own, data.identity.cluster_id, credentials);
-    let others = OtherMembers { patience, ..others };
+    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let others = PeerHashClient::new(data.members.clone(), own, data.identity.cluster_id, credentials);
+    let others = PeerHashClient { timeout, ..others };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut all = runtime.block_on(others.request_hashes(revision));
-    all.push((own, told));
+    all.push((own, reply));
     // etcd's wording.
     let found = || format!("{:016x} found data inconsistency with peers", own.0);
-    match judge(&all) {
-        Finding::Wrong(members) if members.contains(&own) => return Err(damage::Damage(found()).into()),
+    match compare_hashes(&all) {
+        HashComparison::Wrong(members) if members.contains(&own) => return Err(corruption::CorruptionError(found()).into()),
         // This member's data may be the right one.
-        Finding::Unclear if all.iter().any(|(_, told)| *told == Told::Nothing) => {
+        HashComparison::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
             bail!("{}, and no quorum has the same data: start the other members first", found())
         }
-        Finding::Unclear => bail!(
+        HashComparison::Unclear => bail!(
             "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and add \
              the others anew",
             found()
         ),
-        Finding::Agree { .. } | Finding::Wrong(_) => {}
+        HashComparison::Agree { .. } | HashComparison::Wrong(_) => {}
     }
     info!("initial corruption checking passed; no corruption", "local-member-id" = own.to_string());
     Ok(())

@@ -12,42 +12,42 @@ use axum::http::{Request, Response, StatusCode};
 use futures::future::select_ok;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use kuorum_api::http::{CLUSTER_ID, REPLACE, Replacement};
+use kuorum_api::http::{CLUSTER_ID, REPLACE, ReplaceRequest};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Scheme, Url};
-use kuorum_net::tls::{self, Credentials};
-use kuorum_state::cluster::{ClusterId, Identity, MemberId};
+use kuorum_net::tls::{self, TlsCredentials};
+use kuorum_state::cluster::{ClusterId, MemberIdentity, MemberId};
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use super::data_dir::identity_from_flags;
-use super::rebuild::Begun;
+use super::rebuild::AttemptMarker;
 
 /// How long one member may take to answer (etcd: 10 s for a member that joins).
-const PATIENCE_TO_JOIN: Duration = Duration::from_secs(10);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a member of a new cluster waits for the others, which are usually starting too (etcd: --bootstrap-timeout, 1 s).
-const PATIENCE_TO_BOOTSTRAP: Duration = Duration::from_secs(1);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest response body. It fits a list of thousands of members.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The attempts to have this member re-added, and the delay between them. The others may need a while to notice that it is
 /// down, or that they are healthy.
 const REPLACE_ATTEMPTS_MAX: usize = 10;
-const REPLACE_PAUSE: Duration = Duration::from_secs(1);
+const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the host names of a new cluster may fail to resolve, and the delay between lookups (both as in etcd).
-const NAMED_WITHIN: Duration = Duration::from_secs(30);
-const NAMED_PAUSE: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The response of a member's `/members` endpoint.
-struct Others {
+struct RemoteCluster {
     cluster_id: ClusterId,
-    members: Vec<Other>,
+    members: Vec<RemoteMember>,
 }
 
 #[derive(Deserialize)]
-struct Other {
+struct RemoteMember {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Vec<String>,
@@ -59,14 +59,14 @@ struct Other {
 ///
 /// # Errors
 /// If no member answers, or the members differ from --initial-cluster.
-pub(super) fn existing(config: &Config) -> anyhow::Result<Identity> {
+pub(super) fn fetch_identity(config: &Config) -> anyhow::Result<MemberIdentity> {
     // A lagging member may answer first, and not know this member yet.
-    let misfit = RefCell::new(None);
-    let answer = ask_any(config, PATIENCE_TO_JOIN, &|others| {
-        identity_among(config, &others).inspect_err(|error| *misfit.borrow_mut() = Some(error.to_string()))
+    let mismatch = RefCell::new(None);
+    let answer = query_any(config, JOIN_TIMEOUT, &|others| {
+        identity_among(config, &others).inspect_err(|error| *mismatch.borrow_mut() = Some(error.to_string()))
     });
-    if let (Err(_), Some(misfit)) = (&answer, misfit.take()) {
-        bail!("{misfit}");
+    if let (Err(_), Some(mismatch)) = (&answer, mismatch.take()) {
+        bail!("{mismatch}");
     }
     answer.context(
         "--initial-cluster-state is \"existing\", but no member of --initial-cluster says who the members are: correct the \
@@ -75,7 +75,7 @@ pub(super) fn existing(config: &Config) -> anyhow::Result<Identity> {
 }
 
 /// Finds this member's ids in a member list. Refuses a list that differs from --initial-cluster.
-fn identity_among(config: &Config, others: &Others) -> anyhow::Result<Identity> {
+fn identity_among(config: &Config, others: &RemoteCluster) -> anyhow::Result<MemberIdentity> {
     let named = &config.cluster.initial;
     if others.members.len() != named.len() {
         bail!(
@@ -102,9 +102,9 @@ fn identity_among(config: &Config, others: &Others) -> anyhow::Result<Identity> 
     }
     let own = own.expect("--initial-cluster names this member");
     if !own.client_urls.is_empty() {
-        return Err(has_begun(config, MemberId(own.id)));
+        return Err(already_bootstrapped(config, MemberId(own.id)));
     }
-    Ok(Identity { cluster_id: others.cluster_id, member_id: MemberId(own.id) })
+    Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(own.id) })
 }
 
 /// Refuses to bootstrap a cluster that is running and has seen this member start. The member's data is gone, and an empty
@@ -117,7 +117,7 @@ pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::
         return Ok(None);
     }
     // If no member answers, the cluster does not exist, or is starting too.
-    let Ok(others) = ask_any(config, PATIENCE_TO_BOOTSTRAP, &Ok) else { return Ok(None) };
+    let Ok(others) = query_any(config, BOOTSTRAP_TIMEOUT, &Ok) else { return Ok(None) };
     let Some(known) = others.members.iter().find(|other| MemberId(other.id) == own) else {
         if others.cluster_id == identity_from_flags(config).cluster_id {
             bail!(
@@ -129,13 +129,13 @@ pub(super) fn check_not_bootstrapped(config: &Config, own: MemberId) -> anyhow::
         return Ok(None);
     };
     if !known.client_urls.is_empty() {
-        return Err(has_begun(config, own));
+        return Err(already_bootstrapped(config, own));
     }
     Ok(Some(others.cluster_id))
 }
 
 /// The error for a member that has voted or acknowledged entries before, and so must not start empty.
-fn has_begun(config: &Config, own: MemberId) -> anyhow::Error {
+fn already_bootstrapped(config: &Config, own: MemberId) -> anyhow::Error {
     anyhow::anyhow!(
         "member {own} has already been bootstrapped, and its data directory {} is gone or empty: put the directory back, or \
          remove the member from the cluster and add it anew (member remove {own}, member add), then start it with \
@@ -150,14 +150,14 @@ pub(super) fn is_known_here(config: &Config, own: MemberId) -> bool {
         Some(found) if found.id == own.0 => Ok(()),
         _ => bail!("another member is there"),
     };
-    ask_any(config, PATIENCE_TO_BOOTSTRAP, &is_known).is_ok()
+    query_any(config, BOOTSTRAP_TIMEOUT, &is_known).is_ok()
 }
 
 /// Refuses to bootstrap from other data than the members that are waiting for this one.
 ///
 /// # Errors
 /// If the cluster ids differ.
-pub(super) fn check_same_beginning(others: Option<ClusterId>, own: ClusterId) -> anyhow::Result<()> {
+pub(super) fn check_same_cluster_id(others: Option<ClusterId>, own: ClusterId) -> anyhow::Result<()> {
     match others {
         Some(others) if others != own => bail!(
             "the other members of --initial-cluster began with other data, as cluster {others}, and this one would be of cluster \
@@ -172,12 +172,12 @@ fn texts(urls: &[Url]) -> Vec<&str> {
 }
 
 /// Finds the member with these URLs, in any order.
-fn find<'a>(others: &'a Others, urls: &[Url]) -> Option<&'a Other> {
+fn find<'a>(others: &'a RemoteCluster, urls: &[Url]) -> Option<&'a RemoteMember> {
     // Host names are resolved last, since that may be slow.
-    find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_place))
+    find_by(others, urls, Url::is_same_endpoint).or_else(|| find_by(others, urls, is_same_address))
 }
 
-fn find_by<'a>(others: &'a Others, urls: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> Option<&'a Other> {
+fn find_by<'a>(others: &'a RemoteCluster, urls: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> Option<&'a RemoteMember> {
     others.members.iter().find(|other| {
         let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
         are_same(&known, urls, &is_same)
@@ -191,27 +191,27 @@ fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) ->
 }
 
 /// Whether two URL lists resolve to the same addresses. Waits for names that do not resolve yet, as when a cluster starts.
-pub(super) fn lead_to_same_places(one: &[Url], other: &[Url]) -> bool {
+pub(super) fn resolve_alike(one: &[Url], other: &[Url]) -> bool {
     let waiting = Stopwatch::start();
-    while one.len() == other.len() && waiting.elapsed() < NAMED_WITHIN {
-        if are_same(one, other, is_same_place) {
+    while one.len() == other.len() && waiting.elapsed() < RESOLVE_TIMEOUT {
+        if are_same(one, other, is_same_address) {
             return true;
         }
         let is_unknown = |url: &&Url| url.port() != 0 && addresses(url).is_empty();
         let Some(unknown) = one.iter().chain(other).find(is_unknown) else { return false };
         // etcd's wording.
         warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
-        std::thread::sleep(NAMED_PAUSE);
+        std::thread::sleep(RESOLVE_RETRY_DELAY);
     }
     false
 }
 
-fn is_same_place(one: &Url, other: &Url) -> bool {
-    one.is_same_endpoint(other) || is_name_of(one, other)
+fn is_same_address(one: &Url, other: &Url) -> bool {
+    one.is_same_endpoint(other) || shares_address(one, other)
 }
 
 /// Whether two URLs resolve to a common address.
-fn is_name_of(one: &Url, other: &Url) -> bool {
+fn shares_address(one: &Url, other: &Url) -> bool {
     one.scheme() == other.scheme() && one.port() == other.port() && {
         let known = addresses(one);
         addresses(other).iter().any(|address| known.contains(address))
@@ -224,12 +224,12 @@ fn addresses(url: &Url) -> Vec<IpAddr> {
 }
 
 /// Queries the other members of --initial-cluster. Returns the first response that `read` accepts, as converted by `read`.
-fn ask_any<T>(config: &Config, patience: Duration, read: &dyn Fn(Others) -> anyhow::Result<T>) -> anyhow::Result<T> {
+fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
     let urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
-    let answer = runtime.block_on(first_answer(&urls, patience, &credentials, read));
+    let answer = runtime.block_on(first_answer(&urls, timeout, &credentials, read));
     // Do not wait for pending DNS lookups.
     runtime.shutdown_background();
     answer
@@ -238,42 +238,42 @@ fn ask_any<T>(config: &Config, patience: Duration, read: &dyn Fn(Others) -> anyh
 /// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential loop.
 async fn first_answer<T>(
     urls: &[&Url],
-    patience: Duration,
-    credentials: &Credentials,
-    read: &dyn Fn(Others) -> anyhow::Result<T>,
+    timeout: Duration,
+    credentials: &TlsCredentials,
+    read: &dyn Fn(RemoteCluster) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if urls.is_empty() {
         bail!("it names no other member");
     }
     let asked = urls.iter().map(|url| {
         Box::pin(async move {
-            let answer = tokio::time::timeout(patience, ask(url, credentials)).await;
-            let answer = answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", patience.as_secs())));
+            let answer = tokio::time::timeout(timeout, fetch_members(url, credentials)).await;
+            let answer = answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", timeout.as_secs())));
             read(answer.with_context(|| url.text().to_owned())?)
         })
     });
     Ok(select_ok(asked).await?.0)
 }
 
-async fn ask(url: &Url, credentials: &Credentials) -> anyhow::Result<Others> {
+async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> anyhow::Result<RemoteCluster> {
     let response = page(url, credentials, Request::get("/members").body(Body::empty())?).await?;
     let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
     let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
-    let members: Vec<Other> = serde_json::from_slice(response.body()).context("the list of members can't be read")?;
+    let members: Vec<RemoteMember> = serde_json::from_slice(response.body()).context("the list of members can't be read")?;
     if members.is_empty() {
         bail!("the list of members is empty");
     }
-    Ok(Others { cluster_id: ClusterId(cluster_id), members })
+    Ok(RemoteCluster { cluster_id: ClusterId(cluster_id), members })
 }
 
 /// Sends an HTTP request to a member's peer URL.
 pub(super) async fn page(
     url: &Url,
-    credentials: &Credentials,
+    credentials: &TlsCredentials,
     request: Request<Body>,
 ) -> anyhow::Result<Response<Bytes>> {
     let connection = match url.scheme() {
-        Scheme::Http | Scheme::Https => connect(url, credentials.calls_from()).await?,
+        Scheme::Http | Scheme::Https => connect(url, credentials.local_address()).await?,
         // TCP and Unix sockets use the same system calls to read and write.
         Scheme::Unix | Scheme::Unixs => {
             let socket = UnixStream::connect(url.host()).await?.into_std()?;
@@ -282,26 +282,26 @@ pub(super) async fn page(
     };
     match url.scheme() {
         Scheme::Https | Scheme::Unixs => {
-            let host = credentials.name_at(url).map_err(anyhow::Error::msg)?;
-            let connector = TlsConnector::from(credentials.for_called(&[b"http/1.1"]));
-            page_over(connector.connect(host, connection).await.map_err(tls::explain)?, url, request).await
+            let host = credentials.server_name(url).map_err(anyhow::Error::msg)?;
+            let connector = TlsConnector::from(credentials.for_outgoing(&[b"http/1.1"]));
+            request_over(connector.connect(host, connection).await.map_err(tls::explain)?, url, request).await
         }
-        Scheme::Http | Scheme::Unix => page_over(connection, url, request).await,
+        Scheme::Http | Scheme::Unix => request_over(connection, url, request).await,
     }
 }
 
 /// Connects, from the given source address if there is one.
 async fn connect(url: &Url, from: Option<IpAddr>) -> anyhow::Result<TcpStream> {
-    let place = (url.host(), url.port());
-    let Some(from) = from else { return Ok(TcpStream::connect(place).await?) };
-    let mut addresses = tokio::net::lookup_host(place).await?.filter(|address| address.is_ipv4() == from.is_ipv4());
+    let target = (url.host(), url.port());
+    let Some(from) = from else { return Ok(TcpStream::connect(target).await?) };
+    let mut addresses = tokio::net::lookup_host(target).await?.filter(|address| address.is_ipv4() == from.is_ipv4());
     let address = addresses.next().with_context(|| format!("{} has no address that {from} reaches", url.host()))?;
     let socket = if from.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind(SocketAddr::new(from, 0))?;
     Ok(socket.connect(address).await?)
 }
 
-async fn page_over<S>(connection: S, url: &Url, mut request: Request<Body>) -> anyhow::Result<Response<Bytes>>
+async fn request_over<S>(connection: S, url: &Url, mut request: Request<Body>) -> anyhow::Result<Response<Bytes>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -311,7 +311,7 @@ where
     let host = if url.port() == 0 { "localhost".to_owned() } else { format!("{}:{}", url.host(), url.port()) };
     request.headers_mut().insert(HOST, host.try_into()?);
     let (head, body) = sender.send_request(request).await?.into_parts();
-    Ok(Response::from_parts(head, to_bytes(Body::new(body), PAGE_BYTES_MAX).await?))
+    Ok(Response::from_parts(head, to_bytes(Body::new(body), RESPONSE_BYTES_MAX).await?))
 }
 
 /// Asks the other members to remove this one, whose data is unusable, and to add it again. Returns its new ids, or `None` if
@@ -319,9 +319,9 @@ where
 ///
 /// # Errors
 /// If no member agrees.
-pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::Result<Option<Identity>> {
+pub(super) fn request_replacement(config: &Config, attempt_marker: &mut AttemptMarker<'_>) -> anyhow::Result<Option<MemberIdentity>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let credentials = Credentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
+    let credentials = TlsCredentials::load(&config.tls.peers).map_err(anyhow::Error::msg)?;
     let name = &config.member.name;
     let peer_urls: Vec<String> = config.cluster.initial[name].iter().map(|url| url.text().to_owned()).collect();
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
@@ -329,13 +329,13 @@ pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::R
     let mut last = anyhow::anyhow!("--initial-cluster names no other member");
     for attempt in 0..REPLACE_ATTEMPTS_MAX {
         if attempt > 0 {
-            std::thread::sleep(REPLACE_PAUSE);
+            std::thread::sleep(REPLACE_RETRY_DELAY);
         }
         for url in &urls {
             let answer = runtime.block_on(async {
-                tokio::time::timeout(PATIENCE_TO_JOIN, replace(url, &credentials, (name, &peer_urls), begun)).await
+                tokio::time::timeout(JOIN_TIMEOUT, replace(url, &credentials, (name, &peer_urls), attempt_marker)).await
             });
-            match answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", PATIENCE_TO_JOIN.as_secs()))) {
+            match answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {} s", JOIN_TIMEOUT.as_secs()))) {
                 Ok(answer) => return Ok(answer),
                 Err(error) => last = error.context(url.text().to_owned()),
             }
@@ -346,14 +346,14 @@ pub(super) fn taken_in_anew(config: &Config, begun: &mut Begun<'_>) -> anyhow::R
 
 async fn replace(
     url: &Url,
-    credentials: &Credentials,
+    credentials: &TlsCredentials,
     (name, peer_urls): (&str, &[String]),
-    begun: &mut Begun<'_>,
-) -> anyhow::Result<Option<Identity>> {
-    let cluster_id = ask(url, credentials).await?.cluster_id;
+    attempt_marker: &mut AttemptMarker<'_>,
+) -> anyhow::Result<Option<MemberIdentity>> {
+    let cluster_id = fetch_members(url, credentials).await?.cluster_id;
     // Recorded first, since the request may succeed although its response is lost.
-    let is_again = begun.note()?;
-    let asked = Replacement { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
+    let is_again = attempt_marker.record()?;
+    let asked = ReplaceRequest { name: name.to_owned(), peer_urls: peer_urls.to_vec(), is_again };
     let asked = serde_json::to_vec(&asked)?;
     let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(Body::from(asked))?;
     let response = page(url, credentials, request).await?;
@@ -362,13 +362,13 @@ async fn replace(
         StatusCode::OK => {}
         StatusCode::NOT_FOUND => return Ok(None),
         StatusCode::CONFLICT if !is_again => {
-            begun.forget()?;
+            attempt_marker.forget()?;
             bail!("{}", text.trim())
         }
         _ => bail!("{}", text.trim()),
     }
     let member_id = text.trim().parse().context("the answer names no member")?;
-    Ok(Some(Identity { cluster_id, member_id: MemberId(member_id) }))
+    Ok(Some(MemberIdentity { cluster_id, member_id: MemberId(member_id) }))
 }
 
 #[cfg(test)]
@@ -380,14 +380,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_found_by_where_it_is() {
+    fn a_member_is_found_by_its_addresses() {
         let other = |id, urls: &[&str]| {
             let peer_urls = urls.iter().map(|url| (*url).to_owned()).collect();
-            Other { id, peer_urls, client_urls: Vec::new() }
+            RemoteMember { id, peer_urls, client_urls: Vec::new() }
         };
         let members =
             vec![other(1, &["http://127.0.0.1:1", "http://a:2"]), other(2, &["http://a:1"]), other(3, &["?"])];
-        let others = Others { cluster_id: ClusterId(1), members };
+        let others = RemoteCluster { cluster_id: ClusterId(1), members };
         let found = |urls: &[&str]| {
             let urls: Vec<Url> = urls.iter().map(|url| Url::parse(url).unwrap()).collect();
             find(&others, &urls).map(|other| other.id)
@@ -398,8 +398,8 @@ mod tests {
         assert_eq!(found(&["http://b:1"]), None);
         let url = |text| Url::parse(text).unwrap();
         let named = url("http://localhost:1");
-        assert!(is_name_of(&named, &url("http://127.0.0.1:1")) && is_name_of(&url("http://127.0.0.1:1"), &named));
-        assert!(!is_name_of(&named, &url("http://127.0.0.1:2")) && !is_name_of(&named, &url("http://127.0.0.9:1")));
+        assert!(shares_address(&named, &url("http://127.0.0.1:1")) && shares_address(&url("http://127.0.0.1:1"), &named));
+        assert!(!shares_address(&named, &url("http://127.0.0.1:2")) && !shares_address(&named, &url("http://127.0.0.9:1")));
     }
 
     #[test]
@@ -409,7 +409,7 @@ mod tests {
             let config = config(&["--initial-advertise-peer-urls=http://127.0.0.1:1", &listed]);
             // The others derive its id from the name in the list.
             assert_eq!(config.cluster.initial["default"][0].host(), host);
-            data_dir::check_is_fit(&config).is_ok()
+            data_dir::check_can_bootstrap(&config).is_ok()
         };
         // The resolver reads these as 127.0.0.1 and 127.0.0.9.
         assert!(begins("127.1") && !begins("127.9"));
@@ -429,12 +429,12 @@ mod tests {
             let page = format!("HTTP/1.1 200 OK\r\n{CLUSTER_ID}: a\r\ncontent-length: 10\r\n\r\n[{{\"id\":7}}]");
             connection.write_all(page.as_bytes()).unwrap();
         });
-        let credentials = Credentials::load(&SecurityConfig::default()).unwrap();
+        let credentials = TlsCredentials::load(&SecurityConfig::default()).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let urls = urls.each_ref();
         let found = runtime.block_on(async {
-            let found = first_answer(&urls, 4 * PATIENCE_TO_JOIN, &credentials, &Ok);
-            tokio::time::timeout(PATIENCE_TO_JOIN, found).await.expect("the second is asked beside the first").unwrap()
+            let found = first_answer(&urls, 4 * JOIN_TIMEOUT, &credentials, &Ok);
+            tokio::time::timeout(JOIN_TIMEOUT, found).await.expect("the second is asked beside the first").unwrap()
         });
         assert_eq!((found.cluster_id, found.members[0].id), (ClusterId(0xa), 7));
         answering.join().unwrap();

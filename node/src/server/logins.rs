@@ -6,22 +6,22 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use kuorum_api::service::jwt::Jwt;
-use kuorum_api::service::users::Logins;
+use kuorum_api::service::users::TokenProvider;
 use kuorum_base::files;
 use kuorum_config::TokenConfig;
-use kuorum_state::auth::token::Tokens;
+use kuorum_state::auth::token::SimpleTokens;
 
-pub(super) fn of(config: &TokenConfig) -> anyhow::Result<Logins> {
+pub(super) fn from_config(config: &TokenConfig) -> anyhow::Result<TokenProvider> {
     match config {
-        TokenConfig::None => Ok(Logins::None),
+        TokenConfig::None => Ok(TokenProvider::None),
         TokenConfig::Simple { ttl } => {
-            Ok(Logins::Simple(Tokens::new(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
+            Ok(TokenProvider::Simple(SimpleTokens::new(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
         }
         TokenConfig::Jwt { method, public_key, private_key, ttl } => {
             let (public, private) = (read("pub-key", public_key)?, read("priv-key", private_key)?);
             let jwt = Jwt::new(method, private.as_deref(), public.as_deref(), ttl.as_secs());
             let jwt = jwt.map_err(|problem| anyhow!("--auth-token has sign-method={method}: {problem}"))?;
-            Ok(Logins::Signed(Arc::new(jwt)))
+            Ok(TokenProvider::Signed(Arc::new(jwt)))
         }
     }
 }

@@ -23,10 +23,10 @@ use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
 
-use super::{current, data_dir, predecessor, rebuild, restore};
+use super::{current, data_dir, takeover, rebuild, restore};
 
 /// The name of the directories that keep etcd's files.
-pub(super) const ASIDE: &str = "before-takeover";
+pub(super) const ETCD_FILES_DIR: &str = "before-takeover";
 const SNAP: &str = "snap";
 const WAL: &str = "wal";
 const LOCK: &str = "lock";
@@ -38,26 +38,26 @@ const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/
 
 /// Whether an entry of `member` was left by a move.
 pub(super) fn is_known(name: &str) -> bool {
-    name == SNAP || name.starts_with(ASIDE)
+    name == SNAP || name.starts_with(ETCD_FILES_DIR)
 }
 
 /// Whether one of etcd's directories is outside `member`, or on another file system.
-pub(super) fn has_own_place(dir: &Path, member_dir: &Path) -> bool {
-    dir.parent() != Some(member_dir) || is_across(dir, member_dir)
+pub(super) fn is_separate(dir: &Path, member_dir: &Path) -> bool {
+    dir.parent() != Some(member_dir) || crosses_file_systems(dir, member_dir)
 }
 
 /// The source and the destination of a member's files.
-pub(super) struct Move {
+pub(super) struct DirMove {
     from: PathBuf,
     from_wal: PathBuf,
     to: PathBuf,
     to_wal: PathBuf,
 }
 
-impl Move {
+impl DirMove {
     /// A move from the directories of one configuration to those of the other.
-    pub(super) fn new(from: &Config, to: &Config) -> Move {
-        Move {
+    pub(super) fn new(from: &Config, to: &Config) -> DirMove {
+        DirMove {
             from: from.member.data_dir.join("member"),
             from_wal: from.member.wal_dir(),
             to: to.member.data_dir.join("member"),
@@ -69,11 +69,11 @@ impl Move {
         let is_writable = |dir: &Path| !dir.is_dir() || access(dir, Access::WRITE_OK).is_ok();
         let nearest = |dir: &'_ Path| dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")).to_owned();
         [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().all(|dir| is_writable(dir))
-            && !is_across(&self.from, &nearest(&self.to))
-            && !is_across(&self.from_wal, &nearest(&self.to_wal))
+            && !crosses_file_systems(&self.from, &nearest(&self.to))
+            && !crosses_file_systems(&self.from_wal, &nearest(&self.to_wal))
     }
 
-    pub(super) fn is_begun(&self) -> bool {
+    pub(super) fn is_started(&self) -> bool {
         [MOVING, MOVING_WAL].iter().any(|mark| self.from.join(mark).exists())
     }
 
@@ -82,13 +82,13 @@ impl Move {
         data_dir::make_dir(&self.to)?;
         let begin = || {
             // A member whose store was removed by hand may have left these. They would be attributed to the new store.
-            restore::remove_stores(&self.to, &[restore::MARK, rebuild::NOTE, rebuild::PLAN, data_dir::PLUGINS])?;
-            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().filter(|dir| dir.join(ASIDE).exists())
+            restore::remove_stores(&self.to, &[restore::MARKER, rebuild::CORRUPTION_MARKER, rebuild::PROGRESS_FILE, data_dir::PLUGINS])?;
+            for dir in [&self.to, &self.to_wal, &self.to.join(SNAP)].into_iter().filter(|dir| dir.join(ETCD_FILES_DIR).exists())
             {
                 // The files of a previous takeover are kept, under the first free number.
                 let free =
-                    (1..=u32::MAX).map(|number| dir.join(format!("{ASIDE}.{number}"))).find(|path| !path.exists());
-                rename(&dir.join(ASIDE), &free.ok_or(ErrorKind::AlreadyExists)?)?;
+                    (1..=u32::MAX).map(|number| dir.join(format!("{ETCD_FILES_DIR}.{number}"))).find(|path| !path.exists());
+                rename(&dir.join(ETCD_FILES_DIR), &free.ok_or(ErrorKind::AlreadyExists)?)?;
             }
             sync_parent(&self.to)?;
             File::create(self.from.join(MOVING))?;
@@ -99,13 +99,13 @@ impl Move {
 
     /// Performs all remaining steps.
     pub(super) fn finish(&self) -> anyhow::Result<()> {
-        if self.from.join(MOVING).exists() && !data_dir::has_log(&self.from_wal)? {
+        if self.from.join(MOVING).exists() && !data_dir::has_wal(&self.from_wal)? {
             bail!("{}: no WAL here: start the member with the --wal-dir that it had", self.from_wal.display());
         }
-        let place = || format!("moving the data from {} to {}", self.from.display(), self.to.display());
-        while self.step().with_context(place)? {}
+        let context = || format!("moving the data from {} to {}", self.from.display(), self.to.display());
+        while self.step().with_context(context)? {}
         self.remove_source();
-        let kept = [&self.to, &self.to_wal].map(|dir| dir.join(ASIDE));
+        let kept = [&self.to, &self.to_wal].map(|dir| dir.join(ETCD_FILES_DIR));
         let kept: Vec<String> = kept.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect();
         info!(
             "moved the data into `member`; etcd's old files are needed only to go back to it",
@@ -132,45 +132,45 @@ impl Move {
     }
 
     fn next_rename(&self) -> io::Result<Option<(PathBuf, PathBuf)>> {
-        let way = |from: &Path, to: &Path, name: OsString| (from.join(&name), to.join(&name));
+        let rename_pair = |from: &Path, to: &Path, name: OsString| (from.join(&name), to.join(&name));
         if self.from.join(MOVING_WAL).exists() {
-            return Ok(first(&self.from_wal, is_of_wal)?.map(|name| way(&self.from_wal, &self.to_wal, name)));
+            return Ok(first(&self.from_wal, is_wal_file)?.map(|name| rename_pair(&self.from_wal, &self.to_wal, name)));
         }
         if !self.from.join(MOVING).exists() {
             return Ok(None);
         }
-        let goes = |name: &str| ![MOVING, WAL, LOCK, predecessor::NOTE].contains(&name);
-        if let Some(name) = first(&self.from, current::is_store)?.or(first(&self.from, goes)?) {
-            return Ok(Some(way(&self.from, &self.to, name)));
+        let is_moved = |name: &str| ![MOVING, WAL, LOCK, takeover::FINGERPRINT_FILE].contains(&name);
+        if let Some(name) = first(&self.from, current::is_store)?.or(first(&self.from, is_moved)?) {
+            return Ok(Some(rename_pair(&self.from, &self.to, name)));
         }
         let snap_dir = self.to.join(SNAP);
-        if let Some(name) = first(&snap_dir, |name| !name.starts_with(ASIDE) && name != "lost+found")? {
-            return Ok(Some(way(&snap_dir, &self.aside(&snap_dir), name)));
+        if let Some(name) = first(&snap_dir, |name| !name.starts_with(ETCD_FILES_DIR) && name != "lost+found")? {
+            return Ok(Some(rename_pair(&snap_dir, &self.etcd_files_dir(&snap_dir), name)));
         }
         // Best effort: a mount point can't be removed, and the disk may be full.
         fs::remove_dir(&snap_dir).ok();
         File::create_new(&snap_dir).and_then(|mut file| file.write_all(NO_DATABASE.as_bytes())).ok();
-        Ok(Some(match first(&self.to_wal, is_of_wal)? {
-            Some(name) => way(&self.to_wal, &self.aside(&self.to_wal), name),
+        Ok(Some(match first(&self.to_wal, is_wal_file)? {
+            Some(name) => rename_pair(&self.to_wal, &self.etcd_files_dir(&self.to_wal), name),
             None => (self.from.join(MOVING), self.from.join(MOVING_WAL)),
         }))
     }
 
     /// Where the files from one of etcd's directories are kept.
-    fn aside(&self, dir: &Path) -> PathBuf {
-        match dir.file_name().filter(|_| !has_own_place(dir, &self.to)) {
-            Some(name) => self.to.join(ASIDE).join(name),
-            None => dir.join(ASIDE),
+    fn etcd_files_dir(&self, dir: &Path) -> PathBuf {
+        match dir.file_name().filter(|_| !is_separate(dir, &self.to)) {
+            Some(name) => self.to.join(ETCD_FILES_DIR).join(name),
+            None => dir.join(ETCD_FILES_DIR),
         }
     }
 
     /// Removes the source if it has no data. Best effort: the next start tries again.
     pub(super) fn remove_source(&self) {
-        if self.from.join(restore::MARK).exists() {
+        if self.from.join(restore::MARKER).exists() {
             return;
         }
         fs::remove_dir(&self.from_wal).ok();
-        for name in [predecessor::NOTE, LOCK] {
+        for name in [takeover::FINGERPRINT_FILE, LOCK] {
             fs::remove_file(self.from.join(name)).ok();
         }
         for dir in self.from.ancestors().take(2) {
@@ -180,22 +180,22 @@ impl Move {
 }
 
 /// Whether a name is that of a WAL segment, including those that etcd has preallocated or marked as broken.
-fn is_of_wal(name: &str) -> bool {
+fn is_wal_file(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(OsStr::to_str);
     matches!(extension, Some("wal" | "broken")) || ["0.tmp", "1.tmp"].contains(&name)
 }
 
 /// The smallest matching name in a directory. A missing directory has none.
-fn first(dir: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
+fn first(dir: &Path, is_match: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
     if !dir.is_dir() {
         return Ok(None);
     }
     let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-    Ok(names.into_iter().filter(|name| is_meant(&name.to_string_lossy())).min())
+    Ok(names.into_iter().filter(|name| is_match(&name.to_string_lossy())).min())
 }
 
 /// Whether a rename between the directories would cross file systems.
-fn is_across(one: &Path, other: &Path) -> bool {
+fn crosses_file_systems(one: &Path, other: &Path) -> bool {
     let device = |dir: &Path| fs::metadata(dir).map(|dir| dir.dev()).ok();
     // Renaming a missing file detects two mounts of one device: Linux compares the mounts before it looks up the name.
     let tried = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));

@@ -4,40 +4,40 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_config::PluginConfig;
-use kuorum_maintenance::maintenance::preparation;
-use kuorum_maintenance::roster::reader::Reader;
-use kuorum_plugin_host::Outside;
+use kuorum_maintenance::background::preparation;
+use kuorum_maintenance::loaded_plugins::reader::StoreKvReader;
+use kuorum_plugin_host::ExternalConfig;
 use kuorum_state::policy::plugins::TrustedKeys;
 use tokio::sync::watch;
 
-use super::base::Base;
+use super::handles::SharedHandles;
 use super::trusted_keys;
 
 /// The content of the files that the plugin flags name, read at startup.
-pub(super) struct Rules {
+pub(super) struct PluginSettings {
     pub(super) trusted_keys: TrustedKeys,
-    outside: Outside,
+    outside: ExternalConfig,
 }
 
-impl Rules {
-    pub(super) fn read(config: &PluginConfig) -> anyhow::Result<Rules> {
+impl PluginSettings {
+    pub(super) fn read(config: &PluginConfig) -> anyhow::Result<PluginSettings> {
         let PluginConfig { trusted_keys, credentials, directories } = config;
-        let outside = Outside::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
-        Ok(Rules { trusted_keys: trusted_keys::read(trusted_keys)?, outside })
+        let outside = ExternalConfig::open(credentials.as_deref(), directories.clone()).map_err(anyhow::Error::msg)?;
+        Ok(PluginSettings { trusted_keys: trusted_keys::read(trusted_keys)?, outside })
     }
 }
 
 /// Notifies of each change to the plugins, and of each plugin that becomes ready on this member.
-pub(super) struct News {
+pub(super) struct PluginChanges {
     requests: Arc<watch::Sender<()>>,
     wake: Sender<()>,
     woken: Receiver<()>,
 }
 
-impl News {
-    pub(super) fn new() -> News {
+impl PluginChanges {
+    pub(super) fn new() -> PluginChanges {
         let (wake, woken) = crossbeam_channel::bounded(1);
-        News { requests: Arc::new(watch::Sender::new(())), wake, woken }
+        PluginChanges { requests: Arc::new(watch::Sender::new(())), wake, woken }
     }
 
     /// Subscribes requests that wait for a plugin.
@@ -58,20 +58,20 @@ impl News {
 
 /// Starts the prepare thread, which ends once `stop` is closed. Shutdown does not wait for it: a preparation may take long, and
 /// a missing acknowledgement is sent after the next start.
-pub(super) fn start(base: &Base, news: News, rules: Rules, stop: Receiver<()>) -> std::io::Result<()> {
-    let News { requests, woken, .. } = news;
-    let parts = preparation::Parts {
-        store: base.state.store.clone(),
-        consensus: base.links.handle.clone(),
-        gate: base.space.gate.clone(),
-        member: base.facts.member_id,
-        registry: base.state.plugins.clone(),
-        roster: base.roster.clone(),
-        trusted_keys: rules.trusted_keys,
-        cache_dir: base.member_dir.join("plugins"),
-        reader: Arc::new(Reader(base.state.store.clone())),
-        outside: rules.outside,
-        readied: Box::new(move || requests.send_replace(())),
+pub(super) fn start(handles: &SharedHandles, changes: PluginChanges, settings: PluginSettings, stop: Receiver<()>) -> std::io::Result<()> {
+    let PluginChanges { requests, woken, .. } = changes;
+    let parts = preparation::PreparerParts {
+        store: handles.state.store.clone(),
+        consensus: handles.links.handle.clone(),
+        admitter: handles.space.admitter.clone(),
+        member: handles.facts.member_id,
+        registry: handles.state.plugins.clone(),
+        loaded_plugins: handles.loaded_plugins.clone(),
+        trusted_keys: settings.trusted_keys,
+        cache_dir: handles.member_dir.join("plugins"),
+        reader: Arc::new(StoreKvReader(handles.state.store.clone())),
+        outside: settings.outside,
+        on_update: Box::new(move || requests.send_replace(())),
         changed: woken,
         stop,
     };

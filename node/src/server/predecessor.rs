@@ -20,50 +20,50 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Predecessor};
-use kuorum_maintenance::snapshot::{self, DATABASE, Incoming, Restored, Stopped, Unfit};
-use kuorum_state::cluster::{ClusterId, Identity, MemberId};
-use kuorum_store::mvcc::AppliedMark;
+use kuorum_maintenance::snapshot::{self, DATABASE_FILE, RestoreSource, RestoreSummary, EtcdDataDir, RestoreError};
+use kuorum_state::cluster::{ClusterId, MemberIdentity, MemberId};
+use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{HardState, Recovered};
 
-use super::damage::Damage;
-use super::move_in::{self, Move};
-use super::restore::{self, Beginning, Source};
+use super::corruption::CorruptionError;
+use super::move_in::{self, DirMove};
+use super::restore::{self, InitialRaftState, RestoreInput};
 use super::{current, data_dir, rebuild};
 
 /// The name of the legacy data directory next to `member`.
-pub(super) const DIR: &str = "kuorum";
+pub(super) const LEGACY_DIR: &str = "kuorum";
 /// The name of the staging data directory in `member`.
 const STAGING: &str = "takeover";
 /// The file with the fingerprint of etcd's database at the time of the takeover.
-pub(super) const NOTE: &str = "predecessor";
+pub(super) const FINGERPRINT_FILE: &str = "predecessor";
 /// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit equals
 /// that of a running member's Raft log.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
 
 /// The directories that hold a member's files.
-pub(super) struct Place {
+pub(super) struct DataLocation {
     /// The configuration with those directories. Its `predecessor` is set if they differ from the flags.
     pub(super) config: Config,
     /// Locks that keep etcd and other processes out while this value lives.
     _locks: Vec<File>,
 }
 
-impl Place {
-    fn of_flags(config: &Config) -> Place {
-        Place { config: config.clone(), _locks: Vec::new() }
+impl DataLocation {
+    fn of_flags(config: &Config) -> DataLocation {
+        DataLocation { config: config.clone(), _locks: Vec::new() }
     }
 }
 
 /// Whether a directory entry belongs to a takeover.
 pub(super) fn is_known(name: &str) -> bool {
-    name == NOTE
+    name == FINGERPRINT_FILE
 }
 
 /// Brings the member's data into `member`. Takes over etcd's data if the directory holds that.
 ///
 /// # Errors
 /// A sentence that says what prevents it, where, and what to do.
-pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
+pub(super) fn settle_data_dir(config: &Config) -> anyhow::Result<DataLocation> {
     let place = find(config)?;
     let own = &place.config;
     let Some(etcd) = &own.predecessor else { return Ok(place) };
@@ -76,15 +76,15 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
         check_is_not_wiped(own, etcd)?;
     }
     data_dir::make_dir(&member_dir)?;
-    let _lock = data_dir::lock(&member_dir.join("lock"), data_dir::LOCK_PATIENCE)?;
-    let moving = Move::new(own, config);
-    if member_dir.join(restore::MARK).exists() {
+    let _lock = data_dir::lock(&member_dir.join("lock"), data_dir::LOCK_TIMEOUT)?;
+    let moving = DirMove::new(own, config);
+    if member_dir.join(restore::MARKER).exists() {
         restore::clear(&member_dir, &own.member.wal_dir()).with_context(|| member_dir.display().to_string())?;
     }
     if !has_data(own)? {
-        if !etcd.snap_dir.join(DATABASE).exists() {
+        if !etcd.snap_dir.join(DATABASE_FILE).exists() {
             moving.remove_source();
-            return Ok(Place::of_flags(config));
+            return Ok(DataLocation::of_flags(config));
         }
         take_over(own, etcd, &member_dir).inspect_err(|_| {
             // Best effort: the next start finds the marker.
@@ -92,7 +92,7 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
             moving.remove_source();
         })?;
     }
-    if !data_dir::has_log(&own.member.wal_dir())? {
+    if !data_dir::has_wal(&own.member.wal_dir())? {
         // The start will be refused, and the operator must find the files where they were.
         return Ok(place);
     }
@@ -102,54 +102,54 @@ pub(super) fn settle(config: &Config) -> anyhow::Result<Place> {
              replace `member` do not reach it",
             path = member_dir.display().to_string()
         );
-        if !member_dir.join(NOTE).exists() {
+        if !member_dir.join(FINGERPRINT_FILE).exists() {
             // Best effort: the database may be missing or corrupt, or the disk full.
-            note(&member_dir, &etcd.snap_dir.join(DATABASE)).ok();
+            record_fingerprint(&member_dir, &etcd.snap_dir.join(DATABASE_FILE)).ok();
         }
         return Ok(place);
     }
     moving.begin()?;
     moving.finish()?;
-    Ok(Place::of_flags(config))
+    Ok(DataLocation::of_flags(config))
 }
 
 /// Locates the member's files, or their staging directory while `member` holds etcd's. Completes an interrupted move.
 ///
 /// # Errors
 /// If etcd is running, or there is data in two locations.
-pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
+pub(super) fn find(config: &Config) -> anyhow::Result<DataLocation> {
     let member_dir = config.member.data_dir.join("member");
     let snap_dir = member_dir.join("snap");
-    let database = snap_dir.join(DATABASE);
+    let database = snap_dir.join(DATABASE_FILE);
     let etcd = Predecessor { snap_dir, wal_dir: config.member.wal_dir() };
-    let (beside, staged) = (beside(config, &etcd), staged(config, &etcd));
+    let (legacy, staged) = (legacy(config, &etcd), staged(config, &etcd));
     let exists = |own: &Config| own.member.data_dir.join("member").exists();
     // The order of the checks matters, since another process may be moving files.
-    if !database.exists() && !exists(&beside) && !staged.member.data_dir.exists() {
-        check_no_log_is_left(&beside, &member_dir)?;
-        return Ok(Place::of_flags(config));
+    if !database.exists() && !exists(&legacy) && !staged.member.data_dir.exists() {
+        check_no_wal_is_left(&legacy, &member_dir)?;
+        return Ok(DataLocation::of_flags(config));
     }
-    let mut locks = vec![hold(&config.member.data_dir, File::try_lock, "another process serves")?];
+    let mut locks = vec![lock_path(&config.member.data_dir, File::try_lock, "another process serves")?];
     if database.exists() {
-        locks.push(hold(&database, File::try_lock_shared, "an etcd runs on")?);
+        locks.push(lock_path(&database, File::try_lock_shared, "an etcd runs on")?);
     }
-    for own in [&beside, &staged].into_iter().filter(|own| Move::new(own, config).is_begun()) {
+    for own in [&legacy, &staged].into_iter().filter(|own| DirMove::new(own, config).is_started()) {
         check_unchanged(own, &etcd)?;
-        Move::new(own, config).finish()?;
+        DirMove::new(own, config).finish()?;
     }
-    if exists(&beside) || !exists(&staged) {
+    if exists(&legacy) || !exists(&staged) {
         // Nothing was ever served from the staging directory.
         for dir in [staged.member.wal_dir(), staged.member.data_dir.clone()].iter().filter(|dir| dir.exists()) {
             fs::remove_dir_all(dir).with_context(|| dir.display().to_string())?;
         }
     }
-    if !exists(&beside) {
-        check_no_log_is_left(&beside, &member_dir)?;
+    if !exists(&legacy) {
+        check_no_wal_is_left(&legacy, &member_dir)?;
     }
-    let own = if exists(&beside) { beside } else { staged };
+    let own = if exists(&legacy) { legacy } else { staged };
     if !current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())? {
         let is_apart = database.exists() || exists(&own);
-        return Ok(if is_apart { Place { config: own, _locks: locks } } else { Place::of_flags(config) });
+        return Ok(if is_apart { DataLocation { config: own, _locks: locks } } else { DataLocation::of_flags(config) });
     }
     if has_data(&own)? || database.exists() {
         bail!(
@@ -159,24 +159,24 @@ pub(super) fn find(config: &Config) -> anyhow::Result<Place> {
             if has_data(&own)? { own.member.data_dir } else { etcd.snap_dir }.display()
         );
     }
-    Move::new(&own, config).remove_source();
-    Ok(Place::of_flags(config))
+    DirMove::new(&own, config).remove_source();
+    Ok(DataLocation::of_flags(config))
 }
 
 /// The configuration of a member whose files are in `kuorum`.
-fn beside(config: &Config, etcd: &Predecessor) -> Config {
-    let wal_dir = config.member.wal_dir.as_ref().map(|dir| dir.join(DIR));
-    apart(config, etcd, config.member.data_dir.join(DIR), wal_dir)
+fn legacy(config: &Config, etcd: &Predecessor) -> Config {
+    let wal_dir = config.member.wal_dir.as_ref().map(|dir| dir.join(LEGACY_DIR));
+    with_dirs(config, etcd, config.member.data_dir.join(LEGACY_DIR), wal_dir)
 }
 
 /// The configuration of a member whose files are in `member/takeover`.
 fn staged(config: &Config, etcd: &Predecessor) -> Config {
     let member_dir = config.member.data_dir.join("member");
-    let wal_dir = move_in::has_own_place(&etcd.wal_dir, &member_dir).then(|| etcd.wal_dir.join(STAGING));
-    apart(config, etcd, member_dir.join(STAGING), wal_dir)
+    let wal_dir = move_in::is_separate(&etcd.wal_dir, &member_dir).then(|| etcd.wal_dir.join(STAGING));
+    with_dirs(config, etcd, member_dir.join(STAGING), wal_dir)
 }
 
-fn apart(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Config {
+fn with_dirs(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Config {
     let mut own = config.clone();
     (own.member.data_dir, own.member.wal_dir, own.predecessor) = (data_dir, wal_dir, Some(etcd.clone()));
     own
@@ -186,18 +186,18 @@ fn apart(config: &Config, etcd: &Predecessor, data_dir: PathBuf, wal_dir: Option
 fn has_data(own: &Config) -> anyhow::Result<bool> {
     let (member_dir, wal_dir) = (own.member.data_dir.join("member"), own.member.wal_dir());
     let has_stores = current::has_stores(&member_dir).with_context(|| member_dir.display().to_string())?;
-    let has_log = data_dir::has_log(&wal_dir).with_context(|| wal_dir.display().to_string())?;
-    Ok((has_stores || has_log) && !member_dir.join(restore::MARK).exists())
+    let has_log = data_dir::has_wal(&wal_dir).with_context(|| wal_dir.display().to_string())?;
+    Ok((has_stores || has_log) && !member_dir.join(restore::MARKER).exists())
 }
 
 /// Refuses to start from etcd's WAL while Kuorum's newer WAL is still in --wal-dir.
-fn check_no_log_is_left(beside: &Config, member_dir: &Path) -> anyhow::Result<()> {
-    let Some(wal_dir) = beside.member.wal_dir.as_ref().filter(|dir| dir.is_dir()) else { return Ok(()) };
-    if data_dir::has_log(wal_dir)? && !current::has_stores(member_dir)? {
+fn check_no_wal_is_left(legacy: &Config, member_dir: &Path) -> anyhow::Result<()> {
+    let Some(wal_dir) = legacy.member.wal_dir.as_ref().filter(|dir| dir.is_dir()) else { return Ok(()) };
+    if data_dir::has_wal(wal_dir)? && !current::has_stores(member_dir)? {
         bail!(
             "{}: the WAL of a member whose directory {} is gone: put that back, or remove this one too",
             wal_dir.display(),
-            beside.member.data_dir.display()
+            legacy.member.data_dir.display()
         );
     }
     Ok(())
@@ -215,10 +215,10 @@ pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
         let its_dir = dir.join("member");
         // An interrupted takeover does not count.
         (its_dir.join("wal").exists() || current::has_stores(&its_dir).unwrap_or(true))
-            && !its_dir.join(restore::MARK).exists()
+            && !its_dir.join(restore::MARKER).exists()
     };
     if let Some(successor) =
-        [data_dir.join(DIR), data_dir.join("member").join(STAGING)].into_iter().find(has_taken_over)
+        [data_dir.join(LEGACY_DIR), data_dir.join("member").join(STAGING)].into_iter().find(has_taken_over)
     {
         bail!(
             "{}: a member of Kuorum has gone on from this etcd, in {}: start that one, with --force-new-cluster if the others \
@@ -237,9 +237,9 @@ pub(super) fn check_source(source: &Path) -> anyhow::Result<()> {
 }
 
 /// Locks a file or a directory. `holder` is the start of the error message if it is already locked.
-fn hold(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> anyhow::Result<File> {
+fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> anyhow::Result<File> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
-    match data_dir::try_for(data_dir::LOCK_PATIENCE, || lock(&file)) {
+    match data_dir::retry_lock(data_dir::LOCK_TIMEOUT, || lock(&file)) {
         Err(TryLockError::WouldBlock) => bail!("{}: {holder} this data directory: stop it first", path.display()),
         // Some file systems have no locks. Then the operator must know whether etcd runs.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
@@ -251,7 +251,7 @@ fn hold(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) 
 /// # Errors
 /// A sentence that says what prevents it, where, and what to do.
 fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::Result<()> {
-    let database = from.snap_dir.join(DATABASE);
+    let database = from.snap_dir.join(DATABASE_FILE);
     if config.restore.is_some() {
         bail!(
             "{}: an etcd's data, and --restore-from names other data: leave that flag out to go on with etcd's, or name a new \
@@ -265,14 +265,14 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::
         bytes = fs::metadata(&database).map_or(0, |file| file.len())
     );
     let place = || database.display().to_string();
-    let (incoming, beginning) = read(from).map_err(|error| match error.is_damage() {
-        true => anyhow::Error::new(Damage(format!("{}: {error}", place()))),
+    let (incoming, initial) = read(from).map_err(|error| match error.is_corruption() {
+        true => anyhow::Error::new(CorruptionError(format!("{}: {error}", place()))),
         false => anyhow::Error::new(error).context(place()),
     })?;
-    note(member_dir, &database)?;
-    let (identity, applied) = (beginning.identity, beginning.applied);
-    let source = Source { incoming, name: &database, bump_revision: 0 };
-    let Restored { revision, compacted, keys, hash, .. } = restore::make(config, source, beginning, member_dir)?;
+    record_fingerprint(member_dir, &database)?;
+    let (identity, applied) = (initial.identity, initial.applied);
+    let source = RestoreInput { incoming, name: &database, bump_revision: 0 };
+    let RestoreSummary { revision, compacted, keys, hash, .. } = restore::make(config, source, initial, member_dir)?;
     info!(
         "took over the data of etcd",
         path = place(),
@@ -287,64 +287,64 @@ fn take_over(config: &Config, from: &Predecessor, member_dir: &Path) -> anyhow::
     Ok(())
 }
 
-fn read(from: &Predecessor) -> Result<(Incoming, Beginning), Unfit> {
-    let stopped = Stopped::open(&from.snap_dir, &from.wal_dir, OLD_ENTRIES_BYTES_MAX)?;
+fn read(from: &Predecessor) -> Result<(RestoreSource, InitialRaftState), RestoreError> {
+    let stopped = EtcdDataDir::open(&from.snap_dir, &from.wal_dir, OLD_ENTRIES_BYTES_MAX)?;
     let (applied, members) = stopped.applied_and_members()?;
-    let Stopped { database, log, .. } = stopped;
+    let EtcdDataDir { database, log, .. } = stopped;
     let Recovered { metadata, hard_state, snapshot, entries, .. } = log;
     let last = entries.last().map_or(snapshot.index, |entry| entry.index);
     // A WAL that ends before the applied index is dropped: everything that this member acknowledged is in the database.
     let (before, entries) = match last < applied.index {
         true => (applied, Vec::new()),
-        false => (AppliedMark { index: snapshot.index, term: snapshot.term }, entries),
+        false => (LastApplied { index: snapshot.index, term: snapshot.term }, entries),
     };
     let commit = hard_state.commit.min(last).max(applied.index);
     let hard_state = match hard_state.term < applied.term {
         true => HardState { term: applied.term, vote: 0, commit },
         false => HardState { commit, ..hard_state },
     };
-    let identity = Identity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
+    let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
     Ok((
         database,
-        Beginning { identity, is_new_cluster: false, others: None, members, applied, before, entries, hard_state },
+        InitialRaftState { identity, is_new_cluster: false, others: None, members, applied, before, entries, hard_state },
     ))
 }
 
 /// Records the fingerprint of etcd's database.
-fn note(member_dir: &Path, database: &Path) -> anyhow::Result<()> {
-    let path = member_dir.join(NOTE);
-    let write = |state: &str| {
+fn record_fingerprint(member_dir: &Path, database: &Path) -> anyhow::Result<()> {
+    let path = member_dir.join(FINGERPRINT_FILE);
+    let write = |fingerprint: &str| {
         let mut file = File::create(&path)?;
-        file.write_all(state.as_bytes())?;
+        file.write_all(fingerprint.as_bytes())?;
         file.sync_all()
     };
-    write(&state(database)?).with_context(|| path.display().to_string())
+    write(&fingerprint(database)?).with_context(|| path.display().to_string())
 }
 
-fn state(database: &Path) -> anyhow::Result<String> {
-    snapshot::state(database).with_context(|| database.display().to_string())
+fn fingerprint(database: &Path) -> anyhow::Result<String> {
+    snapshot::fingerprint(database).with_context(|| database.display().to_string())
 }
 
 /// Compares two fingerprints. The checksum is optional: old fingerprints lack it, and so does that of a corrupt database.
-fn is_same(noted: &str, found: &str) -> bool {
-    noted.split(' ').zip(found.split(' ')).all(|(noted, found)| noted == found)
+fn is_same(recorded: &str, found: &str) -> bool {
+    recorded.split(' ').zip(found.split(' ')).all(|(recorded, found)| recorded == found)
 }
 
 /// Refuses to continue if etcd's data has changed: the operator ran etcd again for a while, or restored a snapshot there.
 fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
     let member_dir = own.member.data_dir.join("member");
-    let (path, database) = (member_dir.join(NOTE), from.snap_dir.join(DATABASE));
-    let noted = match fs::read_to_string(&path) {
+    let (path, database) = (member_dir.join(FINGERPRINT_FILE), from.snap_dir.join(DATABASE_FILE));
+    let recorded = match fs::read_to_string(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(|| path.display().to_string());
         }
-        noted => noted.unwrap_or_default(),
+        recorded => recorded.unwrap_or_default(),
     };
-    if noted.is_empty() || !database.exists() {
+    if recorded.is_empty() || !database.exists() {
         // This member's data is not from a takeover, or the operator has removed etcd's files.
         return Ok(());
     }
-    let found = if !is_same(&noted, &state(&database)?) {
+    let found = if !is_same(&recorded, &fingerprint(&database)?) {
         "etcd has run here again since this member took its place, or a snapshot was restored"
     } else if is_new(&database, &member_dir).with_context(|| database.display().to_string())? {
         "the same snapshot was restored again since this member last started, or the directory was copied without its times"
@@ -364,7 +364,7 @@ fn check_unchanged(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
 
 /// Warns that data in `kuorum` has outlived `member`, which may have been deleted to free space or to wipe the member.
 fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
-    if from.snap_dir.join(DATABASE).exists() {
+    if from.snap_dir.join(DATABASE_FILE).exists() {
         return Ok(());
     }
     let path = own.member.data_dir.display().to_string();
@@ -379,11 +379,11 @@ fn check_is_not_wiped(own: &Config, from: &Predecessor) -> anyhow::Result<()> {
 
 /// Whether the database appeared after the member's last start, which wrote the lock or the fingerprint.
 fn is_new(database: &Path, member_dir: &Path) -> io::Result<bool> {
-    let (database, fingerprint_file) = (fs::metadata(database)?, fs::metadata(member_dir.join(NOTE))?);
-    let noted = fingerprint_file.modified()?;
-    let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(noted).max(noted);
+    let (database, fingerprint_file) = (fs::metadata(database)?, fs::metadata(member_dir.join(FINGERPRINT_FILE))?);
+    let recorded = fingerprint_file.modified()?;
+    let started = fs::metadata(member_dir.join("lock")).and_then(|lock| lock.modified()).unwrap_or(recorded).max(recorded);
     // A copy may keep the mtime. Its birth time then reveals it, unless the fingerprint file is such a copy too.
-    let is_original = fingerprint_file.created().is_ok_and(|born| born <= noted);
+    let is_original = fingerprint_file.created().is_ok_and(|born| born <= recorded);
     Ok(database.modified()? > started || (is_original && database.created().is_ok_and(|born| born > started)))
 }
 

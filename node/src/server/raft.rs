@@ -6,117 +6,117 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use kuorum_api::rpc;
 use kuorum_api::service::Node;
-use kuorum_api::service::leader::Questions;
+use kuorum_api::service::peer_rpc::PeerRpcs;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, warn};
 use kuorum_config::Config;
-use kuorum_net::tls::Credentials;
+use kuorum_net::tls::TlsCredentials;
 use kuorum_raft::apply_thread;
-use kuorum_raft::catch_up;
-use kuorum_raft::consensus::answers::{Delivery, PostOffice};
-use kuorum_raft::consensus::driver::{self, Driver};
-use kuorum_raft::consensus::event::Event;
-use kuorum_raft::consensus::handle::Shared;
-use kuorum_raft::consensus::inlet::Inlet;
-use kuorum_raft::consensus::{Handle, runner};
-use kuorum_raft::transport::{Own, Peers};
-use kuorum_store::mvcc::AppliedMark;
+use kuorum_raft::snapshot_transfer;
+use kuorum_raft::consensus::pending::{ResultBatch, Mailboxes};
+use kuorum_raft::consensus::driver::{self, RaftDriver};
+use kuorum_raft::consensus::event::RaftEvent;
+use kuorum_raft::consensus::handle::SharedStatus;
+use kuorum_raft::consensus::peer_handler::RaftPeerHandler;
+use kuorum_raft::consensus::{RaftHandle, runner};
+use kuorum_raft::transport::{LocalMember, Peers};
+use kuorum_store::mvcc::LastApplied;
 use kuorum_wal::{Index, Log, Recovered};
 use tokio::sync::Notify;
 
-use super::base::Base;
+use super::handles::SharedHandles;
 use super::data_dir::DataDir;
 use super::recovery;
 
 /// How long a stopping leader waits for its leadership transfer.
-const HAND_OVER_PATIENCE: Duration = Duration::from_millis(500);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a removed leader checks whether it still leads.
 const LEAVE_POLL: Duration = Duration::from_millis(10);
 
 /// The channels to the raft thread and to other members.
-pub(super) struct Links {
-    pub(super) inbox: Arc<Inbox<Event>>,
-    pub(super) shared: Arc<Shared>,
-    pub(super) handle: Handle,
+pub(super) struct RaftLinks {
+    pub(super) inbox: Arc<Inbox<RaftEvent>>,
+    pub(super) shared: Arc<SharedStatus>,
+    pub(super) handle: RaftHandle,
     /// Routes replies to the I/O workers.
-    pub(super) office: PostOffice,
+    pub(super) reply_router: Mailboxes,
     pub(super) peers: Peers,
-    pub(super) questions: Questions,
-    pub(super) snapshots_in: catch_up::Receiver,
+    pub(super) peer_rpcs: PeerRpcs,
+    pub(super) snapshots_in: snapshot_transfer::SnapshotReceiver,
 }
 
-impl Links {
-    pub(super) fn new(config: &Config, data: &DataDir, credentials: Credentials) -> anyhow::Result<Links> {
-        let shared = Arc::new(Shared::new(data.applied.index, rand::random()));
+impl RaftLinks {
+    pub(super) fn new(config: &Config, data: &DataDir, credentials: TlsCredentials) -> anyhow::Result<RaftLinks> {
+        let shared = Arc::new(SharedStatus::new(data.applied.index, rand::random()));
         let inbox = Arc::new(Inbox::new());
-        let snapshots_in = catch_up::Receiver::new(
+        let snapshots_in = snapshot_transfer::SnapshotReceiver::new(
             data.path.join("member"),
             data.identity,
             config.compaction.batch_revisions_max,
             Arc::clone(&shared),
             Arc::clone(&inbox),
         );
-        let questions = Questions::new();
+        let peer_rpcs = PeerRpcs::new();
         let (members, own) = (data.members.clone(), data.identity.member_id);
         let is_removed = Box::new(move || members.was_removed(own));
-        let inlet = Inlet::new(Arc::clone(&inbox), Arc::new(questions.clone()), snapshots_in.clone(), is_removed);
+        let inlet = RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(peer_rpcs.clone()), snapshots_in.clone(), is_removed);
         let urls = config.cluster.advertise_peer_urls.iter().map(|url| url.text().to_owned()).collect();
-        let own = Own { data_dir: data.number, urls, credentials };
+        let own = LocalMember { data_dir: data.id, urls, credentials };
         let peers = Peers::new(data.identity, own, data.members.clone(), Arc::new(inlet));
-        peers.follow_members()?;
-        Ok(Links {
-            handle: Handle::new(Arc::clone(&inbox), Arc::clone(&shared)),
-            office: PostOffice::new(rpc::shards()),
+        peers.sync_members()?;
+        Ok(RaftLinks {
+            handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
+            reply_router: Mailboxes::new(rpc::workers()),
             inbox,
             shared,
             peers,
-            questions,
+            peer_rpcs,
             snapshots_in,
         })
     }
 }
 
 /// The parts that only these threads need.
-pub(super) struct Parts {
+pub(super) struct RaftStartParts {
     pub(super) log: Log,
     pub(super) recovered: Recovered,
-    pub(super) applied: AppliedMark,
-    pub(super) apply: apply_thread::Queue,
+    pub(super) applied: LastApplied,
+    pub(super) apply: apply_thread::ApplyQueue,
     /// Requests that the store be made durable.
     pub(super) durability: Sender<()>,
 }
 
-pub(super) struct Running {
-    threads: runner::Running,
+pub(super) struct RunningRaft {
+    threads: runner::RaftThreads,
     peers: Peers,
 }
 
-pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Result<Running> {
-    let Links { inbox, shared, office, peers, .. } = &base.links;
-    let threads = runner::start(runner::Parts {
-        driver: driver(config, base, parts.recovered, parts.applied.index)?,
+pub(super) fn start(config: &Config, handles: &SharedHandles, parts: RaftStartParts) -> anyhow::Result<RunningRaft> {
+    let RaftLinks { inbox, shared, reply_router, peers, .. } = &handles.links;
+    let threads = runner::start(runner::RunnerParts {
+        driver: driver(config, handles, parts.recovered, parts.applied.index)?,
         inbox: Arc::clone(inbox),
         log: parts.log,
         apply: parts.apply,
-        delivery: Delivery::new(office.clone()),
+        delivery: ResultBatch::new(reply_router.clone()),
         shared: Arc::clone(shared),
-        facts: Arc::clone(&base.facts),
+        header_fields: Arc::clone(&handles.facts),
         peers: peers.clone(),
-        snapshots: catch_up::Sender::new(
-            base.state.store.clone(),
+        snapshots: snapshot_transfer::SnapshotSender::new(
+            handles.state.store.clone(),
             peers.clone(),
             Arc::clone(shared),
             Arc::clone(inbox),
         ),
         tick: config.raft.heartbeat_interval,
-        room: base.space.room.clone(),
-        durability: parts.durability,
+        free_space: handles.space.free_space.clone(),
+        sync_requests: parts.durability,
     })?;
-    Ok(Running { threads, peers: peers.clone() })
+    Ok(RunningRaft { threads, peers: peers.clone() })
 }
 
-impl Running {
+impl RunningRaft {
     pub(super) fn stop(self) {
         self.threads.stop();
         self.peers.stop();
@@ -124,7 +124,7 @@ impl Running {
 }
 
 /// Builds the Raft driver from the recovered WAL.
-fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) -> anyhow::Result<Driver> {
+fn driver(config: &Config, handles: &SharedHandles, recovered: Recovered, applied: Index) -> anyhow::Result<RaftDriver> {
     let mark = (recovered.snapshot.term, recovered.snapshot.index);
     let (term, index) = recovered.entries.last().map_or(mark, |last| (last.term, last.index));
     // After quorum loss, operators use this line to find the most up-to-date member.
@@ -134,8 +134,8 @@ fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) ->
         "last-index" = index.get(),
         "applied-index" = applied.get()
     );
-    let options = driver::Options {
-        member_id: base.facts.member_id,
+    let options = driver::DriverOptions {
+        member_id: handles.facts.member_id,
         tick_ms: u64::try_from(config.raft.heartbeat_interval.as_millis())?,
         election_ticks: config.raft.election_ticks as u64,
         pre_vote: config.raft.pre_vote,
@@ -147,43 +147,43 @@ fn driver(config: &Config, base: &Base, recovered: Recovered, applied: Index) ->
         seed: rand::random(),
         started_unix_ms: unix_ms(),
     };
-    recovery::driver(recovered, &base.state.members, options).map_err(anyhow::Error::msg)
+    recovery::driver(recovered, &handles.state.members, options).map_err(anyhow::Error::msg)
 }
 
 /// Returns the callback for membership changes, which updates the peer connections, and the notification that it sends when
 /// this member is removed.
-pub(super) fn members_changed(base: &Base) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
-    let (members, own) = (base.state.members.clone(), base.facts.member_id);
-    let peers = base.links.peers.clone();
-    let departed = Arc::new(Notify::new());
-    let departs = Arc::clone(&departed);
+pub(super) fn members_changed(handles: &SharedHandles) -> (Box<dyn Fn() + Send>, Arc<Notify>) {
+    let (members, own) = (handles.state.members.clone(), handles.facts.member_id);
+    let peers = handles.links.peers.clone();
+    let removed = Arc::new(Notify::new());
+    let notify_removed = Arc::clone(&removed);
     let changed = move || {
-        if let Err(error) = peers.follow_members() {
+        if let Err(error) = peers.sync_members() {
             fatal!("a thread can't be started", error = error.to_string());
         }
         if members.was_removed(own) {
             warn!("the member has been permanently removed from the cluster", "local-member-id" = own.to_string());
-            departs.notify_one();
+            notify_removed.notify_one();
         }
     };
-    (Box::new(changed), departed)
+    (Box::new(changed), removed)
 }
 
 /// Transfers leadership, so that the cluster need not wait for an election timeout.
-pub(super) fn hand_over(node: &Node) {
+pub(super) fn transfer_leadership(node: &Node) {
     let others = node.members.list().iter().any(|member| member.id != node.facts.member_id && !member.is_learner);
     if !others || !node.consensus.status().is_leader {
         return;
     }
-    match node.consensus.transfer_and_wait(None, HAND_OVER_PATIENCE) {
+    match node.consensus.transfer_and_wait(None, TRANSFER_TIMEOUT) {
         Ok(_) => info!("leadership transfer succeeded"),
         Err(refusal) => warn!("leadership transfer failed", error = refusal.to_string()),
     }
 }
 
 /// Waits until a removed member no longer leads. Its driver transfers leadership once the others know of the removal.
-pub(super) fn leave(node: &Node, patience: Duration) {
-    let polls = patience.as_millis() / LEAVE_POLL.as_millis();
+pub(super) fn wait_until_not_leader(node: &Node, timeout: Duration) {
+    let polls = timeout.as_millis() / LEAVE_POLL.as_millis();
     for _ in 0..polls {
         if !node.consensus.status().is_leader {
             return;

@@ -23,20 +23,20 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_state::cluster::{Identity, MemberId};
+use kuorum_state::cluster::{MemberIdentity, MemberId};
 use kuorum_wal::{FileDisk, Log, LogOptions, Metadata};
 use rustix::process::geteuid;
 
-use super::{damage, data_dir, discovery, join, predecessor, restore};
+use super::{corruption, data_dir, discovery, join, takeover, restore};
 
-pub(super) const PLAN: &str = "rebuilding";
+pub(super) const PROGRESS_FILE: &str = "rebuilding";
 const TEMPORARY: &str = "rebuilding.tmp";
-/// The corruption marker, which describes the finding (see `damage`).
-pub(super) const NOTE: &str = "damaged";
+/// The corruption marker, which describes the finding (see `corruption`).
+pub(super) const CORRUPTION_MARKER: &str = "damaged";
 
 /// Whether a directory entry belongs to a rebuild or marks corruption.
 pub(super) fn is_known(name: &str) -> bool {
-    [PLAN, TEMPORARY, NOTE].contains(&name)
+    [PROGRESS_FILE, TEMPORARY, CORRUPTION_MARKER].contains(&name)
 }
 
 /// Has the other members re-add this one, and empties its data directory. Returns its new id.
@@ -44,118 +44,118 @@ pub(super) fn is_known(name: &str) -> bool {
 /// # Errors
 /// One sentence that says what prevents it. Nothing is deleted before the others have agreed.
 pub(crate) fn rebuild(config: &Config) -> anyhow::Result<MemberId> {
-    data_dir::check_is_fit(config)?;
-    if !damage::has_others(config) {
+    data_dir::check_can_bootstrap(config)?;
+    if !corruption::has_others(config) {
         bail!("--initial-cluster names no other member that may have the data: name them, or restore a backup");
     }
-    let place = predecessor::find(config)?;
+    let place = takeover::find(config)?;
     let config = &place.config;
     let member_dir = config.member.data_dir.join("member");
     data_dir::make_dir(&member_dir)?;
     let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
     let config = &discovery::with_members(config, &member_dir)?;
-    let identity = match read_plan(&member_dir)? {
-        Some(Plan::Added(identity)) => identity,
+    let identity = match read_progress(&member_dir)? {
+        Some(RebuildProgress::Added(identity)) => identity,
         begun => {
-            let mut begun = Begun { member_dir: &member_dir, is_noted: begun.is_some() };
-            let Some(identity) = join::taken_in_anew(config, &mut begun)? else {
+            let mut begun = AttemptMarker { member_dir: &member_dir, is_recorded: begun.is_some() };
+            let Some(identity) = join::request_replacement(config, &mut begun)? else {
                 begun.forget()?;
                 bail!(
                     "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl member list` \
                      shows where its members are"
                 );
             };
-            write_plan(&member_dir, &Plan::Added(identity))?;
+            write_progress(&member_dir, &RebuildProgress::Added(identity))?;
             identity
         }
     };
-    make_anew(config, &member_dir, identity)?;
+    reset_data(config, &member_dir, identity)?;
     Ok(identity.member_id)
 }
 
 /// Records whether a rebuild may have removed this member, which a later attempt must know. A member that was removed for
 /// another reason must not add itself again.
-pub(super) struct Begun<'a> {
+pub(super) struct AttemptMarker<'a> {
     member_dir: &'a Path,
-    is_noted: bool,
+    is_recorded: bool,
 }
 
-impl Begun<'_> {
+impl AttemptMarker<'_> {
     /// Call this before each request to the others. Returns whether a request was sent before.
-    pub(super) fn note(&mut self) -> anyhow::Result<bool> {
-        if self.is_noted {
+    pub(super) fn record(&mut self) -> anyhow::Result<bool> {
+        if self.is_recorded {
             return Ok(true);
         }
-        write_plan(self.member_dir, &Plan::Begun)?;
-        self.is_noted = true;
+        write_progress(self.member_dir, &RebuildProgress::AttemptMarker)?;
+        self.is_recorded = true;
         Ok(false)
     }
 
     /// Clears the record, since the others have changed nothing.
     pub(super) fn forget(&mut self) -> anyhow::Result<()> {
-        self.is_noted = false;
-        fs::remove_file(self.member_dir.join(PLAN)).with_context(|| self.member_dir.display().to_string())
+        self.is_recorded = false;
+        fs::remove_file(self.member_dir.join(PROGRESS_FILE)).with_context(|| self.member_dir.display().to_string())
     }
 }
 
 /// Abandons an unfinished rebuild.
 pub(super) fn forget(config: &Config) {
-    fs::remove_file(config.member.data_dir.join("member").join(PLAN)).ok();
+    fs::remove_file(config.member.data_dir.join("member").join(PROGRESS_FILE)).ok();
 }
 
 /// Completes an interrupted rebuild, if the others have agreed to it.
 pub(super) fn finish(config: &Config) -> anyhow::Result<()> {
     let member_dir = config.member.data_dir.join("member");
-    match read_plan(&member_dir)? {
-        Some(Plan::Added(identity)) => {
+    match read_progress(&member_dir)? {
+        Some(RebuildProgress::Added(identity)) => {
             let _lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
-            make_anew(config, &member_dir, identity)
+            reset_data(config, &member_dir, identity)
         }
         // The data is unchanged. If the others have removed this member, they will tell it.
-        Some(Plan::Begun) | None => Ok(()),
+        Some(RebuildProgress::AttemptMarker) | None => Ok(()),
     }
 }
 
-enum Plan {
-    Begun,
-    Added(Identity),
+enum RebuildProgress {
+    AttemptMarker,
+    Added(MemberIdentity),
 }
 
-fn read_plan(member_dir: &Path) -> anyhow::Result<Option<Plan>> {
-    let path = member_dir.join(PLAN);
+fn read_progress(member_dir: &Path) -> anyhow::Result<Option<RebuildProgress>> {
+    let path = member_dir.join(PROGRESS_FILE);
     match fs::read(&path) {
         // An unparsable file is incomplete, or as corrupt as the other data.
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).map_or(Plan::Begun, Plan::Added))),
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes).map_or(RebuildProgress::AttemptMarker, RebuildProgress::Added))),
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => Ok(None),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
     }
 }
 
-fn write_plan(member_dir: &Path, plan: &Plan) -> anyhow::Result<()> {
+fn write_progress(member_dir: &Path, plan: &RebuildProgress) -> anyhow::Result<()> {
     let text = match plan {
-        Plan::Begun => b"{}".to_vec(),
-        Plan::Added(identity) => serde_json::to_vec(identity)?,
+        RebuildProgress::AttemptMarker => b"{}".to_vec(),
+        RebuildProgress::Added(identity) => serde_json::to_vec(identity)?,
     };
     let write = || {
         let mut file = File::create(member_dir.join(TEMPORARY))?;
         file.write_all(&text)?;
         file.sync_all()?;
-        fs::rename(member_dir.join(TEMPORARY), member_dir.join(PLAN))?;
+        fs::rename(member_dir.join(TEMPORARY), member_dir.join(PROGRESS_FILE))?;
         File::open(member_dir)?.sync_all()
     };
     write().with_context(|| member_dir.display().to_string())
 }
 
 /// Replaces all data with an empty WAL that has the new id.
-fn make_anew(config: &Config, member_dir: &Path, identity: Identity) -> anyhow::Result<()> {
+fn reset_data(config: &Config, member_dir: &Path, identity: MemberIdentity) -> anyhow::Result<()> {
     let wal_dir = config.member.wal_dir();
     data_dir::make_dir(&wal_dir)?;
     let place = || wal_dir.display().to_string();
     // This takes the WAL's lock. The directory may be another member's by mistake.
     let disk = Arc::new(FileDisk::open(&wal_dir).with_context(place)?);
     let empty = || {
-        restore::remove_stores(member_dir, &[NOTE, restore::MARK])?;
-        data_dir::remove_log(&wal_dir)
+        restore::remove_stores(member_dir, &[CORRUPTION_MARKER, restore::MARKER])?;
+        data_dir::remove_wal(&wal_dir)
     };
     empty().with_context(|| member_dir.display().to_string())?;
     let metadata = Metadata {
@@ -165,9 +165,9 @@ fn make_anew(config: &Config, member_dir: &Path, identity: Identity) -> anyhow::
     };
     let options = LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() };
     drop(Log::create(disk, metadata, options).with_context(place)?);
-    give_to_owner(config, member_dir);
+    chown_to_owner(config, member_dir);
     let done = || {
-        fs::remove_file(member_dir.join(PLAN))?;
+        fs::remove_file(member_dir.join(PROGRESS_FILE))?;
         File::open(member_dir)?.sync_all()
     };
     done().with_context(|| member_dir.display().to_string())
@@ -175,7 +175,7 @@ fn make_anew(config: &Config, member_dir: &Path, identity: Identity) -> anyhow::
 
 /// Hands files that root created to the data directory's owner, whose service could not start otherwise. If root created that
 /// directory in a takeover, the owner of etcd's data gets them. Symlinks are skipped, since they may point to foreign files.
-fn give_to_owner(config: &Config, member_dir: &Path) {
+fn chown_to_owner(config: &Config, member_dir: &Path) {
     let data_dir = &config.member.data_dir;
     let owned = [Some(data_dir), config.predecessor.as_ref().map(|etcd| &etcd.snap_dir)];
     let owner = owned.into_iter().flatten().filter_map(|dir| fs::metadata(dir).ok()).find(|owner| owner.uid() != 0);
@@ -208,15 +208,15 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_that_was_cut_short_goes_on_from_any_point() {
+    fn an_interrupted_rebuild_resumes_from_any_point() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
         let member_dir = dir.path().join("member");
-        let identity = Identity { cluster_id: ClusterId(7), member_id: MemberId(8) };
+        let identity = MemberIdentity { cluster_id: ClusterId(7), member_id: MemberId(8) };
         let wal_dir = config.member.wal_dir();
         let node_id = || Log::read(&FileDisk::open(&wal_dir).unwrap()).unwrap().metadata.node_id;
         for (left, log) in
-            [(&["store", "index", "current", NOTE, restore::MARK][..], true), (&["store"][..], true), (&[][..], false)]
+            [(&["store", "index", "current", CORRUPTION_MARKER, restore::MARKER][..], true), (&["store"][..], true), (&[][..], false)]
         {
             fs::create_dir_all(&wal_dir).unwrap();
             for name in left {
@@ -225,16 +225,16 @@ mod tests {
             if log {
                 fs::write(wal_dir.join("0000000000000000-0000000000000000.wal"), "damaged").unwrap();
             }
-            write_plan(&member_dir, &Plan::Added(identity)).unwrap();
+            write_progress(&member_dir, &RebuildProgress::Added(identity)).unwrap();
             finish(&config).unwrap();
             assert_eq!(node_id(), 8);
             assert!(left.iter().all(|name| !member_dir.join(name).exists()));
-            assert!(read_plan(&member_dir).unwrap().is_none());
+            assert!(read_progress(&member_dir).unwrap().is_none());
         }
         // While the others have not agreed, the data stays.
-        write_plan(&member_dir, &Plan::Begun).unwrap();
-        fs::write(member_dir.join(NOTE), "").unwrap();
+        write_progress(&member_dir, &RebuildProgress::AttemptMarker).unwrap();
+        fs::write(member_dir.join(CORRUPTION_MARKER), "").unwrap();
         finish(&config).unwrap();
-        assert!(member_dir.join(NOTE).exists() && node_id() == 8);
+        assert!(member_dir.join(CORRUPTION_MARKER).exists() && node_id() == 8);
     }
 }

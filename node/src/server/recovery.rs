@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use kuorum_raft::consensus::driver::{Driver, Options};
-use kuorum_raft::consensus::tail::Tail;
-use kuorum_state::cluster::{self, FOUNDING_TERM, Identity, Member, Members, founding_entries};
-use kuorum_store::mvcc::{AppliedMark, Store, Writer};
+use kuorum_raft::consensus::driver::{RaftDriver, DriverOptions};
+use kuorum_raft::consensus::tail::LogTail;
+use kuorum_state::cluster::{self, BOOTSTRAP_TERM, MemberIdentity, Member, Members, bootstrap_entries};
+use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogEntry, LogError, LogOptions, Recovered, SnapshotMark};
 
 /// Opens the WAL that continues a store. `mark` is the Raft snapshot that the store was made from, if any.
-pub(crate) fn open_log(
+pub(crate) fn open_wal(
     disk: &Arc<dyn Disk>,
     options: LogOptions,
     mark: Option<&SnapshotMark>,
@@ -29,26 +29,26 @@ pub(crate) fn open_log(
 }
 
 /// Writes the first entries of a new cluster, which add the founding members.
-pub(crate) fn found_log(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
-    let entries = founding_entries(founders);
-    let hard_state = HardState { term: FOUNDING_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
+pub(crate) fn bootstrap_wal(log: &mut Log, founders: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
+    let entries = bootstrap_entries(founders);
+    let hard_state = HardState { term: BOOTSTRAP_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
     log.append(&entries, Some(&hard_state), true)?;
     Ok((entries, hard_state))
 }
 
 /// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would be
 /// accepted next to any WAL.
-pub(crate) fn found_store(
-    (store, writer): (&Store, &mut Writer),
-    identity: Identity,
+pub(crate) fn bootstrap_store(
+    (store, writer): (&Store, &mut StoreWriter),
+    identity: MemberIdentity,
     founders: Vec<Member>,
-    applied: AppliedMark,
+    applied: LastApplied,
 ) -> Result<Members, StorageError> {
     let members = Members::new(founders);
-    for (name, row) in members.to_rows() {
+    for (name, row) in members.to_records() {
         writer.sys_put(name, row);
     }
-    writer.sys_put(cluster::IDENTITY_ROW, identity.to_row());
+    writer.sys_put(cluster::IDENTITY_KEY, identity.to_record());
     writer.commit(applied)?;
     store.persist()?;
     Ok(members)
@@ -56,11 +56,11 @@ pub(crate) fn found_store(
 
 /// Reads the members from the store.
 pub(crate) fn members(store: &Store) -> anyhow::Result<Members> {
-    let row = store.sys_get(cluster::MEMBERS_ROW)?.context("the store names no members; restore it")?;
-    let removed = store.sys_get(cluster::REMOVED_ROW)?;
+    let row = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
+    let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members =
-        Members::from_rows(&row, removed.as_deref()).context("the store's member list can't be read; restore it")?;
-    let versions = store.sys_get(cluster::VERSIONS_ROW)?;
+        Members::from_records(&row, removed.as_deref()).context("the store's member list can't be read; restore it")?;
+    let versions = store.sys_get(cluster::VERSIONS_KEY)?;
     members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
     Ok(members)
 }
@@ -69,6 +69,6 @@ pub(crate) fn members(store: &Store) -> anyhow::Result<Members> {
 ///
 /// # Errors
 /// If the WAL and the store contradict each other.
-pub(crate) fn driver(recovered: Recovered, members: &Members, options: Options) -> Result<Driver, String> {
-    Driver::new(Tail::recovered(recovered, members, options.applied), options)
+pub(crate) fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver, String> {
+    RaftDriver::new(LogTail::recovered(recovered, members, options.applied), options)
 }

@@ -9,7 +9,7 @@
 //! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new cluster. All
 //! its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree. The cluster id depends
 //! on the snapshot, so the others refuse a member that was restored from another one. A takeover creates its member in the same
-//! way (see `predecessor`).
+//! way (see `takeover`).
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -21,54 +21,54 @@ use anyhow::{Context as _, bail};
 use kuorum_base::clock::date;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, RestoreConfig};
-use kuorum_maintenance::backup::{self, Moment, Wanted};
-use kuorum_maintenance::encryption::Keys;
-use kuorum_maintenance::snapshot::{Incoming, Owner, Restored};
-use kuorum_state::cluster::{ClusterId, Identity, Members, RESTORED_TERM};
+use kuorum_maintenance::backup::{self, RestorePoint, RestoreRequest};
+use kuorum_maintenance::encryption::DecryptionKeys;
+use kuorum_maintenance::snapshot::{RestoreSource, RestoreTarget, RestoreSummary};
+use kuorum_state::cluster::{ClusterId, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_state::lease;
-use kuorum_store::mvcc::{AppliedMark, MvccOptions};
-use kuorum_store::{sorted, storage};
+use kuorum_store::mvcc::{LastApplied, MvccOptions};
+use kuorum_store::{external_sort, storage};
 use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered};
 
-use super::damage::Damage;
-use super::data_dir::{self, STORE_HALF_MADE};
-use super::{backups, current, join, predecessor};
+use super::corruption::CorruptionError;
+use super::data_dir::{self, STORE_TEMPORARY};
+use super::{backups, current, join, takeover};
 
-pub(super) const MARK: &str = "restoring";
+pub(super) const MARKER: &str = "restoring";
 /// The number of entries in one append to a new WAL.
-const ENTRIES_AT_ONCE: usize = 64;
+const ENTRIES_PER_APPEND: usize = 64;
 
 /// The source of a new store's content.
-pub(crate) struct Source<'a> {
-    pub(crate) incoming: Incoming,
+pub(crate) struct RestoreInput<'a> {
+    pub(crate) incoming: RestoreSource,
     /// The file or directory, for errors.
     pub(crate) name: &'a Path,
     pub(crate) bump_revision: u64,
 }
 
 /// The initial Raft state and membership of a restored member.
-pub(super) struct Beginning {
-    pub(super) identity: Identity,
+pub(super) struct InitialRaftState {
+    pub(super) identity: MemberIdentity,
     /// Whether the cluster is new. Its id then depends on the snapshot.
     pub(super) is_new_cluster: bool,
     /// The cluster id that the other members use, if they are already running.
     pub(super) others: Option<ClusterId>,
     pub(super) members: Members,
     /// The store's applied index and term.
-    pub(super) applied: AppliedMark,
+    pub(super) applied: LastApplied,
     /// The entry that precedes the first one in the WAL.
-    pub(super) before: AppliedMark,
+    pub(super) before: LastApplied,
     pub(super) entries: Vec<LogEntry>,
     pub(super) hard_state: HardState,
 }
 
-impl Beginning {
+impl InitialRaftState {
     /// The initial state of a new cluster, whose members come from the flags.
-    fn of_new_cluster(config: &Config) -> Beginning {
+    fn of_new_cluster(config: &Config) -> InitialRaftState {
         let members = Members::new(data_dir::members_from_flags(config));
         // One entry for each member, as in the Raft log of a new etcd cluster.
-        let applied = AppliedMark { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
-        Beginning {
+        let applied = LastApplied { index: Index::new(members.list().len() as u64), term: RESTORED_TERM };
+        InitialRaftState {
             identity: data_dir::identity_from_flags(config),
             is_new_cluster: true,
             others: None,
@@ -85,7 +85,7 @@ impl Beginning {
 ///
 /// # Errors
 /// A sentence that says what prevents it, where, and what to do.
-pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Result<Restored> {
+pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Result<RestoreSummary> {
     make_new_dir(config, || open_snapshot(from))
 }
 
@@ -94,10 +94,10 @@ pub(crate) fn into_new_dir(config: &Config, from: &RestoreConfig) -> anyhow::Res
 /// # Errors
 /// A sentence that names the directory.
 pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
-    data_dir::check_is_fit(config)?;
+    data_dir::check_can_bootstrap(config)?;
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
-    if has_entries && is_cut_short(data_dir) {
+    if has_entries && is_interrupted(data_dir) {
         return Ok(());
     }
     if has_entries {
@@ -110,11 +110,11 @@ pub(crate) fn check_is_new(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Whether a data directory holds only the leftovers of an interrupted restore.
-fn is_cut_short(data_dir: &Path) -> bool {
+fn is_interrupted(data_dir: &Path) -> bool {
     let member_dir = data_dir.join("member");
-    if member_dir.join(MARK).exists() {
+    if member_dir.join(MARKER).exists() {
         // etcd ignores the marker, and may have been started there since.
-        return !member_dir.join("snap").exists() && !data_dir.join(predecessor::DIR).exists();
+        return !member_dir.join("snap").exists() && !data_dir.join(takeover::LEGACY_DIR).exists();
     }
     has_only(data_dir, "member") && has_only(&member_dir, "lock")
 }
@@ -130,8 +130,8 @@ fn has_only(dir: &Path, name: &str) -> bool {
 /// The same as [`into_new_dir`].
 pub(crate) fn make_new_dir<'a>(
     config: &Config,
-    open: impl FnOnce() -> anyhow::Result<Source<'a>>,
-) -> anyhow::Result<Restored> {
+    open: impl FnOnce() -> anyhow::Result<RestoreInput<'a>>,
+) -> anyhow::Result<RestoreSummary> {
     check_is_new(config)?;
     let source = open()?;
     let data_dir = &config.member.data_dir;
@@ -140,14 +140,14 @@ pub(crate) fn make_new_dir<'a>(
     data_dir::make_dir(&member_dir)?;
     let lock = data_dir::lock(&member_dir.join("lock"), Duration::ZERO)?;
     let wal_dir = config.member.wal_dir();
-    if member_dir.join(MARK).exists() {
+    if member_dir.join(MARKER).exists() {
         clear(&member_dir, &wal_dir).with_context(|| member_dir.display().to_string())?;
     }
     // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
     if !has_only(&member_dir, "lock") || (wal_dir.exists() && Log::exists(&FileDisk::open(&wal_dir)?)?) {
         bail!("data-dir {data_dir:?} or wal-dir {wal_dir:?} has other data: name ones that are new or empty");
     }
-    let restored = make(config, source, Beginning::of_new_cluster(config), &member_dir);
+    let restored = make(config, source, InitialRaftState::of_new_cluster(config), &member_dir);
     if restored.is_err() {
         // Best effort: leftovers are marked, and refused at startup. The WAL may have its own directory.
         clear(&member_dir, &config.member.wal_dir()).ok();
@@ -163,7 +163,7 @@ pub(crate) fn make_new_dir<'a>(
 /// Applies --restore-from at a member's first start, with the directory locked. A member that has data keeps it, so that it
 /// can always be started with the same flags.
 pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Result<()> {
-    let mark = member_dir.join(MARK);
+    let mark = member_dir.join(MARKER);
     if config.restore.is_none() {
         if mark.exists() {
             bail!("{}: a restore into this directory was cut short: restore again", config.member.data_dir.display());
@@ -181,28 +181,28 @@ pub(super) fn at_first_start(config: &Config, member_dir: &Path) -> anyhow::Resu
         // This counts as corruption if there are other members: this one has voted and acknowledged the entries in its WAL.
         let (log, data) = (wal_dir.display(), config.member.data_dir.display());
         let advice = "for a new cluster, move the WAL away";
-        return Err(Damage(format!("{data} has no data, and {log} has a member's WAL: {advice}")).into());
+        return Err(CorruptionError(format!("{data} has no data, and {log} has a member's WAL: {advice}")).into());
     }
     match &config.restore {
         Some(from) if has_data => info!(
             "the data directory is in use already; the snapshot is ignored",
             "restore-from" = from.file.display().to_string()
         ),
-        Some(from) => begin_with(config, from, member_dir)?,
+        Some(from) => restore_initial_data(config, from, member_dir)?,
         None => {}
     }
     Ok(())
 }
 
 /// Restores the initial data of a new cluster's member.
-fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyhow::Result<()> {
-    data_dir::check_is_fit(config)?;
+fn restore_initial_data(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyhow::Result<()> {
+    data_dir::check_can_bootstrap(config)?;
     let others = join::check_not_bootstrapped(config, data_dir::identity_from_flags(config).member_id)?;
-    let beginning = Beginning { others, ..Beginning::of_new_cluster(config) };
-    let restored = make(config, open_snapshot(from)?, beginning, member_dir);
+    let initial = InitialRaftState { others, ..InitialRaftState::of_new_cluster(config) };
+    let restored = make(config, open_snapshot(from)?, initial, member_dir);
     // Best effort: the next start finds the marker.
     let restored = restored.inspect_err(|_| drop(clear(member_dir, &config.member.wal_dir())))?;
-    let Restored { revision, compacted, keys, hash, .. } = restored;
+    let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
     info!(
         "restored snapshot",
         path = from.file.display().to_string(),
@@ -221,66 +221,66 @@ fn begin_with(config: &Config, from: &RestoreConfig, member_dir: &Path) -> anyho
 }
 
 /// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<Source<'_>> {
-    let source = |incoming| Source { incoming, name: &from.file, bump_revision: from.bump_revision };
-    let place = || from.file.display().to_string();
-    predecessor::check_source(&from.file)?;
+pub(crate) fn open_snapshot(from: &RestoreConfig) -> anyhow::Result<RestoreInput<'_>> {
+    let source = |incoming| RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision };
+    let context = || from.file.display().to_string();
+    takeover::check_source(&from.file)?;
     let is_backups = from.file.is_dir() && !from.file.join("member").exists();
-    let wanted = Wanted { moment: from.moment.into(), cluster: from.cluster };
-    let keys = Keys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    let wanted = RestoreRequest { point: from.moment.into(), cluster: from.cluster };
+    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
     if is_backups {
-        return backup::open(&from.file, wanted, keys).with_context(place).map(source);
+        return backup::open(&from.file, wanted, keys).with_context(context).map(source);
     }
-    if wanted.moment != Moment::Newest {
-        bail!("{}: a point in time can be chosen only from a directory of backups", place());
+    if wanted.point != RestorePoint::Newest {
+        bail!("{}: a point in time can be chosen only from a directory of backups", context());
     }
-    Incoming::open(&from.file, from.skip_hash_check, &keys).with_context(place).map(source)
+    RestoreSource::open(&from.file, from.skip_hash_check, &keys).with_context(context).map(source)
 }
 
 /// Creates the store and the WAL of a member that has neither.
 pub(super) fn make(
     config: &Config,
-    source: Source<'_>,
-    beginning: Beginning,
+    source: RestoreInput<'_>,
+    initial: InitialRaftState,
     member_dir: &Path,
-) -> anyhow::Result<Restored> {
+) -> anyhow::Result<RestoreSummary> {
     let wal_dir = config.member.wal_dir();
-    let place = || member_dir.display().to_string();
+    let context = || member_dir.display().to_string();
     let number = rand::random::<u64>().max(1);
-    mark(member_dir, number).with_context(place)?;
+    mark(member_dir, number).with_context(context)?;
     // Leftovers of a store that was removed by hand would be attributed to the new one.
-    remove_stores(member_dir, &[]).with_context(place)?;
-    let Beginning { identity, is_new_cluster, applied, ref members, .. } = beginning;
+    remove_stores(member_dir, &[]).with_context(context)?;
+    let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = initial;
     let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis())?;
     let ttl_seconds_min = lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms);
-    let owner = Owner { identity, is_new_cluster, members, applied, ttl_seconds_min };
-    let half_made = member_dir.join(STORE_HALF_MADE);
+    let owner = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min };
+    let temporary = member_dir.join(STORE_TEMPORARY);
     let options = MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max);
     let restored = source
         .incoming
-        .restore(&owner, source.bump_revision, (member_dir, &half_made), options)
+        .restore(&owner, source.bump_revision, (member_dir, &temporary), options)
         .with_context(|| source.name.display().to_string())?;
-    join::check_same_beginning(beginning.others, restored.cluster_id)?;
-    fs::rename(&half_made, member_dir.join(current::FIRST)).with_context(place)?;
+    join::check_same_cluster_id(initial.others, restored.cluster_id)?;
+    fs::rename(&temporary, member_dir.join(current::FIRST)).with_context(context)?;
 
-    let log_place = || wal_dir.display().to_string();
+    let wal_context = || wal_dir.display().to_string();
     data_dir::make_dir(&wal_dir)?;
-    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(log_place)?);
+    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&wal_dir).with_context(wal_context)?);
     let metadata = Metadata { node_id: identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: number };
-    let log = Log::create(disk, metadata, LogOptions::default()).with_context(log_place)?;
-    begin_log(log, &beginning).with_context(log_place)?;
-    File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(place)?;
-    fs::remove_file(member_dir.join(MARK)).with_context(place)?;
-    File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(place)?;
+    let log = Log::create(disk, metadata, LogOptions::default()).with_context(wal_context)?;
+    init_wal(log, &initial).with_context(wal_context)?;
+    File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(context)?;
+    fs::remove_file(member_dir.join(MARKER)).with_context(context)?;
+    File::open(member_dir).and_then(|dir| dir.sync_all()).with_context(context)?;
     Ok(restored)
 }
 
-fn begin_log(mut log: Log, beginning: &Beginning) -> Result<(), LogError> {
-    let Beginning { members, before, entries, hard_state, .. } = beginning;
+fn init_wal(mut log: Log, initial: &InitialRaftState) -> Result<(), LogError> {
+    let InitialRaftState { members, before, entries, hard_state, .. } = initial;
     if before.index > Index::new(0) {
-        log.restart_at(&members.mark(before.index, before.term), Some(hard_state))?;
+        log.restart_at(&members.snapshot_mark(before.index, before.term), Some(hard_state))?;
     }
-    for entries in entries.chunks(ENTRIES_AT_ONCE) {
+    for entries in entries.chunks(ENTRIES_PER_APPEND) {
         log.append(entries, None, false)?;
     }
     log.append(&[], Some(hard_state), true).map(drop)
@@ -288,7 +288,7 @@ fn begin_log(mut log: Log, beginning: &Beginning) -> Result<(), LogError> {
 
 /// Writes the marker of a running restore, with the id that identifies its WAL.
 fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
-    let mut file = File::create(member_dir.join(MARK))?;
+    let mut file = File::create(member_dir.join(MARKER))?;
     file.write_all(number.to_string().as_bytes())?;
     file.sync_all()?;
     File::open(member_dir)?.sync_all()
@@ -298,11 +298,11 @@ fn mark(member_dir: &Path, number: u64) -> std::io::Result<()> {
 pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Result<()> {
     for entry in fs::read_dir(member_dir)? {
         let entry = entry?;
-        let is_meant = |name: &str| {
-            let is_scrap = name == STORE_HALF_MADE || name.starts_with(sorted::FILE_PREFIX);
-            current::is_known(name) || is_scrap || name == backups::DIR || others.contains(&name)
+        let is_match = |name: &str| {
+            let is_temporary = name == STORE_TEMPORARY || name.starts_with(external_sort::FILE_PREFIX);
+            current::is_known(name) || is_temporary || name == backups::DIR || others.contains(&name)
         };
-        if entry.file_name().to_str().is_some_and(is_meant) {
+        if entry.file_name().to_str().is_some_and(is_match) {
             match entry.file_type()?.is_dir() {
                 true => fs::remove_dir_all(entry.path())?,
                 false => fs::remove_file(entry.path())?,
@@ -314,7 +314,7 @@ pub(super) fn remove_stores(member_dir: &Path, others: &[&str]) -> std::io::Resu
 
 /// Removes a restore's files, the marker last. Keeps the WAL of another member, which may have started there meanwhile.
 pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
-    let mark = member_dir.join(MARK);
+    let mark = member_dir.join(MARKER);
     let marked = fs::read(&mark)?;
     remove_stores(member_dir, &[])?;
     if wal_dir.exists() {
@@ -324,7 +324,7 @@ pub(super) fn clear(member_dir: &Path, wal_dir: &Path) -> anyhow::Result<()> {
             Err(_) => wal_dir.starts_with(member_dir) || !Log::exists(&disk)?,
         };
         if is_own {
-            data_dir::remove_log(wal_dir)?;
+            data_dir::remove_wal(wal_dir)?;
             // The directory may have existed before, and hold foreign files.
             fs::remove_dir(wal_dir).ok();
         }
@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_that_failed_takes_nothing_of_others_with_it() {
+    fn a_failed_restore_removes_no_foreign_files() {
         let dir = tempfile::tempdir().unwrap();
         let (member_dir, wal_dir) = (dir.path().join("member"), dir.path().join("disk"));
         for made in [&member_dir.join(current::FIRST), &wal_dir] {
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_restore_that_was_cut_short_gives_way_to_another() {
+    fn only_an_interrupted_restore_is_overwritten() {
         let is_taken = |entries: &[&str]| {
             let dir = tempfile::tempdir().unwrap();
             entries.iter().for_each(|entry| fs::create_dir_all(dir.path().join(entry)).unwrap());

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use kuorum_api::audit::Audit;
+use kuorum_api::audit::AuditLog;
 use kuorum_base::{info, warn};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,15 +23,15 @@ use tokio::sync::{Notify, mpsc};
 ///
 /// # Errors
 /// If the OS refuses a signal handler.
-pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
+pub(super) fn watch(audit: Option<AuditLog>) -> io::Result<Signals> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let context = runtime.enter();
     let [mut terminate, mut interrupt] = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     // Without an audit log, SIGHUP keeps its default action and ends the process.
     let mut hangup = audit.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
     // Go programs, and so etcd, ignore these. Tokio's handler stays installed after the stream is dropped.
-    for harmless in [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()] {
-        drop(signal(harmless)?);
+    for ignored in [SignalKind::user_defined1(), SignalKind::user_defined2(), SignalKind::alarm()] {
+        drop(signal(ignored)?);
     }
     drop(context);
     let (stop, stops) = mpsc::channel(1);
@@ -42,20 +42,20 @@ pub(super) fn watch(audit: Option<Audit>) -> io::Result<Signals> {
         let ask_to_stop = |name| {
             if is_starting() {
                 info!("received a signal while starting; the process ends, and the next start goes on from here");
-                kuorum_base::trace::flush();
+                kuorum_base::logging::flush();
                 std::process::exit(0);
             }
             // The member may be stopping already.
             stop.try_send(name).ok();
         };
-        let mut time_passes = tokio::time::interval(MORE_TIME_INTERVAL);
+        let mut ticks = tokio::time::interval(EXTEND_TIMEOUT_INTERVAL);
         loop {
             tokio::select! {
-                _ = time_passes.tick(), if is_starting() => tell_systemd(MORE_TIME),
+                _ = ticks.tick(), if is_starting() => notify_systemd(EXTEND_TIMEOUT),
                 _ = terminate.recv() => ask_to_stop("terminated"),
                 _ = interrupt.recv() => ask_to_stop("interrupt"),
                 Some(_) = OptionFuture::from(hangup.as_mut().map(|hangup| hangup.recv())) => {
-                    audit.iter().for_each(Audit::reopen);
+                    audit.iter().for_each(AuditLog::reopen);
                 }
             }
         }
@@ -72,30 +72,30 @@ pub(super) struct Signals {
 
 impl Signals {
     /// Waits for a signal, and returns Go's name for it. Returns `None` if the member is removed from the cluster.
-    pub(super) fn wait(mut self, departed: &Notify) -> Option<&'static str> {
+    pub(super) fn wait(mut self, removed: &Notify) -> Option<&'static str> {
         self.has_started.store(true, Ordering::Release);
         futures::executor::block_on(async {
             tokio::select! {
                 Some(name) = self.stops.recv() => Some(name),
-                () = departed.notified() => None,
+                () = removed.notified() => None,
             }
         })
     }
 }
 
 /// Extends systemd's start timeout by half a minute. A start may take longer than the unit allows.
-pub(super) const MORE_TIME: &str = "EXTEND_TIMEOUT_USEC=30000000";
-const MORE_TIME_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const EXTEND_TIMEOUT: &str = "EXTEND_TIMEOUT_USEC=30000000";
+const EXTEND_TIMEOUT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reports startup progress to systemd. A unit of `Type=notify`, like etcd's, waits for `READY=1`.
-pub(super) fn tell_systemd(state: &str) {
-    let Some(place) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    let address = match place.as_bytes().strip_prefix(b"@") {
+pub(super) fn notify_systemd(state: &str) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
+    let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
-        None => SocketAddr::from_pathname(&place),
+        None => SocketAddr::from_pathname(&socket),
     };
-    let said = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
-    if let Err(error) = said {
+    let sent = address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address));
+    if let Err(error) = sent {
         warn!("systemd can't be notified of the startup progress", error = error.to_string());
     }
 }

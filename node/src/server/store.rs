@@ -8,18 +8,18 @@ use crossbeam_channel::Receiver;
 use kuorum_api::rpc;
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
-use kuorum_maintenance::maintenance::{Upkeep, disk};
+use kuorum_maintenance::background::{DiskHandle, disk};
 use kuorum_raft::apply_thread;
-use kuorum_raft::catch_up;
-use kuorum_raft::consensus::answers::Delivery;
-use kuorum_state::apply::{Applier, Compactions};
-use kuorum_state::watch::{self, Hub};
-use kuorum_store::mvcc::{AppliedMark, CurrentStore, Store, Writer};
+use kuorum_raft::snapshot_transfer;
+use kuorum_raft::consensus::pending::ResultBatch;
+use kuorum_state::apply::{Applier, CompactionQueue};
+use kuorum_state::watch::{self, WatchHub};
+use kuorum_store::mvcc::{LastApplied, CurrentStore, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
-use super::base::Base;
-use super::{current, damage, join};
+use super::handles::SharedHandles;
+use super::{current, corruption, join};
 
 /// How long shutdown waits for running disk work, such as a compaction. Interrupted work resumes at the next start.
 const DISK_STOP_GRACE: Duration = Duration::from_millis(500);
@@ -36,11 +36,11 @@ const WATCH_RECENT_BYTES_MAX: usize = 16 << 20;
 const WATCH_STREAM_BYTES_MAX: usize = 256 << 10;
 
 /// The parts and callbacks that only these threads need.
-pub(super) struct Parts {
+pub(super) struct StoreStartParts {
     /// The name of the store's directory.
     pub(super) name: String,
-    pub(super) writer: Writer,
-    pub(super) applied: AppliedMark,
+    pub(super) writer: StoreWriter,
+    pub(super) applied: LastApplied,
     pub(super) members_changed: Box<dyn Fn() + Send>,
     pub(super) plugins_changed: Box<dyn Fn() + Send>,
     /// Requests of the raft thread to make the store durable.
@@ -49,23 +49,23 @@ pub(super) struct Parts {
     pub(super) stop: Receiver<()>,
 }
 
-pub(super) struct Running {
+pub(super) struct RunningStore {
     /// Opens watch streams.
-    pub(super) hub: Hub,
+    pub(super) hub: WatchHub,
     /// Submits work to the disk thread.
-    pub(super) upkeep: Upkeep,
-    pub(super) apply_queue: apply_thread::Queue,
+    pub(super) disk_handle: DiskHandle,
+    pub(super) apply_queue: apply_thread::ApplyQueue,
     apply: JoinHandle<()>,
-    watch: watch::Running,
+    watch: watch::WatchThread,
     disk: JoinHandle<()>,
     store: CurrentStore,
 }
 
-pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Result<Running> {
-    let (state, links) = (&base.state, &base.links);
+pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartParts) -> anyhow::Result<RunningStore> {
+    let (state, links) = (&handles.state, &handles.links);
     let store = state.store.get();
-    let compactions = Compactions::new(store.compacted());
-    let (hub, feed, watch) = watch::start(store, base.facts.clone(), watch_options(config, base), base.started)?;
+    let compactions = CompactionQueue::new(store.compacted());
+    let (hub, feed, watch) = watch::start(store, handles.facts.clone(), watch_options(config, handles), handles.started)?;
     let applier = Applier::new(
         parts.writer,
         state.leases.clone(),
@@ -73,28 +73,28 @@ pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Resul
         state.members.clone(),
         state.plugins.clone(),
     );
-    let applier = applier.guarded_by(&state.auth, state.logins.tokens().cloned());
-    let (apply_queue, apply) = apply_thread::start(apply_thread::Parts {
+    let applier = applier.with_auth(&state.auth, state.logins.tokens().cloned());
+    let (apply_queue, apply) = apply_thread::start(apply_thread::ApplyParts {
         applier,
-        delivery: Delivery::new(links.office.clone()),
+        delivery: ResultBatch::new(links.reply_router.clone()),
         shared: links.shared.clone(),
         feed,
-        tap: base.tap.clone(),
+        tap: handles.tap.clone(),
         compactions: compactions.clone(),
         applied: parts.applied,
         raft: links.inbox.clone(),
         members_changed: parts.members_changed,
         plugins_changed: parts.plugins_changed,
-        install: install(base.member_dir.clone(), parts.name, state.store.clone(), links.snapshots_in.clone()),
-        failed: note_damage(config, base),
-        sizes: base.space.sizes.clone(),
-        slow: config.upkeep.slow_apply,
+        install: install(handles.member_dir.clone(), parts.name, state.store.clone(), links.snapshots_in.clone()),
+        failed: mark_corruption(config, handles),
+        sizes: handles.space.sizes.clone(),
+        slow_after: config.upkeep.slow_apply,
     })?;
-    let (upkeep, jobs, compacted) = Upkeep::with_queue();
-    let disk = disk::start(disk::Parts {
+    let (disk_handle, jobs, compacted) = DiskHandle::with_queue();
+    let disk = disk::start(disk::DiskParts {
         store: state.store.clone(),
-        sizes: base.space.sizes.clone(),
-        gate: base.space.gate.clone(),
+        sizes: handles.space.sizes.clone(),
+        admitter: handles.space.admitter.clone(),
         consensus: links.handle.clone(),
         jobs,
         compactions,
@@ -103,14 +103,14 @@ pub(super) fn start(config: &Config, base: &Base, parts: Parts) -> anyhow::Resul
         compacted,
         compaction_pause: config.compaction.pause,
     })?;
-    Ok(Running { hub, upkeep, apply_queue, apply, watch, disk, store: state.store.clone() })
+    Ok(RunningStore { hub, disk_handle, apply_queue, apply, watch, disk, store: state.store.clone() })
 }
 
-impl Running {
+impl RunningStore {
     /// Stops the apply thread, then its consumers, and syncs the store.
     #[expect(clippy::disallowed_methods, reason = "the clock seam: how long the stop has taken")]
     pub(super) fn stop(self) -> anyhow::Result<()> {
-        self.apply_queue.push(apply_thread::Task::Stop);
+        self.apply_queue.push(apply_thread::ApplyTask::Stop);
         join(self.apply);
         self.watch.stop();
         let begun = Instant::now();
@@ -122,23 +122,23 @@ impl Running {
     }
 }
 
-fn watch_options(config: &Config, base: &Base) -> watch::Options {
-    watch::Options {
+fn watch_options(config: &Config, handles: &SharedHandles) -> watch::WatchOptions {
+    watch::WatchOptions {
         fragment_bytes: config.limits.request_bytes_max + rpc::MESSAGE_OVERHEAD_BYTES,
         progress_interval_ms: u64::try_from(config.upkeep.watch_progress_interval.as_millis()).unwrap_or(u64::MAX),
         feed_bytes_max: WATCH_FEED_BYTES_MAX,
         recent_bytes_max: WATCH_RECENT_BYTES_MAX,
         stream_bytes_max: WATCH_STREAM_BYTES_MAX,
-        budget: base.budget.clone(),
+        budget: handles.budget.clone(),
     }
 }
 
 /// Returns the callback that marks the data as corrupt for the next start, if the other members have a quorum without this one.
-fn note_damage(config: &Config, base: &Base) -> Box<dyn Fn(&StorageError) + Send> {
-    let (data_dir, members) = (config.member.data_dir.clone(), base.state.members.clone());
+fn mark_corruption(config: &Config, handles: &SharedHandles) -> Box<dyn Fn(&StorageError) + Send> {
+    let (data_dir, members) = (config.member.data_dir.clone(), handles.state.members.clone());
     Box::new(move |error| {
-        if error.is_damage() && members.list().iter().filter(|member| !member.is_learner).count() > 2 {
-            damage::note(&data_dir, &error.to_string());
+        if error.is_corruption() && members.list().iter().filter(|member| !member.is_learner).count() > 2 {
+            corruption::write_marker(&data_dir, &error.to_string());
         }
     })
 }
@@ -148,13 +148,13 @@ fn install(
     member_dir: PathBuf,
     mut name: String,
     current: CurrentStore,
-    snapshots: catch_up::Receiver,
-) -> Box<dyn FnMut(Index) -> apply_thread::Installed + Send> {
+    snapshots: snapshot_transfer::SnapshotReceiver,
+) -> Box<dyn FnMut(Index) -> apply_thread::InstalledStore + Send> {
     Box::new(move |index| {
         let Some(arrival) = snapshots.take(index) else {
             fatal!("the received Raft snapshot is missing; a restart requests it again");
         };
-        let catch_up::Arrival { mark, name: new_name, store, writer, applied } = arrival;
+        let snapshot_transfer::ReceivedSnapshot { mark, name: new_name, store, writer, applied } = arrival;
         if let Err(error) = current::switch(&member_dir, &new_name, &mark) {
             fatal!(
                 "member/current can't be written; a restart requests the Raft snapshot again",
@@ -163,8 +163,8 @@ fn install(
         }
         let old_name = std::mem::replace(&mut name, new_name);
         let (current, member_dir, shown) = (current.clone(), member_dir.clone(), store.clone());
-        let show = Box::new(move || remove_later(member_dir, old_name, current.replace(shown)));
-        apply_thread::Installed { store, writer, applied, show }
+        let switch_readers = Box::new(move || remove_later(member_dir, old_name, current.replace(shown)));
+        apply_thread::InstalledStore { store, writer, applied, switch_readers }
     })
 }
 
@@ -173,13 +173,13 @@ fn remove_later(member_dir: PathBuf, name: String, store: Store) {
     let remove = move || {
         for _ in 0..OLD_STORE_POLLS_MAX {
             std::thread::sleep(OLD_STORE_POLL);
-            if store.is_last() {
+            if store.is_last_handle() {
                 break;
             }
         }
         drop(store);
         // Anything that can't be removed here is removed at the next start.
-        let dump = member_dir.join(catch_up::index_dump(&name));
+        let dump = member_dir.join(snapshot_transfer::checkpoint_name(&name));
         if std::fs::remove_dir_all(member_dir.join(&name)).and_then(|()| std::fs::remove_file(dump)).is_err() {
             info!("the rest of the replaced store is removed at the next start", store = name);
         }

@@ -7,70 +7,70 @@ use crossbeam_channel::Receiver;
 use kuorum_api::service::Node;
 use kuorum_base::clock::now_ms;
 use kuorum_config::{AutoCompaction, Config};
-use kuorum_maintenance::maintenance::corruption::{self, CheckIntervals};
-use kuorum_maintenance::maintenance::scheduler::{self, JobContext, Scheduler};
-use kuorum_maintenance::maintenance::{clock, planning, quota};
-use kuorum_state::policy::compaction::{Mode, Schedule};
+use kuorum_maintenance::background::corruption::{self, CheckIntervals};
+use kuorum_maintenance::background::scheduler::{self, JobContext, Scheduler};
+use kuorum_maintenance::background::{clock, compaction_plan, quota};
+use kuorum_state::policy::compaction::{AutoCompactionMode, CompactionSchedule};
 
-use super::base::Base;
-use super::hashes::OtherMembers;
+use super::handles::SharedHandles;
+use super::hashes::PeerHashClient;
 use super::join;
 
-pub(super) struct Running {
+pub(super) struct BackgroundThreads {
     clock: JoinHandle<()>,
     scheduler: Scheduler,
 }
 
 /// Starts both threads. The clock thread ends once `stop` is closed.
-pub(super) fn start(config: &Config, base: &Base, node: &Arc<Node>, stop: &Receiver<()>) -> std::io::Result<Running> {
-    let (state, space) = (&base.state, &base.space);
-    let clock = clock::start(clock::Parts {
+pub(super) fn start(config: &Config, handles: &SharedHandles, node: &Arc<Node>, stop: &Receiver<()>) -> std::io::Result<BackgroundThreads> {
+    let (state, space) = (&handles.state, &handles.space);
+    let clock = clock::start(clock::ClockParts {
         store: state.store.clone(),
-        consensus: base.links.handle.clone(),
-        gate: space.gate.clone(),
+        consensus: handles.links.handle.clone(),
+        admitter: space.admitter.clone(),
         leases: state.leases.clone(),
         tokens: state.logins.tokens().cloned(),
         sizes: space.sizes.clone(),
-        schedule: Schedule::new(mode(config.compaction.auto), now_ms(base.started)),
-        stand_in: base.stand_in.clone(),
-        roster: base.roster.clone(),
+        schedule: CompactionSchedule::new(mode(config.compaction.auto), now_ms(handles.started)),
+        fallback: handles.fallback.clone(),
+        loaded_plugins: handles.loaded_plugins.clone(),
         registry: state.plugins.clone(),
         members: state.members.clone(),
-        dirs: [base.member_dir.clone(), config.member.wal_dir()],
-        room: space.room.clone(),
-        started: base.started,
+        dirs: [handles.member_dir.clone(), config.member.wal_dir()],
+        free_space: space.free_space.clone(),
+        started: handles.started,
         stop: stop.clone(),
     })?;
-    Ok(Running { clock, scheduler: start_scheduler(config, base, Arc::clone(node))? })
+    Ok(BackgroundThreads { clock, scheduler: start_scheduler(config, handles, Arc::clone(node))? })
 }
 
-fn start_scheduler(config: &Config, base: &Base, node: Arc<Node>) -> std::io::Result<Scheduler> {
-    let (member, cluster, stand_in) = (base.facts.member_id, base.facts.cluster_id, base.stand_in.clone());
+fn start_scheduler(config: &Config, handles: &SharedHandles, node: Arc<Node>) -> std::io::Result<Scheduler> {
+    let (member, cluster, fallback) = (handles.facts.member_id, handles.facts.cluster_id, handles.fallback.clone());
     let context = Arc::new(JobContext {
         store: node.store.clone(),
         consensus: node.consensus.clone(),
-        gate: node.gate.clone(),
+        admitter: node.admitter.clone(),
         member,
         members: node.members.clone(),
         alarms: node.alarms.clone(),
         registry: node.plugins.clone(),
-        roster: node.roster.clone(),
-        upkeep: node.upkeep.clone(),
-        started: base.started,
+        loaded_plugins: node.loaded_plugins.clone(),
+        upkeep: node.background.clone(),
+        started: handles.started,
     });
-    let others = OtherMembers::new(node.members.clone(), member, cluster, base.peer_credentials.clone());
+    let others = PeerHashClient::new(node.members.clone(), member, cluster, handles.peer_credentials.clone());
     let compactions = config.gates.compact_hash_check.then_some(config.upkeep.compact_hash_check_interval);
     let intervals = CheckIntervals { compactions, full: config.upkeep.corrupt_check_interval };
     scheduler::start(async move || {
         tokio::join!(
-            planning::run(Arc::clone(&context), Arc::clone(&node), stand_in),
+            compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), node),
             corruption::run(context, others, intervals),
         );
     })
 }
 
-impl Running {
+impl BackgroundThreads {
     /// Cancels the scheduled jobs, whose work the next leader takes up, and waits for the clock thread.
     pub(super) fn stop(self) {
         drop(self.scheduler);
@@ -78,12 +78,12 @@ impl Running {
     }
 }
 
-fn mode(auto: AutoCompaction) -> Mode {
+fn mode(auto: AutoCompaction) -> AutoCompactionMode {
     match auto {
-        AutoCompaction::Off => Mode::Off,
+        AutoCompaction::Off => AutoCompactionMode::Off,
         AutoCompaction::Periodic(retention) => {
-            Mode::Periodic { retention_ms: u64::try_from(retention.as_millis()).unwrap_or(u64::MAX) }
+            AutoCompactionMode::Periodic { retention_ms: u64::try_from(retention.as_millis()).unwrap_or(u64::MAX) }
         }
-        AutoCompaction::Revision(retention) => Mode::Revision { retention },
+        AutoCompaction::Revision(retention) => AutoCompactionMode::Revision { retention },
     }
 }

@@ -6,20 +6,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Reply;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, LogEntry, Term};
 
-use crate::sim::history::{History, Outcome};
-use crate::sim::shown;
+use crate::sim::history::{History, CommandOutcome};
+use crate::sim::replies;
 
 /// A violated invariant, as a sentence.
 pub(super) type Violation = String;
 
 /// A member's state after it has applied something.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Applied {
+pub(super) struct AppliedState {
     pub(super) member: u64,
     pub(super) boot: u64,
     pub(super) index: Index,
@@ -29,7 +29,7 @@ pub(super) struct Applied {
 
 /// A read and its result.
 #[derive(Clone, Debug)]
-pub(super) struct Read<'a> {
+pub(super) struct ObservedRead<'a> {
     pub(super) member: u64,
     pub(super) key: &'a [u8],
     pub(super) end: &'a [u8],
@@ -48,7 +48,7 @@ pub(super) struct Checker {
     hashes: BTreeMap<Index, (u32, u64)>,
     /// The newest revision that any client has seen, in an acknowledged write or a linearizable read.
     known_revision: i64,
-    last: BTreeMap<u64, Applied>,
+    last: BTreeMap<u64, AppliedState>,
     /// Commands whose client was told that they were never proposed.
     never_proposed: BTreeSet<u64>,
 }
@@ -79,22 +79,22 @@ impl Checker {
 
     pub(super) fn committed(&mut self, member: u64, entry: &LogEntry, now_us: u64) -> Result<(), Violation> {
         self.history.commit(member, entry, now_us)?;
-        let number = kuorum_state::command::number(&entry.data).unwrap_or(0);
+        let number = kuorum_state::command::request_id(&entry.data).unwrap_or(0);
         if self.never_proposed.contains(&number) {
             return Err(format!("command {number} is committed, and its client was told that it was not proposed"));
         }
         Ok(())
     }
 
-    pub(super) fn applied(&mut self, applied: Applied) -> Result<(), Violation> {
-        let Applied { member, boot, index, revision, compacted } = applied;
-        let Some(right) = self.history.after(index) else {
+    pub(super) fn applied(&mut self, applied: AppliedState) -> Result<(), Violation> {
+        let AppliedState { member, boot, index, revision, compacted } = applied;
+        let Some(expected) = self.history.after(index) else {
             return Err(format!("m{member} has applied entry {index}, which nobody has committed"));
         };
-        if right != (revision, compacted) {
+        if expected != (revision, compacted) {
             return Err(format!(
                 "m{member} is at revision {revision}, compacted {compacted}, after entry {index}; expected {}, {}",
-                right.0, right.1
+                expected.0, expected.1
             ));
         }
         if let Some(last) = self.last.insert(member, applied)
@@ -107,14 +107,14 @@ impl Checker {
     }
 
     /// Checks the keys and bytes that a member counts below a prefix.
-    pub(super) fn usage(&self, applied: &Applied, prefix: &[u8], told: (u64, u64)) -> Result<(), Violation> {
-        let right = self.history.usage(prefix, applied.revision);
-        if told == right {
+    pub(super) fn usage(&self, applied: &AppliedState, prefix: &[u8], reported: (u64, u64)) -> Result<(), Violation> {
+        let expected = self.history.usage(prefix, applied.revision);
+        if reported == expected {
             return Ok(());
         }
-        let (Applied { member, index, .. }, prefix) = (applied, prefix.escape_ascii());
+        let (AppliedState { member, index, .. }, prefix) = (applied, prefix.escape_ascii());
         Err(format!(
-            "after entry {index} m{member} counts {told:?} keys and bytes below \"{prefix}\"; expected {right:?}"
+            "after entry {index} m{member} counts {reported:?} keys and bytes below \"{prefix}\"; expected {expected:?}"
         ))
     }
 
@@ -129,46 +129,46 @@ impl Checker {
     }
 
     /// Checks the reply to a write.
-    pub(super) fn answered(&mut self, number: u64, answer: &Answer) -> Result<(), Violation> {
-        let carried = self.history.carried(number);
+    pub(super) fn answered(&mut self, number: u64, answer: &ProposalResult) -> Result<(), Violation> {
+        let committed = self.history.committed(number);
         let reply = match answer {
             Ok(reply) => reply,
-            Err(refusal) if decides(refusal) => {
-                return match carried {
-                    Some(carried) if carried.outcome == Outcome::Refused => Ok(()),
-                    _ => Err(format!("command {number} was refused ({refusal}), and the log says {carried:?}")),
+            Err(refusal) if is_deterministic(refusal) => {
+                return match committed {
+                    Some(committed) if committed.outcome == CommandOutcome::Refused => Ok(()),
+                    _ => Err(format!("command {number} was refused ({refusal}), and the log says {committed:?}")),
                 };
             }
             Err(Refusal::TooManyRequests | Refusal::ReconfigurationPending) => {
                 self.never_proposed.insert(number);
-                return match carried {
+                return match committed {
                     Some(_) => {
-                        Err(format!("command {number} was refused as not proposed, and the log has {carried:?}"))
+                        Err(format!("command {number} was refused as not proposed, and the log has {committed:?}"))
                     }
                     None => Ok(()),
                 };
             }
             Err(_) => return Ok(()),
         };
-        let Some(carried) = carried else {
+        let Some(committed) = committed else {
             return Err(format!("command {number} was acknowledged, and no member has committed it"));
         };
-        if matches!(reply, Reply::Members(_)) || (*reply == Reply::Empty && carried.says_nothing) {
+        if matches!(reply, Reply::Members(_)) || (*reply == Reply::Empty && committed.has_empty_reply) {
             return Ok(());
         }
-        let told = outcome(reply);
-        if told.as_ref() != Some(&carried.outcome) {
-            return Err(format!("command {number} was answered with {told:?}; expected {:?}", carried.outcome));
+        let reported = outcome(reply);
+        if reported.as_ref() != Some(&committed.outcome) {
+            return Err(format!("command {number} was answered with {reported:?}; expected {:?}", committed.outcome));
         }
-        shown::check(&self.history, carried.index, reply)?;
-        if let Some(Outcome::Done { revision, .. }) = told {
+        replies::check(&self.history, committed.index, reply)?;
+        if let Some(CommandOutcome::Done { revision, .. }) = reported {
             self.known_revision = self.known_revision.max(revision);
         }
         Ok(())
     }
 
     /// Checks a linearizable read that started when `began` was the known revision.
-    pub(super) fn linearizable(&mut self, read: &Read<'_>, began: i64) -> Result<(), Violation> {
+    pub(super) fn linearizable(&mut self, read: &ObservedRead<'_>, began: i64) -> Result<(), Violation> {
         if read.revision < began {
             return Err(format!(
                 "stale read: m{} answered from revision {}, and revision {began} was known before the read began",
@@ -180,18 +180,18 @@ impl Checker {
     }
 
     /// Checks that a read returns the KV pairs that existed at its revision.
-    pub(super) fn read(&self, read: &Read<'_>) -> Result<(), Violation> {
-        let Read { member, key, end, at, revision, kvs } = *read;
+    pub(super) fn read(&self, read: &ObservedRead<'_>) -> Result<(), Violation> {
+        let ObservedRead { member, key, end, at, revision, kvs } = *read;
         if revision > self.history.revision() {
             return Err(format!("m{member} answers from revision {revision}, which nobody has committed"));
         }
         let at = if at == 0 { revision } else { at };
-        let right = self.history.range(key, end, at);
-        if right != kvs {
+        let expected = self.history.range(key, end, at);
+        if expected != kvs {
             return Err(format!(
                 "m{member} shows other keys at revision {at} than there are: {}; expected {}",
                 show(kvs),
-                show(&right)
+                show(&expected)
             ));
         }
         Ok(())
@@ -210,7 +210,7 @@ pub(super) fn show(kvs: &[KeyValue]) -> String {
 }
 
 /// Whether this is a deterministic refusal by apply, the same on every member.
-fn decides(refusal: &Refusal) -> bool {
+fn is_deterministic(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::Compacted
@@ -226,7 +226,7 @@ fn decides(refusal: &Refusal) -> bool {
 }
 
 /// The outcome that a reply reports.
-fn outcome(reply: &Reply) -> Option<Outcome> {
+fn outcome(reply: &Reply) -> Option<CommandOutcome> {
     let (header, detail) = match reply {
         Reply::Put(response) => (&response.header, 0),
         Reply::DeleteRange(response) => (&response.header, response.deleted),
@@ -234,11 +234,11 @@ fn outcome(reply: &Reply) -> Option<Outcome> {
         Reply::Compact(response) => (&response.header, 0),
         Reply::LeaseGrant(response) => (&response.header, 0),
         Reply::LeaseRevoke(response) => (&response.header, 0),
-        Reply::Plugin(_, epoch) => return Some(Outcome::InForce { epoch: *epoch }),
-        Reply::Unread(_) => unreachable!("a client reads its answer first"),
+        Reply::Plugin(_, epoch) => return Some(CommandOutcome::InForce { epoch: *epoch }),
+        Reply::Deferred(_) => unreachable!("a client reads its answer first"),
         Reply::Empty | Reply::Alarm(_) | Reply::Members(_) | Reply::Auth(_) => return None,
     };
-    Some(Outcome::Done { revision: header.as_ref()?.revision, detail })
+    Some(CommandOutcome::Done { revision: header.as_ref()?.revision, detail })
 }
 
 #[cfg(test)]
@@ -259,7 +259,7 @@ mod tests {
             term: Term::new(1),
             index: Index::new(index),
             kind: EntryKind::Normal,
-            data: command.encode(number, kuorum_state::command::Judgement::default()),
+            data: command.encode(number, kuorum_state::command::AdmissionStamp::default()),
         }
     }
 
@@ -276,19 +276,19 @@ mod tests {
         checker
     }
 
-    fn acknowledged(revision: i64) -> Answer {
+    fn acknowledged(revision: i64) -> ProposalResult {
         let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
         Ok(Reply::Put(PutResponse { header, ..PutResponse::default() }))
     }
 
     /// Asserts a violation whose message contains these words.
-    fn broken(result: Result<(), Violation>, words: &str) {
+    fn assert_violation(result: Result<(), Violation>, words: &str) {
         let violation = result.expect_err(words);
         assert!(violation.contains(words), "{violation}");
     }
 
-    fn applied(index: u64, revision: i64) -> Applied {
-        Applied { member: 1, boot: 1, index: Index::new(index), revision, compacted: -1 }
+    fn applied(index: u64, revision: i64) -> AppliedState {
+        AppliedState { member: 1, boot: 1, index: Index::new(index), revision, compacted: -1 }
     }
 
     #[test]
@@ -297,23 +297,23 @@ mod tests {
         for (member, term) in [(1, 1), (2, 2), (1, 1)] {
             checker.leads(member, Term::new(term)).unwrap();
         }
-        broken(checker.leads(1, Term::new(2)), "m1 leads in term 2, and so does m2");
+        assert_violation(checker.leads(1, Term::new(2)), "m1 leads in term 2, and so does m2");
     }
 
     #[test]
     fn logs_that_differ_are_seen() {
         let mut checker = checker();
         checker.committed(2, &put(1, "first"), 0).unwrap();
-        broken(checker.committed(2, &put(2, "another"), 0), "another entry 2");
-        broken(checker.committed(2, &LogEntry { term: Term::new(9), ..put(2, "second") }, 0), "another entry 2");
-        broken(checker.committed(2, &put(4, "too far"), 0), "commits entry 4 while entry 2 is the last");
+        assert_violation(checker.committed(2, &put(2, "another"), 0), "another entry 2");
+        assert_violation(checker.committed(2, &LogEntry { term: Term::new(9), ..put(2, "second") }, 0), "another entry 2");
+        assert_violation(checker.committed(2, &put(4, "too far"), 0), "commits entry 4 while entry 2 is the last");
     }
 
     #[test]
     fn a_command_that_comes_twice_is_seen() {
         let mut checker = checker();
         let again = LogEntry { index: Index::new(3), ..put(2, "second") };
-        broken(checker.committed(1, &again, 0), "command 2 is in the Raft log twice, at 2 and at 3");
+        assert_violation(checker.committed(1, &again, 0), "command 2 is in the Raft log twice, at 2 and at 3");
     }
 
     #[test]
@@ -321,46 +321,46 @@ mod tests {
         let mut checker = checker();
         checker.applied(applied(1, 2)).unwrap();
         checker.applied(applied(2, 3)).unwrap();
-        broken(checker.applied(applied(1, 2)), "fell back");
-        checker.applied(Applied { boot: 2, ..applied(1, 2) }).unwrap();
-        broken(checker.applied(applied(2, 4)), "is at revision 4");
-        broken(checker.applied(applied(3, 4)), "nobody has committed");
+        assert_violation(checker.applied(applied(1, 2)), "fell back");
+        checker.applied(AppliedState { boot: 2, ..applied(1, 2) }).unwrap();
+        assert_violation(checker.applied(applied(2, 4)), "is at revision 4");
+        assert_violation(checker.applied(applied(3, 4)), "nobody has committed");
         checker.hash(1, Index::new(2), 7).unwrap();
         checker.hash(2, Index::new(2), 7).unwrap();
-        broken(checker.hash(3, Index::new(2), 8), "has hash 00000008, that of m1 had 00000007");
+        assert_violation(checker.hash(3, Index::new(2), 8), "has hash 00000008, that of m1 had 00000007");
     }
 
     #[test]
     fn answers_that_the_log_does_not_bear_out_are_seen() {
         let mut checker = checker();
         checker.answered(1, &acknowledged(2)).unwrap();
-        broken(checker.answered(2, &acknowledged(2)), "expected Done { revision: 3");
-        broken(checker.answered(3, &acknowledged(4)), "acknowledged, and no member has committed it");
-        broken(checker.answered(2, &Err(Refusal::LeaseNotFound)), "was refused (LeaseNotFound)");
+        assert_violation(checker.answered(2, &acknowledged(2)), "expected Done { revision: 3");
+        assert_violation(checker.answered(3, &acknowledged(4)), "acknowledged, and no member has committed it");
+        assert_violation(checker.answered(2, &Err(Refusal::LeaseNotFound)), "was refused (LeaseNotFound)");
         checker.answered(2, &Err(Refusal::Timeout)).unwrap();
-        broken(checker.answered(2, &Err(Refusal::TooManyRequests)), "was refused as not proposed");
+        assert_violation(checker.answered(2, &Err(Refusal::TooManyRequests)), "was refused as not proposed");
         checker.answered(3, &Err(Refusal::TooManyRequests)).unwrap();
-        broken(checker.committed(1, &put(3, "all the same"), 0), "was told that it was not proposed");
+        assert_violation(checker.committed(1, &put(3, "all the same"), 0), "was told that it was not proposed");
     }
 
     #[test]
     fn stale_and_false_reads_are_seen() {
         let mut checker = checker();
         let (old, new) = (checker.history.range(b"k", b"", 2), checker.history.range(b"k", b"", 3));
-        let read = |revision, kvs| Read { member: 1, key: b"k", end: b"", at: 0, revision, kvs };
+        let read = |revision, kvs| ObservedRead { member: 1, key: b"k", end: b"", at: 0, revision, kvs };
         let began = checker.known_revision();
         checker.linearizable(&read(2, &old), began).unwrap();
         checker.answered(2, &acknowledged(3)).unwrap();
         checker.linearizable(&read(2, &old), began).unwrap();
-        broken(checker.linearizable(&read(2, &old), checker.known_revision()), "stale read");
-        broken(checker.read(&read(3, &old)), "shows other keys at revision 3");
-        broken(checker.read(&read(3, &[])), "shows other keys at revision 3");
-        broken(checker.read(&read(4, &new)), "answers from revision 4");
-        checker.read(&Read { at: 2, ..read(3, &old) }).unwrap();
+        assert_violation(checker.linearizable(&read(2, &old), checker.known_revision()), "stale read");
+        assert_violation(checker.read(&read(3, &old)), "shows other keys at revision 3");
+        assert_violation(checker.read(&read(3, &[])), "shows other keys at revision 3");
+        assert_violation(checker.read(&read(4, &new)), "answers from revision 4");
+        checker.read(&ObservedRead { at: 2, ..read(3, &old) }).unwrap();
         // A client must see what another client has already read.
         let mut checker = self::checker();
         checker.linearizable(&read(3, &new), 1).unwrap();
-        broken(checker.linearizable(&read(2, &old), checker.known_revision()), "stale read");
+        assert_violation(checker.linearizable(&read(2, &old), checker.known_revision()), "stale read");
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
         }
         checker.history.promise(8, 3 * SECOND_US);
         checker.committed(1, &entry(4, 0, revoke(7)), 5 * SECOND_US).unwrap();
-        broken(checker.committed(1, &entry(5, 0, revoke(8)), 7 * SECOND_US), "lease 8 ran out 1000 ms before its time");
+        assert_violation(checker.committed(1, &entry(5, 0, revoke(8)), 7 * SECOND_US), "lease 8 ran out 1000 ms before its time");
         // A client may revoke its lease at any time.
         checker.committed(1, &entry(6, 6, revoke(9)), SECOND_US).unwrap();
     }
@@ -401,10 +401,10 @@ mod tests {
         let seen = history.range(b"a", b"", 3).pop().unwrap();
         assert_eq!((seen.create_revision, seen.version, seen.lease), (2, 2, 7));
         assert!(history.range(b"\0", b"\0", 4).is_empty());
-        assert_eq!(history.carried(6).unwrap().outcome, Outcome::Refused);
+        assert_eq!(history.committed(6).unwrap().outcome, CommandOutcome::Refused);
         assert_eq!(history.changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [2, 3, 4]);
-        let told: Vec<Option<Bytes>> =
+        let reported: Vec<Option<Bytes>> =
             history.changes.iter().map(|change| change.now.clone().map(|kv| kv.key)).collect();
-        assert_eq!(told, [Some("a".into()), Some("a".into()), None]);
+        assert_eq!(reported, [Some("a".into()), Some("a".into()), None]);
     }
 }

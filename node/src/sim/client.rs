@@ -6,35 +6,35 @@ use kuorum_proto::etcdserverpb::{
     CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     ReadSetEntry, RequestOp, TxnRequest, compare, request_op,
 };
-use kuorum_state::admission::{Admitted, Gate, Write};
-use kuorum_state::apply::Answer;
+use kuorum_state::admission::{Admitted, Admitter, WriteRequest};
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Reply;
-use kuorum_state::lease::{LeaseId, Renewal, seconds_lost};
+use kuorum_state::lease::{LeaseId, Renewal, ttl_reduction};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::{self, RangeQuery};
 use kuorum_wal::Term;
 
-use crate::sim::checker::{Checker, Read, Violation};
-use crate::sim::plan::Plan;
+use crate::sim::checker::{Checker, ObservedRead, Violation};
+use crate::sim::plan::RunParams;
 use crate::sim::process::Process;
 use crate::sim::random::Random;
 
 /// The range of all keys.
 const ALL: (&[u8], &[u8]) = (&[0], &[0]);
 /// The bounds of a client's timeout.
-const PATIENCE_US: (u64, u64) = (200_000, 9_000_000);
+const TIMEOUT_US: (u64, u64) = (200_000, 9_000_000);
 /// Values are padded by up to this many bytes, so that the WAL fills its segments.
 const PADDING_BYTES_MAX: u64 = 120;
 /// The most leases that a client remembers.
 const LEASES_MAX: usize = 3;
 /// How many writes in a thousand have a slow admission check.
-const LONG_JUDGED_PERMILLE: u64 = 100;
+const SLOW_ADMISSION_PERMILLE: u64 = 100;
 /// How far behind the newest revision a client reads or compacts.
 const BACK_MAX: u64 = 40;
 
 /// The member process that a client talks to.
-pub(super) struct Peer<'a> {
+pub(super) struct TargetMember<'a> {
     pub(super) member: u64,
     pub(super) boot: u64,
     pub(super) process: &'a Process,
@@ -42,33 +42,33 @@ pub(super) struct Peer<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Client {
+pub(super) struct SimClient {
     id: u64,
-    waiting: Option<Waiting>,
+    waiting: Option<PendingRequest>,
     requests: u64,
     leases: Vec<i64>,
-    judged: Option<Judged>,
+    slow_write: Option<SlowWrite>,
 }
 
 /// A write with a slow admission check. It is proposed when the client next picks that process.
-struct Judged {
+struct SlowWrite {
     member: u64,
     boot: u64,
     number: u64,
     command: Admitted,
 }
 
-struct Waiting {
+struct PendingRequest {
     member: u64,
     boot: u64,
-    asked: Asked,
-    answer: Receiver<Answer>,
-    gives_up_us: u64,
+    asked: ClientRequest,
+    answer: Receiver<ProposalResult>,
+    deadline_us: u64,
 }
 
 /// The request that a client waits for.
 #[derive(Debug)]
-enum Asked {
+enum ClientRequest {
     Write {
         number: u64,
     },
@@ -82,19 +82,19 @@ enum Asked {
         lease: i64,
         term: Term,
         /// Whether the lease existed when the request was sent.
-        was_there: bool,
-        asked_us: u64,
+        existed: bool,
+        sent_us: u64,
     },
     /// The proposal that clears a lease's checkpoint before the renewal.
-    TakeBack {
+    ClearCheckpoint {
         lease: i64,
         number: u64,
     },
 }
 
-impl Client {
-    pub(super) fn new(id: u64) -> Client {
-        Client { id, ..Client::default() }
+impl SimClient {
+    pub(super) fn new(id: u64) -> SimClient {
+        SimClient { id, ..SimClient::default() }
     }
 
     pub(super) fn is_waiting(&self) -> bool {
@@ -102,8 +102,8 @@ impl Client {
     }
 
     /// The deadline of the pending request.
-    pub(super) fn gives_up_us(&self) -> u64 {
-        self.waiting.as_ref().map_or(0, |waiting| waiting.gives_up_us)
+    pub(super) fn deadline_us(&self) -> u64 {
+        self.waiting.as_ref().map_or(0, |waiting| waiting.deadline_us)
     }
 
     pub(super) fn waits_for(&self, member: u64) -> bool {
@@ -111,87 +111,87 @@ impl Client {
     }
 
     /// Sends a request. Returns a short description of it.
-    pub(super) fn ask(
+    pub(super) fn send_request(
         &mut self,
-        peer: &Peer<'_>,
+        peer: &TargetMember<'_>,
         checker: &mut Checker,
-        plan: &Plan,
+        plan: &RunParams,
         random: &mut Random,
     ) -> Result<String, Violation> {
         self.requests += 1;
-        let gives_up_us = peer.now_ms * 1_000 + random.between(PATIENCE_US.0, PATIENCE_US.1);
-        let is_here = |judged: &mut Judged| (judged.member, judged.boot) == (peer.member, peer.boot);
-        if let Some(Judged { number, command, .. }) = self.judged.take_if(is_here) {
-            self.wait(peer, Asked::Write { number }, peer.process.propose(command, number), gives_up_us);
+        let deadline_us = peer.now_ms * 1_000 + random.between(TIMEOUT_US.0, TIMEOUT_US.1);
+        let is_here = |slow_write: &mut SlowWrite| (slow_write.member, slow_write.boot) == (peer.member, peer.boot);
+        if let Some(SlowWrite { number, command, .. }) = self.slow_write.take_if(is_here) {
+            self.wait(peer, ClientRequest::Write { number }, peer.process.propose(command, number), deadline_us);
             return Ok(format!("write {number}, which policies have allowed"));
         }
         let (asked, answer) = match random.below(100) {
             0..25 => {
                 let (key, end) = range(plan, random);
-                (Asked::Read { key, end, began: checker.known_revision() }, peer.process.read())
+                (ClientRequest::Read { key, end, began: checker.known_revision() }, peer.process.read())
             }
             25..35 => {
-                read_here(peer, checker, plan, random)?;
+                read_serializable(peer, checker, plan, random)?;
                 return Ok("read at once".to_owned());
             }
-            35..43 => match (self.leases.is_empty(), peer.process.leads_in()) {
+            35..43 => match (self.leases.is_empty(), peer.process.leader_term()) {
                 // Only the leader renews leases. Another member would forward the request.
                 (false, Some(term)) => {
                     // Prefer a lease that has expired but is not revoked yet, since a wrong reply does most harm there.
-                    let ran_out = |lease: &i64| checker.history.has_run_out(*lease, peer.now_ms * 1_000);
+                    let ran_out = |lease: &i64| checker.history.has_expired(*lease, peer.now_ms * 1_000);
                     let lease = self.leases.iter().copied().find(ran_out).unwrap_or_else(|| random.pick(&self.leases));
-                    let was_there = checker.history.has_lease(lease);
-                    (Asked::Renewal { lease, term, was_there, asked_us: peer.now_ms * 1_000 }, peer.process.read())
+                    let existed = checker.history.has_lease(lease);
+                    (ClientRequest::Renewal { lease, term, existed, sent_us: peer.now_ms * 1_000 }, peer.process.read())
                 }
                 _ => return Ok("nothing".to_owned()),
             },
             _ => {
                 let number = self.id << 32 | self.requests;
-                let command = match self.write(&peer.process.gate, checker, plan, random) {
+                let command = match self.write(&peer.process.admitter, checker, plan, random) {
                     Ok(command) => command,
-                    Err(Refusal::DiskFull) if peer.process.log_waits() => {
+                    Err(Refusal::DiskFull) if peer.process.wal_is_blocked() => {
                         return Ok("a write on a full disk".to_owned());
                     }
                     Err(refusal) => return Err(format!("client {} was refused by admission: {refusal}", self.id)),
                 };
-                if self.judged.is_none() && random.permille(LONG_JUDGED_PERMILLE) {
-                    self.judged = Some(Judged { member: peer.member, boot: peer.boot, number, command });
+                if self.slow_write.is_none() && random.permille(SLOW_ADMISSION_PERMILLE) {
+                    self.slow_write = Some(SlowWrite { member: peer.member, boot: peer.boot, number, command });
                     return Ok(format!("policies about write {number}"));
                 }
-                (Asked::Write { number }, peer.process.propose(command, number))
+                (ClientRequest::Write { number }, peer.process.propose(command, number))
             }
         };
         let shown = format!("{asked:?}");
-        self.wait(peer, asked, answer, gives_up_us);
+        self.wait(peer, asked, answer, deadline_us);
         Ok(shown)
     }
 
-    fn wait(&mut self, peer: &Peer<'_>, asked: Asked, answer: Receiver<Answer>, gives_up_us: u64) {
-        self.waiting = Some(Waiting { member: peer.member, boot: peer.boot, asked, answer, gives_up_us });
+    fn wait(&mut self, peer: &TargetMember<'_>, asked: ClientRequest, answer: Receiver<ProposalResult>, deadline_us: u64) {
+        self.waiting = Some(PendingRequest { member: peer.member, boot: peer.boot, asked, answer, deadline_us });
     }
 
-    fn write(&mut self, gate: &Gate, checker: &Checker, plan: &Plan, random: &mut Random) -> Result<Admitted, Refusal> {
+    fn write(&mut self, admitter: &Admitter, checker: &Checker, plan: &RunParams, random: &mut Random) -> Result<Admitted, Refusal> {
         match random.below(100) {
             0..50 => {
                 let put = self.put(plan, random);
-                let mut judgement = gate.judgement();
+                let mut stamp = admitter.stamp();
                 if self.requests.is_multiple_of(4) {
                     // As if a policy had read the key.
                     let mod_revision = checker.history.modified(&put.key);
-                    judgement.read_set.push(ReadSetEntry { key: put.key.clone(), mod_revision });
+                    stamp.read_set.push(ReadSetEntry { key: put.key.clone(), mod_revision });
                 }
-                gate.admit(gate.check(Write::Put(put))?, judgement)
+                admitter.admit(admitter.check(WriteRequest::Put(put))?, stamp)
             }
             50..64 => {
                 let (key, range_end) =
                     if random.permille(100) { range(plan, random) } else { (key(plan, random), Bytes::new()) };
-                gate.delete_range(DeleteRangeRequest { key, range_end, prev_kv: self.requests.is_multiple_of(2) })
+                admitter.delete_range(DeleteRangeRequest { key, range_end, prev_kv: self.requests.is_multiple_of(2) })
             }
-            64..80 => gate.admit_unasked(Write::Txn(self.txn(checker, plan, random))),
+            64..80 => admitter.admit_without_plugins(WriteRequest::Txn(self.txn(checker, plan, random))),
             80..86 => {
                 let back = i64::try_from(random.below(BACK_MAX)).expect("a small number");
                 let revision = checker.history.revision() - back;
-                gate.compact(CompactionRequest { revision, physical: false })
+                admitter.compact(CompactionRequest { revision, physical: false })
             }
             86..95 => {
                 let id = i64::try_from(self.id << 32 | self.requests).expect("a client's number is small");
@@ -200,16 +200,16 @@ impl Client {
                     self.leases.remove(0);
                 }
                 let ttl = i64::try_from(random.between(2, 8)).expect("small");
-                gate.admit_unasked(Write::LeaseGrant { grant: LeaseGrantRequest { id, ttl }, asked_id: id })
+                admitter.admit_without_plugins(WriteRequest::LeaseGrant { grant: LeaseGrantRequest { id, ttl }, requested_id: id })
             }
             _ => {
                 let id = self.leases.pop().unwrap_or(1);
-                gate.lease_revoke(LeaseRevokeRequest { id })
+                admitter.lease_revoke(LeaseRevokeRequest { id })
             }
         }
     }
 
-    fn put(&self, plan: &Plan, random: &mut Random) -> PutRequest {
+    fn put(&self, plan: &RunParams, random: &mut Random) -> PutRequest {
         let lease = if self.leases.is_empty() || random.permille(700) { 0 } else { random.pick(&self.leases) };
         let prev_kv = self.requests.is_multiple_of(3);
         PutRequest { key: key(plan, random), value: self.value(random), lease, prev_kv, ..PutRequest::default() }
@@ -217,12 +217,12 @@ impl Client {
 
     /// A unique value, so that a read shows which write it saw.
     fn value(&self, random: &mut Random) -> Bytes {
-        let padding = "x".repeat(random.place(usize::try_from(PADDING_BYTES_MAX).expect("small")));
+        let padding = "x".repeat(random.index(usize::try_from(PADDING_BYTES_MAX).expect("small")));
         format!("c{}-{}{padding}", self.id, self.requests).into()
     }
 
     /// Puts one key and deletes another if the first is unchanged since it was read. Reads all keys before and after.
-    fn txn(&self, checker: &Checker, plan: &Plan, random: &mut Random) -> TxnRequest {
+    fn txn(&self, checker: &Checker, plan: &RunParams, random: &mut Random) -> TxnRequest {
         let put = PutRequest { lease: 0, ..self.put(plan, random) };
         let seen = checker.history.modified(&put.key);
         let revision = if random.permille(200) { seen + 1 } else { seen };
@@ -254,9 +254,9 @@ impl Client {
 
     /// Polls for the reply. `peer` is the member that got the request, if it is running. Returns the result once the request has
     /// ended.
-    pub(super) fn look(
+    pub(super) fn poll(
         &mut self,
-        peer: Option<&Peer<'_>>,
+        peer: Option<&TargetMember<'_>>,
         checker: &mut Checker,
         now_us: u64,
     ) -> Result<Option<String>, Violation> {
@@ -267,7 +267,7 @@ impl Client {
         };
         let answer = match waiting.answer.try_recv() {
             Ok(answer) => answer,
-            Err(TryRecvError::Empty) if now_us < waiting.gives_up_us => return Ok(None),
+            Err(TryRecvError::Empty) if now_us < waiting.deadline_us => return Ok(None),
             Err(TryRecvError::Empty) => {
                 self.waiting = None;
                 return Ok(Some("gave up".to_owned()));
@@ -278,59 +278,59 @@ impl Client {
         };
         let answer = match answer {
             // The reply is read lazily, and much may have happened since the entry was applied.
-            Ok(Reply::Unread(unread)) => Ok(unread
-                .read(&mut kuorum_store::mvcc::Meter::UNBOUNDED.clone())
+            Ok(Reply::Deferred(unread)) => Ok(unread
+                .read(&mut kuorum_store::mvcc::ReadBudget::UNBOUNDED.clone())
                 .map_err(|error| format!("what a write showed is gone: {error}"))?),
             answer => answer,
         };
-        let Some(Waiting { asked, gives_up_us, .. }) = self.waiting.take() else { return Ok(None) };
+        let Some(PendingRequest { asked, deadline_us, .. }) = self.waiting.take() else { return Ok(None) };
         let shown = match &answer {
             Ok(_) => "done".to_owned(),
             Err(refusal) => refusal.to_string(),
         };
         match asked {
-            Asked::Write { number } => checker.answered(number, &answer)?,
-            Asked::Read { key, end, began } if answer.is_ok() => read(peer, checker, (&key, &end), 0, Some(began))?,
-            Asked::Renewal { lease, term, was_there, asked_us }
-                if answer.is_ok() && peer.process.leads_in() == Some(term) =>
+            ClientRequest::Write { number } => checker.answered(number, &answer)?,
+            ClientRequest::Read { key, end, began } if answer.is_ok() => read(peer, checker, (&key, &end), 0, Some(began))?,
+            ClientRequest::Renewal { lease, term, existed, sent_us }
+                if answer.is_ok() && peer.process.leader_term() == Some(term) =>
             {
                 let clock_ms = peer.process.clock_ms(peer.now_ms);
                 match peer.process.leases.keep_alive(&[LeaseId(lease)], clock_ms, term)[0] {
                     Renewal::Renewed(_) => {
-                        let lost = seconds_lost(now_us.saturating_sub(asked_us) / 1_000).unsigned_abs();
+                        let lost = ttl_reduction(now_us.saturating_sub(sent_us) / 1_000).unsigned_abs();
                         checker.history.promise(lease, now_us.saturating_sub(lost * 1_000_000));
                     }
-                    Renewal::Gone if was_there && checker.history.has_lease(lease) => {
+                    Renewal::NotFound if existed && checker.history.has_lease(lease) => {
                         return Err(format!("lease {lease} is told to be gone, and nobody has revoked it"));
                     }
                     // The server would keep such a client waiting. Here it moves on.
-                    Renewal::Gone | Renewal::RanOut => {}
-                    Renewal::TakeBackFirst => {
+                    Renewal::NotFound | Renewal::Expired => {}
+                    Renewal::ClearCheckpointFirst => {
                         self.requests += 1;
                         let number = self.id << 32 | self.requests;
-                        let answer = peer.process.propose(Gate::leases_renewed([LeaseId(lease)]), number);
-                        self.wait(peer, Asked::TakeBack { lease, number }, answer, gives_up_us);
+                        let answer = peer.process.propose(Admitter::clear_checkpoints([LeaseId(lease)]), number);
+                        self.wait(peer, ClientRequest::ClearCheckpoint { lease, number }, answer, deadline_us);
                         return Ok(None);
                     }
                 }
             }
-            Asked::TakeBack { lease, number } => {
+            ClientRequest::ClearCheckpoint { lease, number } => {
                 checker.answered(number, &answer)?;
-                if let (Ok(_), Some(term)) = (&answer, peer.process.leads_in()) {
-                    let was_there = checker.history.has_lease(lease);
-                    let asked = Asked::Renewal { lease, term, was_there, asked_us: now_us };
-                    self.wait(peer, asked, peer.process.read(), gives_up_us);
+                if let (Ok(_), Some(term)) = (&answer, peer.process.leader_term()) {
+                    let existed = checker.history.has_lease(lease);
+                    let asked = ClientRequest::Renewal { lease, term, existed, sent_us: now_us };
+                    self.wait(peer, asked, peer.process.read(), deadline_us);
                     return Ok(None);
                 }
             }
-            Asked::Read { .. } | Asked::Renewal { .. } => {}
+            ClientRequest::Read { .. } | ClientRequest::Renewal { .. } => {}
         }
         Ok(Some(shown))
     }
 }
 
 /// A serializable read, sometimes at an older revision.
-fn read_here(peer: &Peer<'_>, checker: &mut Checker, plan: &Plan, random: &mut Random) -> Result<(), Violation> {
+fn read_serializable(peer: &TargetMember<'_>, checker: &mut Checker, plan: &RunParams, random: &mut Random) -> Result<(), Violation> {
     let (key, end) = range(plan, random);
     let back = i64::try_from(random.below(BACK_MAX)).expect("a small number");
     let at = if random.permille(500) { (peer.process.store().revision().0 - back).max(1) } else { 0 };
@@ -339,7 +339,7 @@ fn read_here(peer: &Peer<'_>, checker: &mut Checker, plan: &Plan, random: &mut R
 
 /// Reads a member's store. `began` is the known revision when a linearizable read began.
 pub(super) fn read(
-    peer: &Peer<'_>,
+    peer: &TargetMember<'_>,
     checker: &mut Checker,
     (key, end): (&[u8], &[u8]),
     at: i64,
@@ -353,7 +353,7 @@ pub(super) fn read(
     };
     match peer.process.store().range(&query) {
         Ok(answer) => {
-            let read = Read { member: peer.member, key, end, at, revision: answer.revision.0, kvs: &answer.kvs };
+            let read = ObservedRead { member: peer.member, key, end, at, revision: answer.revision.0, kvs: &answer.kvs };
             match began {
                 Some(began) => checker.linearizable(&read, began),
                 None => checker.read(&read),
@@ -369,16 +369,16 @@ pub(super) fn read(
 }
 
 /// Reads and checks every key of a member's store.
-pub(super) fn read_all(peer: &Peer<'_>, checker: &mut Checker) -> Result<(), Violation> {
+pub(super) fn read_all(peer: &TargetMember<'_>, checker: &mut Checker) -> Result<(), Violation> {
     read(peer, checker, ALL, 0, None)
 }
 
-fn key(plan: &Plan, random: &mut Random) -> Bytes {
+fn key(plan: &RunParams, random: &mut Random) -> Bytes {
     format!("k{}", random.below(plan.keys)).into()
 }
 
 /// One key, some, or all of them.
-pub(super) fn range(plan: &Plan, random: &mut Random) -> (Bytes, Bytes) {
+pub(super) fn range(plan: &RunParams, random: &mut Random) -> (Bytes, Bytes) {
     let first = key(plan, random);
     match random.below(3) {
         0 => (first, Bytes::new()),

@@ -3,21 +3,21 @@
 use kuorum_wal::Term;
 
 use crate::sim::checker::Violation;
-use crate::sim::member::End;
-use crate::sim::world::{DEPART_POLL_US, Happening, World};
+use crate::sim::member::ProcessEnd;
+use crate::sim::world::{DEPART_POLL_US, SimEvent, World};
 
 /// How long a fault lasts, in milliseconds.
-const BROKEN_MS: (u64, u64) = (50, 6_000);
+const FAULT_MS: (u64, u64) = (50, 6_000);
 /// The most free bytes on a nearly full disk: enough for a few entries, but not for a WAL segment.
 const FREE_BYTES_MAX: u64 = 2_000;
 
 /// The end of a fault.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum FaultEnd {
     Heal,
     Start(u64),
     /// This member's disk has free space again.
-    Room(u64),
+    FreeSpace(u64),
     /// A removed member exits once it no longer leads, or at the deadline.
     Depart {
         id: u64,
@@ -38,7 +38,7 @@ impl World {
                 if let Some(process) = &self.member(one).process {
                     process.reached(reached);
                 }
-                self.look_after(one)?;
+                self.wake_pending(one)?;
             }
         }
         Ok(())
@@ -48,10 +48,10 @@ impl World {
     /// heartbeats.
     pub(super) fn end_pauses(&mut self) {
         let paused = std::mem::take(&mut self.paused_until_us);
-        let is_put_off =
-            |happening: &Happening| matches!(happening, Happening::Turn(_, id, _) if paused.contains_key(id));
-        let put_off: Vec<_> = self.queue.extract_if(.., |_, happening| is_put_off(happening)).collect();
-        put_off.into_iter().for_each(|(_, happening)| self.later(1, happening));
+        let is_deferred =
+            |happening: &SimEvent| matches!(happening, SimEvent::Turn(_, id, _) if paused.contains_key(id));
+        let deferred: Vec<_> = self.queue.extract_if(.., |_, happening| is_deferred(happening)).collect();
+        deferred.into_iter().for_each(|(_, happening)| self.schedule(1, happening));
     }
 
     /// Injects a random fault.
@@ -64,32 +64,32 @@ impl World {
         let leader = self.leader().map_or(id, |(_, leader)| leader);
         // Faults on the leader matter most.
         let id = if self.random.permille(400) { leader } else { id };
-        let broken_us = self.random.between(BROKEN_MS.0, BROKEN_MS.1) * 1_000;
+        let fault_us = self.random.between(FAULT_MS.0, FAULT_MS.1) * 1_000;
         match self.random.below(12) {
             0..4 => {
-                let how = self.random.pick(&[End::PowerLost, End::PowerLost, End::Killed, End::Stopped]);
+                let how = self.random.pick(&[ProcessEnd::PowerLost, ProcessEnd::PowerLost, ProcessEnd::Killed, ProcessEnd::Stopped]);
                 self.end(id, how);
-                self.later(broken_us / 2, Happening::Fault(Fault::Start(id)));
+                self.schedule(fault_us / 2, SimEvent::Fault(FaultEnd::Start(id)));
             }
             4 => {
                 // The whole cluster at once.
                 for id in self.ids() {
-                    self.end(id, End::PowerLost);
-                    self.later(broken_us / 4, Happening::Fault(Fault::Start(id)));
+                    self.end(id, ProcessEnd::PowerLost);
+                    self.schedule(fault_us / 4, SimEvent::Fault(FaultEnd::Start(id)));
                 }
             }
             5 | 6 => {
                 self.partition(id);
-                self.later(broken_us, Happening::Fault(Fault::Heal));
+                self.schedule(fault_us, SimEvent::Fault(FaultEnd::Heal));
             }
             7 => {
-                let until = self.now_us + broken_us;
-                self.note(format_args!("m{id} stalls for {} ms", broken_us / 1_000));
+                let until = self.now_us + fault_us;
+                self.note(format_args!("m{id} stalls for {} ms", fault_us / 1_000));
                 self.paused_until_us.insert(id, until);
             }
             8 => {
-                let until = self.now_us + broken_us;
-                self.note(format_args!("the disk of m{id} stalls for {} ms", broken_us / 1_000));
+                let until = self.now_us + fault_us;
+                self.note(format_args!("the disk of m{id} stalls for {} ms", fault_us / 1_000));
                 self.disk_stalled_until_us.insert(id, until);
             }
             9 => {
@@ -104,41 +104,41 @@ impl World {
                 let free_bytes = self.random.below(FREE_BYTES_MAX);
                 self.note(format_args!("the disk of m{id} has {free_bytes} bytes left"));
                 self.member(id).fill_disk(free_bytes);
-                self.later(broken_us, Happening::Fault(Fault::Room(id)));
+                self.schedule(fault_us, SimEvent::Fault(FaultEnd::FreeSpace(id)));
             }
             _ => {
                 if let Some(process) = &self.member(id).process {
-                    process.hand_over();
+                    process.transfer_leadership();
                     process.defragment();
                 }
             }
         }
         let next_us = self.random.between(1_000, 2 * self.plan.fault_ms * 1_000);
-        self.later(next_us, Happening::NextFault);
+        self.schedule(next_us, SimEvent::NextFault);
         Ok(())
     }
 
-    pub(super) fn end_fault(&mut self, fault: Fault) -> Result<(), Violation> {
+    pub(super) fn end_fault(&mut self, fault: FaultEnd) -> Result<(), Violation> {
         match fault {
-            Fault::Heal => {
+            FaultEnd::Heal => {
                 self.note(format_args!("the network is healed"));
                 self.network.heal();
                 Ok(())
             }
-            Fault::Start(id) if self.member(id).process.is_none() && !self.member(id).is_gone => self.start(id),
-            Fault::Start(_) => Ok(()),
-            Fault::Room(id) => {
+            FaultEnd::Start(id) if self.member(id).process.is_none() && !self.member(id).is_gone => self.start(id),
+            FaultEnd::Start(_) => Ok(()),
+            FaultEnd::FreeSpace(id) => {
                 self.note(format_args!("the disk of m{id} has free space again"));
-                self.member(id).make_room();
+                self.member(id).free_disk();
                 Ok(())
             }
-            Fault::Depart { id, boot, until_us } => {
+            FaultEnd::Depart { id, boot, until_us } => {
                 let member = self.member(id);
-                let leads = member.process.as_ref().is_some_and(|process| process.leads_in().is_some());
+                let leads = member.process.as_ref().is_some_and(|process| process.leader_term().is_some());
                 if member.boots != boot {
                     // The process has ended since. The next start detects the removal.
                 } else if leads && self.now_us < until_us {
-                    self.later(DEPART_POLL_US, Happening::Fault(Fault::Depart { id, boot, until_us }));
+                    self.schedule(DEPART_POLL_US, SimEvent::Fault(FaultEnd::Depart { id, boot, until_us }));
                 } else {
                     self.depart(id);
                 }
@@ -172,7 +172,7 @@ impl World {
     /// The term and id of the member that believes to lead in the highest term.
     pub(super) fn leader(&self) -> Option<(Term, u64)> {
         let leaders = self.members.values().filter_map(|member| {
-            let term = member.process.as_ref()?.leads_in()?;
+            let term = member.process.as_ref()?.leader_term()?;
             Some((term, member.id))
         });
         leaders.max()

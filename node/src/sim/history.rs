@@ -12,11 +12,11 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::command::{self, Command};
 use kuorum_wal::{Index, LogEntry};
 
-use crate::sim::policies::{Pairs, Policies};
+use crate::sim::policies::{KeySizes, PolicyModel};
 
 /// A change of one key.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) struct Change {
+pub(super) struct KeyChange {
     pub(super) revision: i64,
     pub(super) key: Bytes,
     /// `None` for a deletion.
@@ -26,7 +26,7 @@ pub(super) struct Change {
 
 /// The outcome of a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Outcome {
+pub(super) enum CommandOutcome {
     /// Applied: the revision afterwards, and a detail of the reply (the keys deleted, or 1 if the compares succeeded).
     Done {
         revision: i64,
@@ -41,15 +41,15 @@ pub(super) enum Outcome {
 
 /// A committed command: its index and outcome.
 #[derive(Clone, Debug)]
-pub(super) struct Carried {
+pub(super) struct CommittedCommand {
     pub(super) index: Index,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: CommandOutcome,
     /// Whether its reply is empty.
-    pub(super) says_nothing: bool,
+    pub(super) has_empty_reply: bool,
 }
 
 #[derive(Clone, Default, Debug)]
-struct Lease {
+struct ModelLease {
     ttl_seconds: i64,
     keys: BTreeSet<Bytes>,
     /// The lease must not expire before this time.
@@ -61,13 +61,13 @@ pub(super) struct History {
     entries: Vec<LogEntry>,
     /// Revision and compacted revision after each entry.
     after: Vec<(i64, i64)>,
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<KeyChange>,
     /// The versions of each key, each with the revision at which it begins.
     versions: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
     /// By command number.
-    carried: BTreeMap<u64, Carried>,
-    leases: BTreeMap<i64, Lease>,
-    policies: Policies,
+    committed: BTreeMap<u64, CommittedCommand>,
+    leases: BTreeMap<i64, ModelLease>,
+    policies: PolicyModel,
     revision: i64,
     compacted: i64,
     /// Whether the current request has changed a key.
@@ -81,9 +81,9 @@ impl History {
             after: Vec::new(),
             changes: Vec::new(),
             versions: BTreeMap::new(),
-            carried: BTreeMap::new(),
+            committed: BTreeMap::new(),
             leases: BTreeMap::new(),
-            policies: Policies::default(),
+            policies: PolicyModel::default(),
             revision: 1,
             compacted: -1,
             changed: false,
@@ -117,8 +117,8 @@ impl History {
         }
     }
 
-    pub(super) fn carried(&self, number: u64) -> Option<&Carried> {
-        self.carried.get(&number)
+    pub(super) fn committed(&self, number: u64) -> Option<&CommittedCommand> {
+        self.committed.get(&number)
     }
 
     pub(super) fn policy_epoch(&self) -> u64 {
@@ -128,8 +128,8 @@ impl History {
     /// The keys alive at a revision, in order, from `key` up to `end`; one key when `end` is empty.
     pub(super) fn range(&self, key: &[u8], end: &[u8], at: i64) -> Vec<KeyValue> {
         let alive = |versions: &Vec<(i64, Option<KeyValue>)>| {
-            let place = versions.partition_point(|(revision, _)| *revision <= at);
-            place.checked_sub(1).and_then(|place| versions[place].1.clone())
+            let position = versions.partition_point(|(revision, _)| *revision <= at);
+            position.checked_sub(1).and_then(|position| versions[position].1.clone())
         };
         let wanted = self.versions.iter().filter(|(name, _)| is_in(name, key, end));
         wanted.filter_map(|(_, versions)| alive(versions)).collect()
@@ -168,38 +168,38 @@ impl History {
             return Err(format!("m{member} commits entry {index} while entry {} is the last", self.last_index()));
         }
         self.entries.push(entry.clone());
-        let mut says_nothing = false;
+        let mut has_empty_reply = false;
         let outcome = match Command::decode(entry.kind, entry.data.clone()) {
             Ok((header, command)) => {
-                says_nothing = matches!(command, Command::LeaseCheckpoint(_) | Command::Quota(_));
-                let judged = matches!(command, Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_));
+                has_empty_reply = matches!(command, Command::LeaseCheckpoint(_) | Command::Quota(_));
+                let is_checked = matches!(command, Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_));
                 let is_stale = |read: &ReadSetEntry| self.modified(&read.key) != read.mod_revision;
-                if judged && (header.policy_epoch != self.policies.epoch || header.read_set.iter().any(is_stale)) {
-                    Outcome::Refused
+                if is_checked && (header.policy_epoch != self.policies.epoch || header.read_set.iter().any(is_stale)) {
+                    CommandOutcome::Refused
                 } else {
-                    self.carry_out(command, command::number(&entry.data), now_us)?
+                    self.apply(command, command::request_id(&entry.data), now_us)?
                 }
             }
             // A leader's empty entry.
-            Err(_) => Outcome::Done { revision: self.revision, detail: 0 },
+            Err(_) => CommandOutcome::Done { revision: self.revision, detail: 0 },
         };
         self.after.push((self.revision, self.compacted));
-        let number = command::number(&entry.data).unwrap_or(0);
+        let number = command::request_id(&entry.data).unwrap_or(0);
         if number != 0
-            && let Some(before) = self.carried.insert(number, Carried { index, outcome, says_nothing })
+            && let Some(before) = self.committed.insert(number, CommittedCommand { index, outcome, has_empty_reply })
         {
             return Err(format!("command {number} is in the Raft log twice, at {} and at {index}", before.index));
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<Outcome, String> {
+    fn apply(&mut self, command: Command, number: Option<u64>, now_us: u64) -> Result<CommandOutcome, String> {
         self.changed = false;
         let detail = match command {
             Command::Put(put) => {
                 let has_lease = put.lease == 0 || self.leases.contains_key(&put.lease);
                 if !has_lease || self.is_over_limit(&put) {
-                    return Ok(Outcome::Refused);
+                    return Ok(CommandOutcome::Refused);
                 }
                 self.put(put.key, put.value, put.lease);
                 0
@@ -207,25 +207,25 @@ impl History {
             Command::DeleteRange(delete) => self.delete(&delete.key, &delete.range_end),
             Command::Txn(txn) => match self.txn(txn) {
                 Some(holds) => holds,
-                None => return Ok(Outcome::Refused),
+                None => return Ok(CommandOutcome::Refused),
             },
             Command::Compact(compact) => {
                 if compact.revision <= self.compacted || compact.revision > self.revision {
-                    return Ok(Outcome::Refused);
+                    return Ok(CommandOutcome::Refused);
                 }
                 self.compacted = compact.revision;
                 0
             }
             Command::LeaseGrant(grant) => {
                 if self.leases.contains_key(&grant.id) {
-                    return Ok(Outcome::Refused);
+                    return Ok(CommandOutcome::Refused);
                 }
-                self.leases.insert(grant.id, Lease { ttl_seconds: grant.ttl, ..Lease::default() });
+                self.leases.insert(grant.id, ModelLease { ttl_seconds: grant.ttl, ..ModelLease::default() });
                 self.promise(grant.id, now_us);
                 0
             }
             Command::LeaseRevoke(revoke) => {
-                let Some(lease) = self.leases.remove(&revoke.id) else { return Ok(Outcome::Refused) };
+                let Some(lease) = self.leases.remove(&revoke.id) else { return Ok(CommandOutcome::Refused) };
                 // A client's revocation has a command number, and an expiry has none. The leader's clock counts whole milliseconds.
                 if number.unwrap_or(0) == 0 && now_us / 1_000 < lease.promised_until_us / 1_000 {
                     return Err(format!(
@@ -242,17 +242,17 @@ impl History {
             Command::Plugin(command) => {
                 let changed = command.change.as_ref().is_some_and(|change| self.policies.change(change).is_ok());
                 let epoch = self.policies.epoch;
-                return Ok(if changed { Outcome::InForce { epoch } } else { Outcome::Refused });
+                return Ok(if changed { CommandOutcome::InForce { epoch } } else { CommandOutcome::Refused });
             }
             Command::Membership(change) => {
                 if self.policies.change_members(&change).is_err() {
-                    return Ok(Outcome::Refused);
+                    return Ok(CommandOutcome::Refused);
                 }
                 0
             }
             Command::Quota(command) => match &command.change {
                 Some(quota_command::Change::Decide(decision)) if self.policies.decide(decision).is_ok() => 0,
-                _ => return Ok(Outcome::Refused),
+                _ => return Ok(CommandOutcome::Refused),
             },
             Command::LeaseCheckpoint(_)
             | Command::Alarm(_)
@@ -262,7 +262,7 @@ impl History {
             | Command::Mark(_) => 0,
         };
         self.revision += i64::from(self.changed);
-        Ok(Outcome::Done { revision: self.revision, detail })
+        Ok(CommandOutcome::Done { revision: self.revision, detail })
     }
 
     /// Records that a lease was granted or renewed, and so must live for at least its TTL from now.
@@ -274,7 +274,7 @@ impl History {
     }
 
     /// Whether the lease has outlived its TTL but is not revoked.
-    pub(super) fn has_run_out(&self, lease: i64, now_us: u64) -> bool {
+    pub(super) fn has_expired(&self, lease: i64, now_us: u64) -> bool {
         self.leases.get(&lease).is_some_and(|lease| (1..=now_us).contains(&lease.promised_until_us))
     }
 
@@ -320,7 +320,7 @@ impl History {
         self.changed = true;
         let revision = self.revision + 1;
         self.versions.entry(key.clone()).or_default().push((revision, now.clone()));
-        self.changes.push(Change { revision, key, now, before });
+        self.changes.push(KeyChange { revision, key, now, before });
     }
 
     /// Whether a put would exceed a limit.
@@ -331,7 +331,7 @@ impl History {
     }
 
     /// The current keys with their sizes.
-    fn pairs(&self) -> Pairs {
+    fn pairs(&self) -> KeySizes {
         let all = self.range(&[0], &[0], i64::MAX).into_iter();
         all.map(|kv| (kv.key.clone(), length(&kv.key, &kv.value))).collect()
     }

@@ -5,45 +5,45 @@
 
 use std::sync::Arc;
 
-use kuorum_raft::consensus::driver::Options;
+use kuorum_raft::consensus::driver::DriverOptions;
 use kuorum_raft::consensus::promise::Promise;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
-use kuorum_state::cluster::{ClusterId, FOUNDING_TERM, Identity, Member as Listed, MemberId, Members};
+use kuorum_state::cluster::{ClusterId, BOOTSTRAP_TERM, MemberIdentity, Member as Listed, MemberId, Members};
 use kuorum_state::lease::{self, Leases};
-use kuorum_state::policy::plugins::Registry;
-use kuorum_store::mvcc::{AppliedMark, Store};
+use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_store::mvcc::{LastApplied, Store};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Disk, HardState, Index, Log, LogOptions, MemDisk, Metadata, Recovered, Term};
 
 use crate::server::recovery;
-use crate::sim::plan::{ELECTION_TICKS, Plan, TICK_MS};
-use crate::sim::process::{Core, Process};
+use crate::sim::plan::{ELECTION_TICKS, RunParams, TICK_MS};
+use crate::sim::process::{RecoveredParts, Process};
 use crate::sim::random::Random;
-use crate::sim::rows::{self, Directory};
+use crate::sim::snapshots::{self, StoreSlot};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0x5151);
 
 /// How many starts in a thousand first test a copy of the WAL with a flipped bit.
-const DAMAGE_PERMILLE: u64 = 300;
+const CORRUPTION_PERMILLE: u64 = 300;
 
-pub(super) struct Member {
+pub(super) struct SimMember {
     pub(super) id: u64,
     disk: MemDisk,
-    directory: Directory,
+    directory: StoreSlot,
     /// The number of starts so far.
     pub(super) boots: u64,
     pub(super) process: Option<Process>,
     /// The highest index that this member has applied in any process.
     pub(super) applied: Index,
-    promised: Promised,
+    promised: DurableClaims,
     /// Removed from the cluster, and gone for good.
     pub(super) is_gone: bool,
 }
 
 /// What this member's messages have claimed to be durable.
 #[derive(Default)]
-struct Promised {
+struct DurableClaims {
     /// Term and candidate of the last vote, its own included.
     vote: Option<(Term, u64)>,
     /// Term and index of the last acknowledged append.
@@ -52,7 +52,7 @@ struct Promised {
 
 /// How a process ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum End {
+pub(super) enum ProcessEnd {
     /// The process is killed. Everything that it wrote survives.
     Killed,
     /// The power fails. Only synced data is sure to survive.
@@ -61,42 +61,42 @@ pub(super) enum End {
     Stopped,
 }
 
-impl Member {
+impl SimMember {
     /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `founders` is empty. The store
     /// gets the member's ids.
-    pub(super) fn new(id: u64, founders: &[u64], plan: &Plan) -> Member {
-        let (disk, directory) = (MemDisk::new(), Directory::default());
+    pub(super) fn new(id: u64, founders: &[u64], plan: &RunParams) -> SimMember {
+        let (disk, directory) = (MemDisk::new(), StoreSlot::default());
         let metadata = Metadata { node_id: id, cluster_id: CLUSTER.0, data_dir: id };
         let log = Log::create(Arc::new(disk.clone()), metadata, log_options(plan));
         let mut log = log.expect("a new disk accepts a WAL");
         let listed: Vec<Listed> = founders.iter().map(|id| listed(*id)).collect();
-        let mut applied = AppliedMark::default();
+        let mut applied = LastApplied::default();
         if !listed.is_empty() {
-            recovery::found_log(&mut log, &listed).expect("a new disk takes a write");
-            applied = AppliedMark { index: Index::new(listed.len() as u64), term: FOUNDING_TERM };
+            recovery::bootstrap_wal(&mut log, &listed).expect("a new disk takes a write");
+            applied = LastApplied { index: Index::new(listed.len() as u64), term: BOOTSTRAP_TERM };
         }
-        let (store, mut writer, _) = rows::open(&directory).expect("a new store is intact");
-        let founded = recovery::found_store((&store, &mut writer), identity(id), listed, applied);
+        let (store, mut writer, _) = snapshots::open(&directory).expect("a new store is intact");
+        let founded = recovery::bootstrap_store((&store, &mut writer), identity(id), listed, applied);
         founded.expect("a store in memory never fails");
-        let (applied, promised) = (applied.index, Promised::default());
-        Member { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
+        let (applied, promised) = (applied.index, DurableClaims::default());
+        SimMember { id, disk, directory, boots: 0, process: None, applied, promised, is_gone: false }
     }
 
     /// Starts a process from the disk's content.
     ///
     /// # Errors
     /// If the recovered state violates an invariant.
-    pub(super) fn start(&mut self, plan: &Plan, now_ms: u64, random: &mut Random) -> Result<(), String> {
+    pub(super) fn start(&mut self, plan: &RunParams, now_ms: u64, random: &mut Random) -> Result<(), String> {
         self.boots += 1;
-        if random.permille(DAMAGE_PERMILLE) {
-            self.check_damage(random)?;
+        if random.permille(CORRUPTION_PERMILLE) {
+            self.check_corruption(random)?;
         }
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        let open = || recovery::open_log(&disk, log_options(plan), self.directory.mark().as_ref());
+        let open = || recovery::open_wal(&disk, log_options(plan), self.directory.mark().as_ref());
         let opened = open().or_else(|error| {
             // A start on a full disk reports that, and the operator frees some space.
             if error.is_no_space() {
-                self.make_room();
+                self.free_disk();
                 return open();
             }
             Err(error)
@@ -104,37 +104,37 @@ impl Member {
         let (log, recovered) = opened.map_err(|error| format!("m{}: the WAL does not open: {error}", self.id))?;
         self.check_promises(&recovered)?;
         let damaged = |error: StorageError| format!("m{}: the store does not open: {error}", self.id);
-        let (store, writer, applied) = rows::open(&self.directory).map_err(damaged)?;
-        let (members, leases, alarms, registry) = read_back(&store, plan)?;
+        let (store, writer, applied) = snapshots::open(&self.directory).map_err(damaged)?;
+        let (members, leases, alarms, registry) = reload_state(&store, plan)?;
         if members.was_removed(MemberId(self.id)) {
             self.is_gone = true;
             return Ok(());
         }
         let mut driver = recovery::driver(recovered, &members, driver_options(self.id, plan, applied.index, random))?;
-        driver.set_lacked_bytes_max(plan.lacked_bytes);
+        driver.set_retained_bytes_max(plan.lacked_bytes);
         let directory = self.directory.clone();
-        let core = Core { id: self.id, log, store, directory, leases, alarms, registry, members, applied };
+        let core = RecoveredParts { id: self.id, log, store, directory, leases, alarms, registry, members, applied };
         self.process = Some(Process::new(core, writer, driver, plan, now_ms));
         Ok(())
     }
 
     /// Ends the process.
-    pub(super) fn end(&mut self, how: End, random: &mut Random) {
+    pub(super) fn end(&mut self, how: ProcessEnd, random: &mut Random) {
         let Some(mut process) = self.process.take() else { return };
         self.applied = self.applied.max(process.applied());
-        if how == End::Stopped {
+        if how == ProcessEnd::Stopped {
             process.stop();
         } else {
-            process.break_off_write(&self.disk, random);
+            process.interrupt_write(&self.disk, random);
         }
         drop(process);
-        let (bytes, batches) = (self.disk.unsynced_bytes(), self.directory.rows().unsynced_batches());
+        let (bytes, batches) = (self.disk.unsynced_bytes(), self.directory.records().unsynced_batches());
         let (bytes_kept, batches_kept) = match how {
-            End::Killed | End::Stopped => (bytes, batches),
-            End::PowerLost => (some(random, bytes), some(random, batches)),
+            ProcessEnd::Killed | ProcessEnd::Stopped => (bytes, batches),
+            ProcessEnd::PowerLost => (some(random, bytes), some(random, batches)),
         };
         self.disk.crash(bytes_kept);
-        self.directory.rows().crash(batches_kept);
+        self.directory.records().crash(batches_kept);
     }
 
     /// Fills the disk until only `free_bytes` are left.
@@ -142,33 +142,33 @@ impl Member {
         self.disk.set_capacity(Some(self.disk.used_bytes() + free_bytes));
     }
 
-    pub(super) fn make_room(&self) {
+    pub(super) fn free_disk(&self) {
         self.disk.set_capacity(None);
     }
 
     /// Flips a bit in a copy of the WAL, as a failing disk does. Recovery must either refuse that WAL or read the same content as
     /// from the intact one.
-    fn check_damage(&self, random: &mut Random) -> Result<(), String> {
-        let places: Vec<(String, usize)> = self.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
-        if places.is_empty() {
+    fn check_corruption(&self, random: &mut Random) -> Result<(), String> {
+        let files: Vec<(String, usize)> = self.disk.settled().into_iter().filter(|(_, bytes)| *bytes > 0).collect();
+        if files.is_empty() {
             return Ok(());
         }
-        let (name, bytes) = &places[random.place(places.len())];
-        let (at, bit) = (random.place(*bytes), random.below(8));
+        let (name, bytes) = &files[random.index(files.len())];
+        let (at, bit) = (random.index(*bytes), random.below(8));
         let damaged = self.disk.copy();
         let mut contents = damaged.contents(name).expect("a file that was just listed");
         contents[at] ^= 1 << bit;
         damaged.replace(name, contents);
-        let right = Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
+        let expected = Log::read(&self.disk.copy()).map_err(|error| format!("m{}: no WAL to read: {error}", self.id))?;
         match Log::read(&damaged) {
-            Ok(read) if (&read.entries, read.hard_state) != (&right.entries, right.hard_state) => {
+            Ok(read) if (&read.entries, read.hard_state) != (&expected.entries, expected.hard_state) => {
                 let (id, ends) = (self.id, |log: &Recovered| log.entries.last().map(|entry| entry.index));
                 Err(format!(
                     "m{id}: bit {bit} of byte {at} in {name} flipped, and the WAL is read up to {:?} of {:?}, {:?} of {:?}",
                     ends(&read),
-                    ends(&right),
+                    ends(&expected),
                     read.hard_state,
-                    right.hard_state
+                    expected.hard_state
                 ))
             }
             Ok(_) | Err(_) => Ok(()),
@@ -221,33 +221,33 @@ fn some(random: &mut Random, count: usize) -> usize {
     match random.below(3) {
         0 => 0,
         1 => count,
-        _ => random.place(count + 1),
+        _ => random.index(count + 1),
     }
 }
 
-fn log_options(plan: &Plan) -> LogOptions {
+fn log_options(plan: &RunParams) -> LogOptions {
     LogOptions { segment_bytes: plan.segment_bytes, unsafe_no_fsync: false }
 }
 
-pub(super) fn identity(id: u64) -> Identity {
-    Identity { cluster_id: CLUSTER, member_id: MemberId(id) }
+pub(super) fn identity(id: u64) -> MemberIdentity {
+    MemberIdentity { cluster_id: CLUSTER, member_id: MemberId(id) }
 }
 
 /// Reloads members, leases, alarms and plugins from the store.
-fn read_back(store: &Store, plan: &Plan) -> Result<(Members, Leases, Alarms, Registry), String> {
+fn reload_state(store: &Store, plan: &RunParams) -> Result<(Members, Leases, Alarms, PluginRegistry), String> {
     let members = recovery::members(store).map_err(|error| error.to_string())?;
     let ttl_seconds_min = lease::ttl_seconds_min(ELECTION_TICKS, TICK_MS);
     let leases = match plan.checkpoint_ms {
         0 => Leases::new(ttl_seconds_min),
         interval_ms => Leases::with_checkpoints(ttl_seconds_min, interval_ms),
     };
-    let (alarms, registry) = (Alarms::default(), Registry::default());
+    let (alarms, registry) = (Alarms::default(), PluginRegistry::default());
     apply::recover(store, &leases, &alarms, &registry).map_err(|error| error.to_string())?;
     Ok((members, leases, alarms, registry))
 }
 
-fn driver_options(member_id: u64, plan: &Plan, applied: Index, random: &mut Random) -> Options {
-    Options {
+fn driver_options(member_id: u64, plan: &RunParams, applied: Index, random: &mut Random) -> DriverOptions {
+    DriverOptions {
         member_id: MemberId(member_id),
         tick_ms: TICK_MS,
         election_ticks: ELECTION_TICKS,

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use kuorum_raft::transport::Kind;
+use kuorum_raft::transport::FrameKind;
 
-use crate::sim::plan::Plan;
+use crate::sim::plan::RunParams;
 use crate::sim::random::Random;
 
 /// The normal delay of a frame, in microseconds.
@@ -44,9 +44,9 @@ impl Network {
     pub(super) fn send(
         &mut self,
         (from, to): (u64, u64),
-        kind: Kind,
+        kind: FrameKind,
         now_us: u64,
-        plan: &Plan,
+        plan: &RunParams,
         random: &mut Random,
     ) -> Arrivals {
         if self.is_cut(from, to) || random.permille(plan.loss_permille) {
@@ -54,7 +54,7 @@ impl Network {
         }
         let (low, high) = if random.permille(plan.slow_permille) { SLOW_DELAY_US } else { DELAY_US };
         let arrival = now_us + random.between(low, high);
-        if kind != Kind::Message {
+        if kind != FrameKind::Message {
             let last = self.last_request_us.entry((from, to)).or_default();
             *last = arrival.max(*last + 1);
             return vec![*last];

@@ -6,12 +6,12 @@ use kuorum_proto::kuorum::v1::{
     PluginAck, PluginAcknowledge, PluginChunk, PluginLoad, PluginMode, PluginRevision, PluginRollback, PluginSetMode,
     PrefixLimit, QuotaDecision, plugin_command, quota_command,
 };
-use kuorum_state::admission::Gate;
-use kuorum_state::apply::Answer;
-use kuorum_state::cluster::{Change, Member, MemberId};
+use kuorum_state::admission::Admitter;
+use kuorum_state::apply::ProposalResult;
+use kuorum_state::cluster::{MemberChange, Member, MemberId};
 
 use crate::sim::checker::{Checker, Violation};
-use crate::sim::client::Peer;
+use crate::sim::client::TargetMember;
 use crate::sim::member::peer_urls;
 use crate::sim::random::Random;
 
@@ -40,12 +40,12 @@ pub(super) struct Operator {
     /// No member is removed before this time.
     cautious_until_ms: u64,
     /// The last request, with the member and the process that it went to.
-    asked: Option<(u64, u64, Asked)>,
+    asked: Option<(u64, u64, OperatorRequest)>,
 }
 
-enum Asked {
-    CaughtUp(u64, Receiver<Answer>),
-    Change(u64, Receiver<Answer>),
+enum OperatorRequest {
+    CaughtUp(u64, Receiver<ProposalResult>),
+    Change(u64, Receiver<ProposalResult>),
 }
 
 impl Operator {
@@ -62,7 +62,7 @@ impl Operator {
     /// stays unchanged. Returns a short description of the request.
     pub(super) fn ask(
         &mut self,
-        peer: &Peer<'_>,
+        peer: &TargetMember<'_>,
         members: &[Member],
         epoch: u64,
         plugins_permille: u64,
@@ -81,7 +81,7 @@ impl Operator {
         {
             // Only the leader knows. Any other member refuses.
             let answer = peer.process.ask_caught_up(learner);
-            self.asked = Some((peer.member, peer.boot, Asked::CaughtUp(learner, answer)));
+            self.asked = Some((peer.member, peer.boot, OperatorRequest::CaughtUp(learner, answer)));
             return Some(format!("whether m{learner} has caught up"));
         }
         let grows = voters.len() <= VOTERS.0 || (voters.len() < VOTERS.1 && random.permille(500));
@@ -89,49 +89,49 @@ impl Operator {
             let id = self.next_id;
             self.next_id += 1;
             let is_learner = random.permille(500);
-            Change::Add { id: MemberId(id), peer_urls: peer_urls(id), is_learner, learners_max: LEARNERS_MAX }
+            MemberChange::Add { id: MemberId(id), peer_urls: peer_urls(id), is_learner, learners_max: LEARNERS_MAX }
         } else if peer.now_ms < self.cautious_until_ms {
             return None;
         } else {
-            Change::Remove(MemberId(random.pick(&voters)))
+            MemberChange::Remove(MemberId(random.pick(&voters)))
         };
         Some(self.propose(peer, change))
     }
 
     /// Takes the next step with the plugin, based on this member's view of it.
-    fn change_plugin(&mut self, peer: &Peer<'_>, epoch: u64, random: &mut Random) -> Option<String> {
+    fn change_plugin(&mut self, peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> Option<String> {
         let revision = peer.process.registry.enforced_revision(PLUGIN);
         let (command, shown) = match revision.filter(|_| random.permille(QUOTA_PERMILLE)) {
             Some(revision) => {
                 let decision = decision(revision, random);
                 let shown = format!("{:?}", decision.limits);
-                (Gate::quota(quota_command::Change::Decide(decision)), shown)
+                (Admitter::quota(quota_command::Change::Decide(decision)), shown)
             }
             None => {
                 let change = plugin_change(peer, epoch, random);
                 let shown = show(&change);
                 // Only a full disk refuses the command here, and there is enough space.
-                (peer.process.gate.plugin(change, None).ok()?, shown)
+                (peer.process.admitter.plugin(change, None).ok()?, shown)
             }
         };
         self.next_number += 1;
         let answer = peer.process.propose(command, self.next_number);
-        self.asked = Some((peer.member, peer.boot, Asked::Change(self.next_number, answer)));
+        self.asked = Some((peer.member, peer.boot, OperatorRequest::Change(self.next_number, answer)));
         Some(shown)
     }
 
-    fn propose(&mut self, peer: &Peer<'_>, change: Change) -> String {
+    fn propose(&mut self, peer: &TargetMember<'_>, change: MemberChange) -> String {
         let shown = format!("{change:?}");
         self.next_number += 1;
-        let answer = peer.process.propose(Gate::membership(change), self.next_number);
-        self.asked = Some((peer.member, peer.boot, Asked::Change(self.next_number, answer)));
+        let answer = peer.process.propose(Admitter::membership(change), self.next_number);
+        self.asked = Some((peer.member, peer.boot, OperatorRequest::Change(self.next_number, answer)));
         shown
     }
 
     /// Polls for the reply. Promotes a learner that has caught up.
-    pub(super) fn look(
+    pub(super) fn poll(
         &mut self,
-        peer: Option<&Peer<'_>>,
+        peer: Option<&TargetMember<'_>>,
         checker: &mut Checker,
         now_ms: u64,
     ) -> Result<Option<String>, Violation> {
@@ -141,14 +141,14 @@ impl Operator {
             self.cautious_until_ms = now_ms + CAUTION_MS;
             return Ok(Some("connection lost".to_owned()));
         };
-        let (Asked::CaughtUp(_, waits) | Asked::Change(_, waits)) = asked;
+        let (OperatorRequest::CaughtUp(_, waits) | OperatorRequest::Change(_, waits)) = asked;
         let Ok(answer) = waits.try_recv() else { return Ok(None) };
         let shown = answer.as_ref().map_or_else(ToString::to_string, |_| "done".to_owned());
         match self.asked.take() {
-            Some((_, _, Asked::CaughtUp(learner, _))) if answer.is_ok() => {
-                Ok(Some(self.propose(peer, Change::Promote(MemberId(learner)))))
+            Some((_, _, OperatorRequest::CaughtUp(learner, _))) if answer.is_ok() => {
+                Ok(Some(self.propose(peer, MemberChange::Promote(MemberId(learner)))))
             }
-            Some((_, _, Asked::Change(number, _))) => {
+            Some((_, _, OperatorRequest::Change(number, _))) => {
                 if answer.is_err() {
                     self.cautious_until_ms = now_ms + CAUTION_MS;
                 }
@@ -160,7 +160,7 @@ impl Operator {
 }
 
 /// The next plugin change. Simulated members prepare nothing, so the operator sends their acknowledgements.
-fn plugin_change(peer: &Peer<'_>, epoch: u64, random: &mut Random) -> plugin_command::Change {
+fn plugin_change(peer: &TargetMember<'_>, epoch: u64, random: &mut Random) -> plugin_command::Change {
     let registry = &peer.process.registry;
     let plugin = registry.get(PLUGIN).unwrap_or_default();
     let slots = [&plugin.candidate, &plugin.current, &plugin.previous];

@@ -19,7 +19,7 @@ const OPERATOR_OF_POLICIES: ((u64, u64), u64) = ((10_000, 200_000), 950);
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
-pub(super) struct Plan {
+pub(super) struct RunParams {
     pub(super) members: u64,
     pub(super) clients: usize,
     pub(super) watchers: usize,
@@ -53,10 +53,10 @@ pub(super) struct Plan {
     pub(super) lacked_bytes: u64,
 }
 
-impl Plan {
-    pub(super) fn draw(random: &mut Random) -> Plan {
+impl RunParams {
+    pub(super) fn draw(random: &mut Random) -> RunParams {
         let (operator_us, plugins_permille) = random.pick(&[OPERATOR, OPERATOR, OPERATOR_OF_POLICIES]);
-        Plan {
+        RunParams {
             members: random.pick(&[1, 3, 3, 3, 5, 4]),
             clients: random.pick(&[2, 3, 5]),
             watchers: random.pick(&[1, 2, 3]),
@@ -84,7 +84,7 @@ impl Plan {
 
     /// Makes the operator only activate plugin revisions, many times a second.
     #[cfg(test)]
-    pub(super) fn turn_to_policies(&mut self) {
+    pub(super) fn focus_on_policies(&mut self) {
         self.changes_members = false;
         self.operator_us = (5_000, 60_000);
         self.plugins_permille = 1_000;

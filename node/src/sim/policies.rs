@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{PluginMode, PrefixLimit, QuotaDecision, plugin_command};
-use kuorum_state::cluster::Change;
+use kuorum_state::cluster::MemberChange;
 
 /// The most components that no revision refers to.
 const UNUSED_MAX: usize = 4;
 
 #[derive(Clone)]
-struct PluginRevision {
+struct ModelRevision {
     number: u64,
     component: Bytes,
     mode: PluginMode,
@@ -22,7 +22,7 @@ struct PluginRevision {
 }
 
 #[derive(Default)]
-pub(super) struct Policies {
+pub(super) struct PolicyModel {
     pub(super) epoch: u64,
     /// Whether each member is a learner.
     members: BTreeMap<u64, bool>,
@@ -30,55 +30,55 @@ pub(super) struct Policies {
     /// Oldest first.
     components: Vec<Bytes>,
     last_number: u64,
-    current: Option<PluginRevision>,
-    candidate: Option<PluginRevision>,
-    previous: Option<PluginRevision>,
+    current: Option<ModelRevision>,
+    candidate: Option<ModelRevision>,
+    previous: Option<ModelRevision>,
     /// Limits that the plugin set.
     limits: Vec<PrefixLimit>,
 }
 
 /// The length of each key together with its value.
-pub(super) type Pairs = BTreeMap<Bytes, u64>;
+pub(super) type KeySizes = BTreeMap<Bytes, u64>;
 
 /// A deterministic refusal by apply.
 pub(super) struct Refused;
 
-impl Policies {
+impl PolicyModel {
     // ---- members
 
-    pub(super) fn change_members(&mut self, change: &Change) -> Result<(), Refused> {
+    pub(super) fn change_members(&mut self, change: &MemberChange) -> Result<(), Refused> {
         let id = change.id().0;
         let known = self.members.get(&id).copied();
         let refused = match change {
-            Change::Add { is_learner, learners_max, .. } => {
+            MemberChange::Add { is_learner, learners_max, .. } => {
                 let learners = self.members.values().filter(|is_learner| **is_learner).count();
                 known.is_some() || (*is_learner && learners >= *learners_max)
             }
-            Change::Promote(_) => known != Some(true) || !self.has_prepared(id),
-            Change::Remove(_) => {
+            MemberChange::Promote(_) => known != Some(true) || !self.has_prepared(id),
+            MemberChange::Remove(_) => {
                 let others = self.members.iter().filter(|(other, is_learner)| **other != id && !**is_learner).count();
                 known.is_none() || (known == Some(false) && others == 0)
             }
-            Change::Update { .. } => known.is_none(),
+            MemberChange::Update { .. } => known.is_none(),
         };
         if refused || self.removed.contains(&id) {
             return Err(Refused);
         }
         match change {
-            Change::Add { is_learner, .. } => drop(self.members.insert(id, *is_learner)),
-            Change::Promote(_) => drop(self.members.insert(id, false)),
-            Change::Remove(_) => {
+            MemberChange::Add { is_learner, .. } => drop(self.members.insert(id, *is_learner)),
+            MemberChange::Promote(_) => drop(self.members.insert(id, false)),
+            MemberChange::Remove(_) => {
                 self.members.remove(&id);
                 self.removed.insert(id);
             }
-            Change::Update { .. } => {}
+            MemberChange::Update { .. } => {}
         }
         Ok(())
     }
 
     /// Whether a member has prepared the enforced revision.
     fn has_prepared(&self, member: u64) -> bool {
-        let is_ready = |kept: &PluginRevision| kept.acks.get(&member) == Some(&true);
+        let is_ready = |kept: &ModelRevision| kept.acks.get(&member) == Some(&true);
         self.current.as_ref().is_none_or(|current| current.mode != PluginMode::Enforce || is_ready(current))
     }
 
@@ -133,9 +133,9 @@ impl Policies {
     }
 
     /// Whether the change from `before` to `after` exceeds a limit.
-    pub(super) fn forbids(&self, before: &Pairs, after: &Pairs) -> bool {
+    pub(super) fn forbids(&self, before: &KeySizes, after: &KeySizes) -> bool {
         self.limits.iter().any(|PrefixLimit { prefix, max_keys, max_bytes }| {
-            let below = |pairs: &Pairs| {
+            let below = |pairs: &KeySizes| {
                 let lengths = pairs.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(_, length)| *length);
                 (lengths.clone().count() as u64, lengths.sum::<u64>())
             };
@@ -161,7 +161,7 @@ impl Policies {
         }
         loop {
             let unused: Vec<usize> =
-                (0..self.components.len()).filter(|place| !self.is_used(&self.components[*place])).collect();
+                (0..self.components.len()).filter(|position| !self.is_used(&self.components[*position])).collect();
             if unused.len() < UNUSED_MAX {
                 break;
             }
@@ -173,7 +173,7 @@ impl Policies {
     fn load(&mut self, component: &Bytes) -> Result<(), Refused> {
         // A member that was removed does not count any more.
         let is_ready = |(id, ready): (&u64, &bool)| *ready || !self.members.contains_key(id);
-        let is_same = |kept: &PluginRevision| kept.component == *component && kept.acks.iter().all(is_ready);
+        let is_same = |kept: &ModelRevision| kept.component == *component && kept.acks.iter().all(is_ready);
         if !self.components.contains(component) {
             return Err(Refused);
         }
@@ -189,13 +189,13 @@ impl Policies {
         self.last_number += 1;
         let (number, component) = (self.last_number, component.clone());
         let before =
-            self.candidate.replace(PluginRevision { number, component, mode: PluginMode::Off, acks: BTreeMap::new() });
+            self.candidate.replace(ModelRevision { number, component, mode: PluginMode::Off, acks: BTreeMap::new() });
         self.forget(before);
         Ok(())
     }
 
     /// Drops a revision, and its component unless another revision uses it.
-    fn forget(&mut self, revision: Option<PluginRevision>) {
+    fn forget(&mut self, revision: Option<ModelRevision>) {
         if let Some(revision) = revision
             && !self.is_used(&revision.component)
         {
@@ -209,14 +209,14 @@ impl Policies {
             [&mut self.current, &mut self.candidate].into_iter().flatten().for_each(|kept| kept.mode = mode);
             return Ok(());
         }
-        let is_meant = |kept: &Option<PluginRevision>| kept.as_ref().is_some_and(|k| number == 0 || k.number == number);
+        let is_meant = |kept: &Option<ModelRevision>| kept.as_ref().is_some_and(|k| number == 0 || k.number == number);
         let is_candidate = is_meant(&self.candidate);
         let meant = if is_candidate { &self.candidate } else { &self.current };
         let meant = meant.clone().filter(|kept| number == 0 || kept.number == number).ok_or(Refused)?;
         if mode != PluginMode::Off && !self.is_ready(&meant, allow_missing) {
             return Err(Refused);
         }
-        let now = Some(PluginRevision { mode, ..meant });
+        let now = Some(ModelRevision { mode, ..meant });
         if is_candidate && mode == PluginMode::Enforce {
             let before = std::mem::replace(&mut self.previous, self.current.take());
             self.previous.iter_mut().for_each(|previous| previous.mode = PluginMode::Off);
@@ -238,12 +238,12 @@ impl Policies {
         if current.mode != PluginMode::Off && !self.is_ready(&previous, allow_missing) {
             return Err(Refused);
         }
-        self.current = Some(PluginRevision { mode: current.mode, ..previous });
-        self.previous = Some(PluginRevision { mode: PluginMode::Off, ..current });
+        self.current = Some(ModelRevision { mode: current.mode, ..previous });
+        self.previous = Some(ModelRevision { mode: PluginMode::Off, ..current });
         Ok(())
     }
 
-    fn is_ready(&self, revision: &PluginRevision, allow_missing: bool) -> bool {
+    fn is_ready(&self, revision: &ModelRevision, allow_missing: bool) -> bool {
         let voters: Vec<_> = self.members.iter().filter(|(_, is_learner)| !**is_learner).collect();
         let ready = voters.iter().filter(|(id, _)| revision.acks.get(*id) == Some(&true)).count();
         ready == voters.len() || (allow_missing && ready > 0)

@@ -1,6 +1,6 @@
 //! A member's process: the server's own parts without their threads.
 //!
-//! One call here is what a server thread does between two waits: a [`Round`] of the raft thread, a write of the WAL thread, or a
+//! One call here is what a server thread does between two waits: a [`RaftRound`] of the raft thread, a write of the WAL thread, or a
 //! step of the apply, watch, clock or disk thread. The world decides the order of the calls.
 
 use std::path::PathBuf;
@@ -11,36 +11,36 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, bounded};
 use kuorum_base::budget::Budget;
 use kuorum_base::inbox::Inbox;
-use kuorum_maintenance::maintenance::clock;
+use kuorum_maintenance::background::clock;
 use kuorum_raft::apply_thread;
-use kuorum_raft::catch_up;
-use kuorum_raft::consensus::Handle;
-use kuorum_raft::consensus::answers::{Delivery, PostOffice, Waiter};
-use kuorum_raft::consensus::driver::{Driver, Standing};
-use kuorum_raft::consensus::event::Event;
-use kuorum_raft::consensus::handle::Shared;
-use kuorum_raft::consensus::inlet::{Inlet, Questions};
-use kuorum_raft::consensus::log_writer::LogWriter;
-use kuorum_raft::consensus::proposals::{Payload, Proposal};
-use kuorum_raft::consensus::round::{self, Round};
-use kuorum_raft::transport::{Inlet as _, Kind};
-use kuorum_state::admission::{Admitted, Gate, Limits, space};
+use kuorum_raft::snapshot_transfer;
+use kuorum_raft::consensus::RaftHandle;
+use kuorum_raft::consensus::pending::{ResultBatch, Mailboxes, Waiter};
+use kuorum_raft::consensus::driver::{RaftDriver, DriverStatus};
+use kuorum_raft::consensus::event::RaftEvent;
+use kuorum_raft::consensus::handle::SharedStatus;
+use kuorum_raft::consensus::peer_handler::{RaftPeerHandler, PeerRpcHandler};
+use kuorum_raft::consensus::wal_writer::WalWriter;
+use kuorum_raft::consensus::proposals::{ProposalPayload, Proposal};
+use kuorum_raft::consensus::round::{self, RaftRound};
+use kuorum_raft::transport::{PeerHandler as _, FrameKind};
+use kuorum_state::admission::{Admitted, Admitter, RequestLimits, space};
 use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::Answer;
-use kuorum_state::apply::{self, Applier, Compactions};
-use kuorum_state::cluster::{self, Facts, MemberId, Members};
+use kuorum_state::apply::ProposalResult;
+use kuorum_state::apply::{self, Applier, CompactionQueue};
+use kuorum_state::cluster::{self, HeaderFields, MemberId, Members};
 use kuorum_state::lease::Leases;
-use kuorum_state::policy::plugins::Registry;
-use kuorum_state::policy::timeline::Marker;
-use kuorum_state::watch::{self, Hub, Turns};
-use kuorum_store::mvcc::{AppliedMark, CurrentStore, Store, Writer};
+use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_state::policy::timeline::MarkScheduler;
+use kuorum_state::watch::{self, WatchHub, WatchLoop};
+use kuorum_store::mvcc::{LastApplied, CurrentStore, Store, StoreWriter};
 use kuorum_wal::{Index, Log, MemDisk, Term};
 
 use crate::sim::member::{CLUSTER, identity};
-use crate::sim::plan::{Plan, TICK_MS};
+use crate::sim::plan::{RunParams, TICK_MS};
 use crate::sim::random::Random;
-use crate::sim::rows::{self, Arrivals, Directory, Shipment};
-use crate::sim::surroundings::{Done, Surroundings};
+use crate::sim::snapshots::{self, SimInbound, StoreSlot, SimSnapshot};
+use crate::sim::environment::{RoundEffects, SimEnvironment};
 
 /// Requests are small here. What matters is that the server's own checks apply the limits.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -53,59 +53,59 @@ const PROGRESS_INTERVAL_MS: u64 = 1_500;
 const REMOVALS_TOLD_MAX: u64 = 40;
 
 /// The parts that a start recovered.
-pub(super) struct Core {
+pub(super) struct RecoveredParts {
     pub(super) id: u64,
     pub(super) log: Log,
     pub(super) store: Store,
-    pub(super) directory: Directory,
+    pub(super) directory: StoreSlot,
     pub(super) leases: Leases,
     pub(super) alarms: Alarms,
-    pub(super) registry: Registry,
+    pub(super) registry: PluginRegistry,
     pub(super) members: Members,
-    pub(super) applied: AppliedMark,
+    pub(super) applied: LastApplied,
 }
 
 pub(super) struct Process {
     id: u64,
-    round: Round<Surroundings>,
-    inbox: Arc<Inbox<Event>>,
-    inlet: Inlet,
-    handle: Handle,
-    shared: Arc<Shared>,
-    queue: apply_thread::Queue,
+    round: RaftRound<SimEnvironment>,
+    inbox: Arc<Inbox<RaftEvent>>,
+    inlet: RaftPeerHandler,
+    handle: RaftHandle,
+    shared: Arc<SharedStatus>,
+    queue: apply_thread::ApplyQueue,
     store: CurrentStore,
-    arrivals: Arrivals,
+    arrivals: SimInbound,
     pub(super) leases: Leases,
-    pub(super) gate: Gate,
-    pub(super) registry: Registry,
-    pub(super) hub: Hub,
-    watch: Turns,
+    pub(super) admitter: Admitter,
+    pub(super) registry: PluginRegistry,
+    pub(super) hub: WatchHub,
+    watch: WatchLoop,
     members: Members,
     /// Set when this member has applied its own removal.
     departed: Arc<AtomicBool>,
     /// How often others have refused this member as removed.
     removals_told: AtomicU64,
-    marker: Marker,
+    marker: MarkScheduler,
     durability: Receiver<()>,
-    compactions: Compactions,
+    compactions: CompactionQueue,
     /// When this process was started, in simulated time.
     started_ms: u64,
     next_persist_ms: u64,
 }
 
 /// The simulation has no peer RPCs, since its clients go to the leader directly.
-struct NoQuestions;
+struct NoPeerRpcs;
 
-impl Questions for NoQuestions {
-    fn take(&self, from: MemberId, kind: Kind, _: &[u8]) -> Result<(), String> {
+impl PeerRpcHandler for NoPeerRpcs {
+    fn handle(&self, from: MemberId, kind: FrameKind, _: &[u8]) -> Result<(), String> {
         Err(format!("a {kind:?} of member {from}, where nobody asks"))
     }
 
     fn lost(&self, _: MemberId) {}
 }
 
-fn watch_options(plan: &Plan) -> watch::Options {
-    watch::Options {
+fn watch_options(plan: &RunParams) -> watch::WatchOptions {
+    watch::WatchOptions {
         fragment_bytes: REQUEST_BYTES_MAX,
         progress_interval_ms: PROGRESS_INTERVAL_MS,
         feed_bytes_max: FEED_BYTES_MAX,
@@ -125,72 +125,72 @@ fn members_changed(id: u64, members: Members, departed: Arc<AtomicBool>) -> Box<
 }
 
 impl Process {
-    pub(super) fn new(core: Core, writer: Writer, driver: Driver, plan: &Plan, now_ms: u64) -> Process {
-        let Core { id, log, store, directory, leases, alarms, registry, members, applied } = core;
+    pub(super) fn new(core: RecoveredParts, writer: StoreWriter, driver: RaftDriver, plan: &RunParams, now_ms: u64) -> Process {
+        let RecoveredParts { id, log, store, directory, leases, alarms, registry, members, applied } = core;
         let current = CurrentStore::new(store.clone());
-        let arrivals = Arrivals::default();
-        let shared = Arc::new(Shared::new(applied.index, 0));
+        let arrivals = SimInbound::default();
+        let shared = Arc::new(SharedStatus::new(applied.index, 0));
         let inbox = Arc::new(Inbox::new());
         let limits =
-            Limits { request_bytes_max: REQUEST_BYTES_MAX, txn_operations_max: TXN_OPERATIONS_MAX, quota_bytes: None };
-        let sizes = space::Sizes::default();
-        let facts = Arc::new(Facts::new(CLUSTER, MemberId(id)));
-        let (hub, feed, watch) = watch::in_turns(store.clone(), facts, watch_options(plan));
-        let compactions = Compactions::new(store.compacted());
+            RequestLimits { request_bytes_max: REQUEST_BYTES_MAX, txn_operations_max: TXN_OPERATIONS_MAX, quota_bytes: None };
+        let sizes = space::DiskUsage::default();
+        let facts = Arc::new(HeaderFields::new(CLUSTER, MemberId(id)));
+        let (hub, feed, watch) = watch::without_thread(store.clone(), facts, watch_options(plan));
+        let compactions = CompactionQueue::new(store.compacted());
         let departed = Arc::new(AtomicBool::new(false));
-        let queue = apply_thread::Queue::new(apply_thread::Parts {
+        let queue = apply_thread::ApplyQueue::new(apply_thread::ApplyParts {
             applier: Applier::new(writer, leases.clone(), alarms, members.clone(), registry.clone()),
-            delivery: Delivery::new(PostOffice::new(0)),
+            delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
             feed,
-            tap: apply::tap::Tap::default(),
+            tap: apply::tap::BackupTap::default(),
             compactions: compactions.clone(),
             applied,
             raft: Arc::clone(&inbox),
             members_changed: members_changed(id, members.clone(), Arc::clone(&departed)),
             // Members prepare no plugins here. The operator acknowledges for all of them.
             plugins_changed: Box::new(|| ()),
-            install: rows::install(directory, current.clone(), Arc::clone(&arrivals)),
+            install: snapshots::install(directory, current.clone(), Arc::clone(&arrivals)),
             failed: Box::new(|_| ()),
             sizes: sizes.clone(),
-            slow: Duration::MAX,
+            slow_after: Duration::MAX,
         });
         // Raft snapshots take another path here.
         let receiver =
-            catch_up::Receiver::new(PathBuf::new(), identity(id), 0, Arc::clone(&shared), Arc::clone(&inbox));
-        let room = space::Room::default();
-        let (durability, durability_wanted) = bounded(1);
-        let writer = LogWriter::new(log, room.clone());
-        let outside = Surroundings::new(writer, Arc::clone(&inbox), current.clone(), members.clone());
-        let round = Round::new(round::Parts {
+            snapshot_transfer::SnapshotReceiver::new(PathBuf::new(), identity(id), 0, Arc::clone(&shared), Arc::clone(&inbox));
+        let room = space::FreeSpace::default();
+        let (sync_requests, durability_wanted) = bounded(1);
+        let writer = WalWriter::new(log, room.clone());
+        let io = SimEnvironment::new(writer, Arc::clone(&inbox), current.clone(), members.clone());
+        let round = RaftRound::new(round::RoundParts {
             driver,
             inbox: Arc::clone(&inbox),
             apply: queue.clone(),
-            delivery: Delivery::new(PostOffice::new(0)),
+            delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
-            durability,
+            sync_requests,
             tick: Duration::from_millis(TICK_MS),
-            outside,
+            io,
         });
         Process {
             id,
             round,
-            inlet: Inlet::new(Arc::clone(&inbox), Arc::new(NoQuestions), receiver, Box::new(|| false)),
-            handle: Handle::new(Arc::clone(&inbox), Arc::clone(&shared)),
+            inlet: RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoPeerRpcs), receiver, Box::new(|| false)),
+            handle: RaftHandle::new(Arc::clone(&inbox), Arc::clone(&shared)),
             inbox,
             shared,
             queue,
             store: current,
             arrivals,
             leases,
-            gate: Gate::new(limits, sizes, room, &registry),
+            admitter: Admitter::new(limits, sizes, room, &registry),
             registry,
             hub,
             watch,
             members,
             departed,
             removals_told: AtomicU64::new(0),
-            marker: Marker::default(),
+            marker: MarkScheduler::default(),
             durability: durability_wanted,
             compactions,
             started_ms: now_ms,
@@ -200,36 +200,36 @@ impl Process {
 
     // ---- requests of clients and other members
 
-    pub(super) fn propose(&self, command: Admitted, number: u64) -> Receiver<Answer> {
+    pub(super) fn propose(&self, command: Admitted, request_id: u64) -> Receiver<ProposalResult> {
         let (sender, answer) = bounded(1);
-        let (kind, data) = command.into_entry(number);
-        let payload = Payload { number, kind, data };
-        self.offer(Event::Propose(Proposal { payload, waiter: Waiter::Thread(sender) }));
+        let (kind, data) = command.into_entry(request_id);
+        let payload = ProposalPayload { request_id, kind, data };
+        self.offer(RaftEvent::Propose(Proposal { payload, waiter: Waiter::Thread(sender) }));
         answer
     }
 
     /// Whether a learner may become a voter.
-    pub(super) fn ask_caught_up(&self, learner: u64) -> Receiver<Answer> {
+    pub(super) fn ask_caught_up(&self, learner: u64) -> Receiver<ProposalResult> {
         let (sender, answer) = bounded(1);
-        self.offer(Event::CaughtUp { learner: MemberId(learner), waiter: Waiter::Thread(sender) });
+        self.offer(RaftEvent::CheckLearner { learner: MemberId(learner), waiter: Waiter::Thread(sender) });
         answer
     }
 
-    pub(super) fn read(&self) -> Receiver<Answer> {
+    pub(super) fn read(&self) -> Receiver<ProposalResult> {
         let (sender, answer) = bounded(1);
         if self.handle.needs_no_barrier() {
             sender.send(Ok(apply::Reply::Empty)).expect("there is room for one answer");
         } else {
-            self.offer(Event::Read { waiter: Waiter::Thread(sender) });
+            self.offer(RaftEvent::ReadIndex { waiter: Waiter::Thread(sender) });
         }
         answer
     }
 
-    pub(super) fn hand_over(&self) {
-        self.offer(Event::Transfer { to: None, waiter: Waiter::None });
+    pub(super) fn transfer_leadership(&self) {
+        self.offer(RaftEvent::TransferLeader { to: None, waiter: Waiter::None });
     }
 
-    fn offer(&self, event: Event) {
+    fn offer(&self, event: RaftEvent) {
         assert!(self.inbox.offer(event, 0).is_ok(), "a few clients fill no inbox");
     }
 
@@ -237,19 +237,19 @@ impl Process {
     pub(super) fn admits(&mut self, from: u64) -> bool {
         let removed = self.members.was_removed(MemberId(from));
         if !removed && self.members.get(MemberId(from)).is_none() {
-            self.round.outside_mut().meet(from);
+            self.round.io_mut().accept_peer(from);
         }
         !removed
     }
 
     /// Another member refuses this one as removed. Returns whether this one accepts that, by the rules of `transport` and
-    /// `consensus::inlet`.
+    /// `consensus::peer_handler`.
     pub(super) fn is_told_of_removal(&self, by: u64) -> bool {
         let is_member = self.members.get(MemberId(by)).is_some();
         is_member && self.removals_told.fetch_add(1, Ordering::Relaxed) >= REMOVALS_TOLD_MAX
     }
 
-    pub(super) fn has_departed(&self) -> bool {
+    pub(super) fn is_removed(&self) -> bool {
         self.departed.load(Ordering::Acquire)
     }
 
@@ -261,8 +261,8 @@ impl Process {
     ///
     /// # Errors
     /// A description of the difference.
-    pub(super) fn check_in_force(&self) -> Result<(), String> {
-        let Some(mut in_force) = self.round.driver().in_force() else { return Ok(()) };
+    pub(super) fn check_membership(&self) -> Result<(), String> {
+        let Some(mut in_force) = self.round.driver().voters_and_learners() else { return Ok(()) };
         // A removed leader keeps itself in its own configuration as a learner.
         in_force.1.retain(|id| !self.members.was_removed(MemberId(*id)));
         let (learners, voters): (Vec<_>, Vec<_>) =
@@ -279,47 +279,47 @@ impl Process {
     ///
     /// # Errors
     /// If the frame is malformed.
-    pub(super) fn frame(&self, from: u64, kind: Kind, payload: &[u8]) -> Result<(), String> {
+    pub(super) fn frame(&self, from: u64, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
         self.inlet.frame(MemberId(from), kind, payload)
     }
 
     /// Reports that a frame was never sent.
-    pub(super) fn unsent(&self, to: u64, kind: Kind, payload: &[u8]) {
+    pub(super) fn unsent(&self, to: u64, kind: FrameKind, payload: &[u8]) {
         self.inlet.unsent(MemberId(to), kind, payload);
     }
 
     /// Reports that a connection to this member is established.
     pub(super) fn reached(&self, member: u64) {
-        self.inlet.reached(MemberId(member));
+        self.inlet.connected(MemberId(member));
     }
 
     /// Reports that the connection to this member is lost.
     pub(super) fn lost(&self, member: u64) {
-        self.inlet.lost(MemberId(member));
+        self.inlet.unreachable(MemberId(member));
     }
 
     /// Reports that this member's address refuses connections.
     pub(super) fn gone(&self, member: u64) {
-        self.inlet.gone(MemberId(member));
+        self.inlet.exited(MemberId(member));
     }
 
     // ---- snapshot transfer
 
     /// Handles a completely received Raft snapshot. Returns whether this member needs it.
-    pub(super) fn rows_arrived(&self, from: u64, term: Term, rows: Shipment) -> bool {
+    pub(super) fn snapshot_arrived(&self, from: u64, term: Term, rows: SimSnapshot) -> bool {
         if rows.mark.index <= self.applied() {
             return false;
         }
         let mark = rows.mark.clone();
-        let arrival = rows.unpack(identity(self.id).to_row()).expect("a snapshot makes a store");
-        rows::keep(&self.arrivals, arrival);
-        self.inbox.push(Event::SnapshotArrived { from: MemberId(from), term, mark });
+        let arrival = rows.unpack(identity(self.id).to_record()).expect("a snapshot makes a store");
+        snapshots::keep(&self.arrivals, arrival);
+        self.inbox.push(RaftEvent::SnapshotReceived { from: MemberId(from), term, mark });
         true
     }
 
     /// Reports the result of a snapshot transfer to Raft.
-    pub(super) fn rows_sent(&mut self, to: u64, arrived: bool) {
-        self.round.outside_mut().rows_sent(Some(MemberId(to)), arrived);
+    pub(super) fn snapshot_sent(&mut self, to: u64, arrived: bool) {
+        self.round.io_mut().snapshot_sent(Some(MemberId(to)), arrived);
     }
 
     // ---- status
@@ -332,19 +332,19 @@ impl Process {
         self.shared.applied()
     }
 
-    pub(super) fn standing(&self) -> Standing {
-        self.round.driver().standing()
+    pub(super) fn raft_state(&self) -> DriverStatus {
+        self.round.driver().status()
     }
 
     /// The term in which this member believes to lead.
-    pub(super) fn leads_in(&self) -> Option<Term> {
+    pub(super) fn leader_term(&self) -> Option<Term> {
         let status = self.handle.status();
         status.is_leader.then_some(status.term)
     }
 
     /// Whether the WAL is waiting for free disk space.
-    pub(super) fn log_waits(&self) -> bool {
-        self.round.outside().writer.waits_for_room()
+    pub(super) fn wal_is_blocked(&self) -> bool {
+        self.round.io().writer.is_blocked()
     }
 
     /// Monotonic time of this process.
@@ -366,57 +366,57 @@ impl Process {
 
     /// Whether the WAL thread has a job to start.
     pub(super) fn write_is_due(&self) -> bool {
-        self.round.outside().write_is_due()
+        self.round.io().write_is_due()
     }
 
     // ---- the raft thread and the WAL thread
 
     /// Runs one round over the queued events and due ticks. Returns its effects.
-    pub(super) fn raft_round(&mut self, now_ms: u64) -> Done {
+    pub(super) fn raft_round(&mut self, now_ms: u64) -> RoundEffects {
         let now = Duration::from_millis(self.clock_ms(now_ms));
         let mut events = Vec::new();
         self.inbox.take(&mut events, Duration::ZERO);
-        self.round.outside_mut().begin(now_ms);
+        self.round.io_mut().begin(now_ms);
         self.round.run(&mut events, now);
-        self.round.outside_mut().take_done()
+        self.round.io_mut().take_done()
     }
 
-    /// See [`Surroundings::begin_write`].
+    /// See [`SimEnvironment::begin_write`].
     pub(super) fn begin_write(&mut self) -> Option<usize> {
-        self.round.outside_mut().begin_write()
+        self.round.io_mut().begin_write()
     }
 
-    /// See [`Surroundings::end_write`].
+    /// See [`SimEnvironment::end_write`].
     pub(super) fn end_write(&mut self) -> bool {
-        self.round.outside_mut().end_write()
+        self.round.io_mut().end_write()
     }
 
-    /// See [`Surroundings::break_off_write`].
-    pub(super) fn break_off_write(&mut self, disk: &MemDisk, random: &mut Random) {
-        self.round.outside_mut().break_off_write(disk, random);
+    /// See [`SimEnvironment::interrupt_write`].
+    pub(super) fn interrupt_write(&mut self, disk: &MemDisk, random: &mut Random) {
+        self.round.io_mut().interrupt_write(disk, random);
     }
 
     // ---- the other threads
 
     pub(super) fn apply_turn(&mut self) {
-        let stop = self.queue.take_turn(&mut Vec::new());
+        let stop = self.queue.run_turn(&mut Vec::new());
         assert!(!stop, "nobody stops the queue of a simulated member");
     }
 
     pub(super) fn watch_turn(&mut self, now_ms: u64) {
         let clock_ms = self.clock_ms(now_ms);
-        self.watch.take(Duration::ZERO, || clock_ms);
+        self.watch.run_turn(Duration::ZERO, || clock_ms);
     }
 
-    pub(super) fn clock_look(&mut self, now_ms: u64) {
-        clock::expire_leases(&self.handle, &self.leases, &self.gate, self.clock_ms(now_ms));
+    pub(super) fn clock_tick(&mut self, now_ms: u64) {
+        clock::expire_leases(&self.handle, &self.leases, &self.admitter, self.clock_ms(now_ms));
         clock::checkpoint_leases(&self.handle, &self.leases, self.clock_ms(now_ms));
         let (current, times) = (self.store().revision(), (self.clock_ms(now_ms), || now_ms));
-        clock::mark_time(&self.handle, self.registry.timeline(), &mut self.marker, current, times);
+        clock::mark_timeline(&self.handle, self.registry.timeline(), &mut self.marker, current, times);
     }
 
     /// The disk thread: compactions, and the store made durable.
-    pub(super) fn disk_look(&mut self, now_ms: u64, plan: &Plan) {
+    pub(super) fn disk_tick(&mut self, now_ms: u64, plan: &RunParams) {
         if let Ok(to) = self.compactions.due().try_recv() {
             self.store().compact_physically(to, &mut || {}).expect("a store in memory never fails");
         }
@@ -438,7 +438,7 @@ impl Process {
     /// Shuts down gracefully: writes all pending WAL jobs and the newest commit index, and makes the store durable.
     pub(super) fn stop(&mut self) {
         let last = self.round.last_append();
-        let outside = self.round.outside_mut();
+        let outside = self.round.io_mut();
         if outside.write_all()
             && let Some(append) = last
         {

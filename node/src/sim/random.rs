@@ -30,12 +30,12 @@ impl Random {
     }
 
     /// An index into a non-empty list of this length.
-    pub(super) fn place(&mut self, count: usize) -> usize {
+    pub(super) fn index(&mut self, count: usize) -> usize {
         usize::try_from(self.below(count as u64)).expect("below a usize")
     }
 
     pub(super) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.place(from.len())]
+        from[self.index(from.len())]
     }
 
     /// True with a probability of `times` in a thousand.

@@ -18,25 +18,25 @@ use crate::sim::history::History;
 pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<(), Violation> {
     let entry = history.entry(index);
     let revision = |index| history.after(index).map_or(0, |(revision, _)| revision);
-    let rules = Rules { history, index, before: revision(index - 1), after: revision(index) };
+    let checker = ReplyChecker { history, index, before: revision(index - 1), after: revision(index) };
     match (Command::decode(entry.kind, entry.data.clone()), reply) {
-        (Ok((_, Command::Put(put))), Reply::Put(answer)) => rules.put(&put, answer),
-        (Ok((_, Command::DeleteRange(delete))), Reply::DeleteRange(answer)) => rules.delete(&delete, answer),
+        (Ok((_, Command::Put(put))), Reply::Put(answer)) => checker.put(&put, answer),
+        (Ok((_, Command::DeleteRange(delete))), Reply::DeleteRange(answer)) => checker.delete(&delete, answer),
         (Ok((_, Command::Txn(txn))), Reply::Txn(answer)) => {
             let operations = if answer.succeeded { txn.success } else { txn.failure };
-            for (place, (operation, response)) in operations.iter().zip(&answer.responses).enumerate() {
+            for (position, (operation, response)) in operations.iter().zip(&answer.responses).enumerate() {
                 match (&operation.request, &response.response) {
                     (Some(request_op::Request::RequestPut(put)), Some(response_op::Response::ResponsePut(answer))) => {
-                        rules.put(put, answer)?;
+                        checker.put(put, answer)?;
                     }
                     (
                         Some(request_op::Request::RequestDeleteRange(delete)),
                         Some(response_op::Response::ResponseDeleteRange(answer)),
-                    ) => rules.delete(delete, answer)?,
+                    ) => checker.delete(delete, answer)?,
                     (
                         Some(request_op::Request::RequestRange(range)),
                         Some(response_op::Response::ResponseRange(answer)),
-                    ) => rules.range(range, answer, place == 0)?,
+                    ) => checker.range(range, answer, position == 0)?,
                     other => return Err(format!("entry {index} has an answer of another kind: {other:?}")),
                 }
             }
@@ -46,7 +46,7 @@ pub(super) fn check(history: &History, index: Index, reply: &Reply) -> Result<()
     }
 }
 
-struct Rules<'a> {
+struct ReplyChecker<'a> {
     history: &'a History,
     index: Index,
     /// Revisions before and after the entry.
@@ -54,10 +54,10 @@ struct Rules<'a> {
     after: i64,
 }
 
-impl Rules<'_> {
+impl ReplyChecker<'_> {
     fn put(&self, put: &PutRequest, answer: &PutResponse) -> Result<(), Violation> {
-        let right = if put.prev_kv { self.history.range(&put.key, &[], self.before) } else { Vec::new() };
-        self.same(answer.prev_kv.as_slice(), &right)
+        let expected = if put.prev_kv { self.history.range(&put.key, &[], self.before) } else { Vec::new() };
+        self.same(answer.prev_kv.as_slice(), &expected)
     }
 
     fn delete(&self, delete: &DeleteRangeRequest, answer: &DeleteRangeResponse) -> Result<(), Violation> {
@@ -71,10 +71,10 @@ impl Rules<'_> {
         self.same(&answer.kvs, &self.history.range(&range.key, &range.range_end, at))
     }
 
-    fn same(&self, shown: &[KeyValue], right: &[KeyValue]) -> Result<(), Violation> {
-        if shown == right {
+    fn same(&self, actual: &[KeyValue], expected: &[KeyValue]) -> Result<(), Violation> {
+        if actual == expected {
             return Ok(());
         }
-        Err(format!("entry {} is answered with {}; expected {}", self.index, show(shown), show(right)))
+        Err(format!("entry {} is answered with {}; expected {}", self.index, show(actual), show(expected)))
     }
 }

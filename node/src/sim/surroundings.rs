@@ -4,66 +4,66 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kuorum_base::inbox::Inbox;
-use kuorum_raft::consensus::effects::{Append, Committed, Message, SendSnapshot};
-use kuorum_raft::consensus::event::Event;
-use kuorum_raft::consensus::log_writer::{self, Job, LogWriter};
-use kuorum_raft::consensus::older::Lacked;
+use kuorum_raft::consensus::effects::{WalAppend, CommittedEntry, Message, SendSnapshot};
+use kuorum_raft::consensus::event::RaftEvent;
+use kuorum_raft::consensus::wal_writer::{self, WalJob, WalWriter};
+use kuorum_raft::consensus::evicted::WalReadRequest;
 use kuorum_raft::consensus::promise::Promise;
-use kuorum_raft::consensus::round::{Frame, Outside};
+use kuorum_raft::consensus::round::{FrameRoute, RaftIo};
 use kuorum_state::cluster::{MemberId, Members};
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_wal::{LogEntry, MemDisk, Reader};
 
 use crate::sim::random::Random;
-use crate::sim::rows::Shipment;
+use crate::sim::snapshots::SimSnapshot;
 
 /// How long a prepared snapshot is held for Raft to request it, as in `catch_up`.
-const READY_PATIENCE_MS: u64 = 10_000;
+const READY_TIMEOUT_MS: u64 = 10_000;
 
 /// The externally visible effects of a round.
 #[derive(Default)]
-pub(super) struct Done {
-    pub(super) frames: Vec<(Frame, Vec<u8>)>,
+pub(super) struct RoundEffects {
+    pub(super) frames: Vec<(FrameRoute, Vec<u8>)>,
     pub(super) committed: Vec<LogEntry>,
     pub(super) promises: Vec<Promise>,
     /// A Raft snapshot to send.
-    pub(super) rows: Option<(SendSnapshot, Shipment)>,
+    pub(super) rows: Option<(SendSnapshot, SimSnapshot)>,
     pub(super) dead: Option<String>,
 }
 
-pub(super) struct Surroundings {
-    pub(super) writer: LogWriter,
+pub(super) struct SimEnvironment {
+    pub(super) writer: WalWriter,
     reader: Reader,
-    jobs: VecDeque<Job>,
+    jobs: VecDeque<WalJob>,
     /// The write that the WAL thread has started.
-    writing: Option<Append>,
-    inbox: Arc<Inbox<Event>>,
+    writing: Option<WalAppend>,
+    inbox: Arc<Inbox<RaftEvent>>,
     store: CurrentStore,
     members: Members,
     /// Unknown members that have connected to this one.
-    guests: BTreeSet<u64>,
+    unknown_peers: BTreeSet<u64>,
     /// The outgoing snapshot, until it has arrived or is no longer wanted.
-    outgoing: Option<Outward>,
+    outgoing: Option<OutgoingSnapshot>,
     now_ms: u64,
-    done: Done,
+    done: RoundEffects,
 }
 
 /// The state of an outgoing Raft snapshot.
-enum Outward {
+enum OutgoingSnapshot {
     /// Held until Raft requests it, or until this time.
-    Ready(Shipment, u64),
-    OnTheirWay,
+    Ready(SimSnapshot, u64),
+    InTransit,
 }
 
-impl Surroundings {
+impl SimEnvironment {
     pub(super) fn new(
-        writer: LogWriter,
-        inbox: Arc<Inbox<Event>>,
+        writer: WalWriter,
+        inbox: Arc<Inbox<RaftEvent>>,
         store: CurrentStore,
         members: Members,
-    ) -> Surroundings {
-        let reader = writer.log().reader();
-        Surroundings {
+    ) -> SimEnvironment {
+        let reader = writer.wal().reader();
+        SimEnvironment {
             writer,
             reader,
             jobs: VecDeque::new(),
@@ -71,40 +71,40 @@ impl Surroundings {
             inbox,
             store,
             members,
-            guests: BTreeSet::new(),
+            unknown_peers: BTreeSet::new(),
             outgoing: None,
             now_ms: 0,
-            done: Done::default(),
+            done: RoundEffects::default(),
         }
     }
 
     /// A round begins at this time.
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        if matches!(&self.outgoing, Some(Outward::Ready(_, until_ms)) if *until_ms <= now_ms) {
-            self.rows_sent(None, false);
+        if matches!(&self.outgoing, Some(OutgoingSnapshot::Ready(_, until_ms)) if *until_ms <= now_ms) {
+            self.snapshot_sent(None, false);
         }
     }
 
-    pub(super) fn take_done(&mut self) -> Done {
+    pub(super) fn take_done(&mut self) -> RoundEffects {
         std::mem::take(&mut self.done)
     }
 
     /// Accepts this member's frames from now on, even if it is unknown.
-    pub(super) fn meet(&mut self, guest: u64) {
-        self.guests.insert(guest);
+    pub(super) fn accept_peer(&mut self, guest: u64) {
+        self.unknown_peers.insert(guest);
     }
 
     /// Whether this member has a connection to the other, which must be known or have connected first.
     fn reaches(&self, to: MemberId) -> bool {
-        let known = self.members.get(to).is_some() || self.guests.contains(&to.0);
+        let known = self.members.get(to).is_some() || self.unknown_peers.contains(&to.0);
         known && !self.members.was_removed(to)
     }
 
     /// Reports the result of a snapshot transfer to Raft.
-    pub(super) fn rows_sent(&mut self, to: Option<MemberId>, arrived: bool) {
+    pub(super) fn snapshot_sent(&mut self, to: Option<MemberId>, arrived: bool) {
         self.outgoing = None;
-        self.inbox.push(Event::SnapshotSent { to, arrived });
+        self.inbox.push(RaftEvent::SnapshotSent { to, arrived });
     }
 
     // ---- the WAL thread
@@ -117,16 +117,16 @@ impl Surroundings {
     /// Starts the next job. Returns the bytes to write, or `None` for a release, which is executed at once.
     pub(super) fn begin_write(&mut self) -> Option<usize> {
         match self.jobs.pop_front()? {
-            Job::Append(mut append) => {
-                if let Some(next) = log_writer::join_waiting(&mut append, || self.jobs.pop_front()) {
+            WalJob::Append(mut append) => {
+                if let Some(next) = wal_writer::join_queued(&mut append, || self.jobs.pop_front()) {
                     self.jobs.push_front(next);
                 }
                 let bytes = append.payload_bytes();
                 self.writing = Some(append);
                 Some(bytes)
             }
-            Job::Release(release) => {
-                self.writer.release(&release).expect("the disk takes a mark and gives up segments");
+            WalJob::Compact(release) => {
+                self.writer.compact(&release).expect("the disk takes a mark and gives up segments");
                 None
             }
         }
@@ -139,7 +139,7 @@ impl Surroundings {
             self.writing = Some(append);
             return false;
         }
-        self.inbox.push(Event::Persisted { number: append.number });
+        self.inbox.push(RaftEvent::Persisted { number: append.number });
         true
     }
 
@@ -155,9 +155,9 @@ impl Surroundings {
     }
 
     /// Ends the process in the middle of a write: the bytes are written but not synced.
-    pub(super) fn break_off_write(&mut self, disk: &MemDisk, random: &mut Random) {
+    pub(super) fn interrupt_write(&mut self, disk: &MemDisk, random: &mut Random) {
         let Some(append) = self.writing.take() else { return };
-        let mut log = self.writer.log();
+        let mut log = self.writer.wal();
         let begins_anew = append.mark.as_ref().filter(|_| random.permille(500));
         if let Some(mark) = begins_anew {
             // On a full disk nothing is written.
@@ -173,12 +173,12 @@ impl Surroundings {
     }
 }
 
-impl Outside for Surroundings {
-    fn notice(&mut self, message: &Message) {
+impl RaftIo for SimEnvironment {
+    fn before_send(&mut self, message: &Message) {
         self.done.promises.extend(Promise::of(message));
     }
 
-    fn send(&mut self, frame: Frame, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+    fn send(&mut self, frame: FrameRoute, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let reaches = self.reaches(frame.to);
         if reaches {
             let mut payload = Vec::new();
@@ -188,46 +188,46 @@ impl Outside for Surroundings {
         reaches
     }
 
-    fn write(&mut self, append: &Append) -> bool {
+    fn write(&mut self, append: &WalAppend) -> bool {
         self.writer.write(append).expect("the disk takes a write, or is full")
     }
 
-    fn give(&mut self, job: Job) {
+    fn enqueue(&mut self, job: WalJob) {
         self.jobs.push_back(job);
     }
 
-    fn reread(&mut self, lacked: Lacked) {
-        self.inbox.push(Event::Reread(lacked.read(&mut self.reader)));
+    fn read_entries(&mut self, lacked: WalReadRequest) {
+        self.inbox.push(RaftEvent::EntriesFetched(lacked.read(&mut self.reader)));
     }
 
     /// Prepares a Raft snapshot, unless a transfer is in progress.
-    fn prepare_rows(&mut self) {
+    fn prepare_snapshot(&mut self) {
         if self.outgoing.is_none() {
-            let rows = Shipment::of(&self.store.get()).expect("a store in memory can be read");
-            self.inbox.push(Event::SnapshotReady(rows.mark.clone()));
-            self.outgoing = Some(Outward::Ready(rows, self.now_ms + READY_PATIENCE_MS));
+            let rows = SimSnapshot::of(&self.store.get()).expect("a store in memory can be read");
+            self.inbox.push(RaftEvent::SnapshotReady(rows.mark.clone()));
+            self.outgoing = Some(OutgoingSnapshot::Ready(rows, self.now_ms + READY_TIMEOUT_MS));
         }
     }
 
-    fn send_rows(&mut self, order: SendSnapshot) {
+    fn send_snapshot(&mut self, order: SendSnapshot) {
         match self.outgoing.take() {
-            Some(Outward::Ready(rows, _)) if rows.mark == order.mark => {
-                self.outgoing = Some(Outward::OnTheirWay);
+            Some(OutgoingSnapshot::Ready(rows, _)) if rows.mark == order.mark => {
+                self.outgoing = Some(OutgoingSnapshot::InTransit);
                 self.done.rows = Some((order, rows));
             }
-            Some(Outward::OnTheirWay) => {
-                self.outgoing = Some(Outward::OnTheirWay);
-                self.inbox.push(Event::SnapshotSent { to: Some(order.to), arrived: false });
+            Some(OutgoingSnapshot::InTransit) => {
+                self.outgoing = Some(OutgoingSnapshot::InTransit);
+                self.inbox.push(RaftEvent::SnapshotSent { to: Some(order.to), arrived: false });
             }
-            Some(Outward::Ready(..)) | None => self.rows_sent(Some(order.to), false),
+            Some(OutgoingSnapshot::Ready(..)) | None => self.snapshot_sent(Some(order.to), false),
         }
     }
 
-    fn commit(&mut self, committed: &[Committed]) {
+    fn before_apply(&mut self, committed: &[CommittedEntry]) {
         self.done.committed.extend(committed.iter().map(|committed| committed.entry.clone()));
     }
 
-    fn end(&mut self, why: String) {
+    fn fatal(&mut self, why: String) {
         self.done.dead = Some(why);
     }
 }

@@ -1,6 +1,6 @@
 //! Runs the simulation, and verifies that it detects injected bugs.
 
-use kuorum_base::sabotage::{self, Sabotage};
+use kuorum_base::failpoint::{self, Failpoint};
 
 use super::*;
 
@@ -11,21 +11,21 @@ const SEEDS: u64 = 500;
 const ACTIVATIONS: u64 = 1_000;
 
 /// Each failpoint, and the number of seeds within which it must be detected.
-const FAULTS: [(Sabotage, u64); 14] = [
-    (Sabotage::VoteWithoutFsync, 200),
-    (Sabotage::ReusedReadContext, 600),
-    (Sabotage::AppliedIndexOutsideBatch, 50),
-    (Sabotage::LostTombstone, 50),
-    (Sabotage::ProgressBeforeEvent, 20),
-    (Sabotage::EarlyLeaseExpiry, 20),
-    (Sabotage::GoneBeforeItsKeys, 600),
-    (Sabotage::DoubleApply, 20),
-    (Sabotage::AckBeforeCommit, 20),
-    (Sabotage::PolicyEpochUnchecked, 200),
-    (Sabotage::ReadSetUnchecked, 50),
-    (Sabotage::ForgottenLimits, 200),
-    (Sabotage::SplitConfChange, 20),
-    (Sabotage::LonelyElection, 20),
+const FAILPOINTS: [(Failpoint, u64); 14] = [
+    (Failpoint::VoteWithoutFsync, 200),
+    (Failpoint::ReusedReadContext, 600),
+    (Failpoint::AppliedIndexOutsideBatch, 50),
+    (Failpoint::LostTombstone, 50),
+    (Failpoint::ProgressBeforeEvent, 20),
+    (Failpoint::EarlyLeaseExpiry, 20),
+    (Failpoint::GoneBeforeItsKeys, 600),
+    (Failpoint::DoubleApply, 20),
+    (Failpoint::AckBeforeCommit, 20),
+    (Failpoint::PolicyEpochUnchecked, 200),
+    (Failpoint::ReadSetUnchecked, 50),
+    (Failpoint::ForgottenLimits, 200),
+    (Failpoint::SplitConfChange, 20),
+    (Failpoint::LonelyElection, 20),
 ];
 
 fn check(seed: u64) {
@@ -67,12 +67,12 @@ fn a_seed_replays_to_the_byte() {
 }
 
 #[test]
-fn each_fault_is_found() {
-    for (fault, seeds) in FAULTS {
-        sabotage::switch(Some(fault));
+fn each_failpoint_is_detected() {
+    for (fault, seeds) in FAILPOINTS {
+        failpoint::set(Some(fault));
         // A range, not a fixed seed: any change to the server changes which seeds find the bug.
         let found = (0..seeds).find_map(|seed| run(seed, false).violation.map(|violation| (seed, violation)));
-        sabotage::switch(None);
+        failpoint::set(None);
         println!("{fault:?}: {found:?}");
         assert!(found.is_some(), "{fault:?} is not found in {seeds} seeds");
     }

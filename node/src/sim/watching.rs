@@ -7,19 +7,19 @@ use kuorum_proto::mvccpb::{Event, KeyValue, event::EventType};
 use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use crate::sim::checker::Violation;
-use crate::sim::client::{Peer, range};
-use crate::sim::history::{Change, History, is_in};
-use crate::sim::plan::Plan;
+use crate::sim::client::{TargetMember, range};
+use crate::sim::history::{KeyChange, History, is_in};
+use crate::sim::plan::RunParams;
 use crate::sim::random::Random;
 
 const WATCHES_MAX: u64 = 3;
 
-pub(super) struct Watcher {
-    stream: Option<Stream>,
-    watches: Vec<Watch>,
+pub(super) struct WatchClient {
+    stream: Option<SimWatchStream>,
+    watches: Vec<SimWatch>,
 }
 
-struct Stream {
+struct SimWatchStream {
     member: u64,
     boot: u64,
     requests: WatchRequests,
@@ -27,27 +27,27 @@ struct Stream {
 }
 
 /// One watch, over all the streams that carry it.
-pub(super) struct Watch {
+pub(super) struct SimWatch {
     key: Bytes,
     end: Bytes,
     previous: bool,
     /// The first revision whose changes may still be undelivered; 0 until the watch is created at the current revision.
-    owed_from: i64,
+    next_revision: i64,
     /// The index of the first change in the history that is not checked yet.
-    place: usize,
+    position: usize,
     is_created: bool,
 }
 
-impl Watcher {
-    pub(super) fn new(plan: &Plan, random: &mut Random) -> Watcher {
+impl WatchClient {
+    pub(super) fn new(plan: &RunParams, random: &mut Random) -> WatchClient {
         let watch = |random: &mut Random| {
             let (key, end) = range(plan, random);
-            Watch::new(key, end, random.permille(500))
+            SimWatch::new(key, end, random.permille(500))
         };
-        let mut watches: Vec<Watch> = (0..random.between(1, WATCHES_MAX)).map(|_| watch(random)).collect();
+        let mut watches: Vec<SimWatch> = (0..random.between(1, WATCHES_MAX)).map(|_| watch(random)).collect();
         // An inverted range is refused, so clients do not send one.
         watches.retain(|watch| watch.end.is_empty() || *watch.end == [0] || watch.key < watch.end);
-        Watcher { stream: None, watches }
+        WatchClient { stream: None, watches }
     }
 
     /// The member and the process that the stream is connected to.
@@ -61,35 +61,35 @@ impl Watcher {
     }
 
     /// Opens a stream to a member, and resumes the watches there.
-    pub(super) fn open(&mut self, peer: &Peer<'_>, history: &History, random: &mut Random) {
+    pub(super) fn open(&mut self, peer: &TargetMember<'_>, history: &History, random: &mut Random) {
         let (requests, responses) = peer.process.hub.open();
         for (number, watch) in (1..).zip(&mut self.watches) {
             watch.is_created = false;
-            if watch.owed_from != 0 {
-                watch.place = first_from(history, watch.owed_from);
+            if watch.next_revision != 0 {
+                watch.position = first_from(history, watch.next_revision);
             }
             requests.create(WatchCreateRequest {
                 key: watch.key.clone(),
                 range_end: watch.end.clone(),
-                start_revision: watch.owed_from,
+                start_revision: watch.next_revision,
                 watch_id: number,
                 prev_kv: watch.previous,
                 progress_notify: random.permille(500),
                 ..WatchCreateRequest::default()
             });
         }
-        self.stream = Some(Stream { member: peer.member, boot: peer.boot, requests, responses });
+        self.stream = Some(SimWatchStream { member: peer.member, boot: peer.boot, requests, responses });
     }
 
     /// Requests a progress notification.
     pub(super) fn ask_progress(&self) {
         if let Some(stream) = &self.stream {
-            stream.requests.ask_progress();
+            stream.requests.request_progress();
         }
     }
 
     /// Receives and checks up to `most` responses.
-    pub(super) fn look(&mut self, most: usize, history: &History) -> Result<(), Violation> {
+    pub(super) fn poll(&mut self, most: usize, history: &History) -> Result<(), Violation> {
         for _ in 0..most {
             let Some(stream) = &mut self.stream else { return Ok(()) };
             let Some(response) = stream.responses.next().now_or_never() else { return Ok(()) };
@@ -111,7 +111,7 @@ impl Watcher {
     pub(super) fn check_complete(&self, history: &History) -> Result<(), Violation> {
         let Some(stream) = &self.stream else { return Ok(()) };
         let owed = self.watches.iter().filter(|watch| watch.is_created).find_map(|watch| watch.next(history));
-        match owed.map(|place| &history.changes[place]) {
+        match owed.map(|position| &history.changes[position]) {
             Some(change) => Err(format!("m{} never told a watcher of {change:?}", stream.member)),
             None => Ok(()),
         }
@@ -128,25 +128,25 @@ impl Watcher {
     fn canceled(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {
         let watch = self.watch(response.watch_id)?;
         let compacted = response.compact_revision;
-        if watch.owed_from >= compacted || compacted > history.compacted() {
+        if watch.next_revision >= compacted || compacted > history.compacted() {
             return Err(format!(
                 "cancelled a watch owed changes from revision {} as compacted at {compacted} ({:?})",
-                watch.owed_from, response.cancel_reason
+                watch.next_revision, response.cancel_reason
             ));
         }
-        watch.owed_from = compacted;
+        watch.next_revision = compacted;
         Ok(())
     }
 
-    fn watch(&mut self, id: i64) -> Result<&mut Watch, Violation> {
-        let place = usize::try_from(id - 1).ok().filter(|place| *place < self.watches.len());
-        place.map(|place| &mut self.watches[place]).ok_or(format!("speaks of a watch {id} that nobody made"))
+    fn watch(&mut self, id: i64) -> Result<&mut SimWatch, Violation> {
+        let position = usize::try_from(id - 1).ok().filter(|position| *position < self.watches.len());
+        position.map(|position| &mut self.watches[position]).ok_or(format!("speaks of a watch {id} that nobody made"))
     }
 }
 
-impl Watch {
-    pub(super) fn new(key: Bytes, end: Bytes, previous: bool) -> Watch {
-        Watch { key, end, previous, owed_from: 0, place: 0, is_created: false }
+impl SimWatch {
+    pub(super) fn new(key: Bytes, end: Bytes, previous: bool) -> SimWatch {
+        SimWatch { key, end, previous, next_revision: 0, position: 0, is_created: false }
     }
 
     pub(super) fn take(&mut self, response: &WatchResponse, history: &History) -> Result<(), Violation> {
@@ -156,9 +156,9 @@ impl Watch {
         }
         if response.created {
             self.is_created = true;
-            if self.owed_from == 0 {
-                self.owed_from = revision + 1;
-                self.place = first_from(history, self.owed_from);
+            if self.next_revision == 0 {
+                self.next_revision = revision + 1;
+                self.position = first_from(history, self.next_revision);
             }
             return Ok(());
         }
@@ -173,7 +173,7 @@ impl Watch {
 
     /// Checks a progress notification: every change up to its revision must have been delivered.
     fn progress(&mut self, revision: i64, history: &History) -> Result<(), Violation> {
-        if let Some(owed) = self.next(history).map(|place| &history.changes[place])
+        if let Some(owed) = self.next(history).map(|position| &history.changes[position])
             && owed.revision <= revision
         {
             return Err(format!(
@@ -182,25 +182,25 @@ impl Watch {
                 owed.revision
             ));
         }
-        self.place = self.place.max(first_from(history, revision + 1));
-        self.owed_from = self.owed_from.max(revision + 1);
+        self.position = self.position.max(first_from(history, revision + 1));
+        self.next_revision = self.next_revision.max(revision + 1);
         Ok(())
     }
 
     fn event(&mut self, event: &Event, history: &History) -> Result<(), Violation> {
-        let Some(place) = self.next(history) else {
+        let Some(position) = self.next(history) else {
             return Err(format!("told a watcher of a change that there was not: {event:?}"));
         };
-        let right = &history.changes[place];
-        if !is_event_of(event, right) || !self.is_previous_of(event, right, history) {
-            return Err(format!("told a watcher of {event:?}; next is {right:?}"));
+        let expected = &history.changes[position];
+        if !is_event_of(event, expected) || !self.is_previous_of(event, expected, history) {
+            return Err(format!("told a watcher of {event:?}; next is {expected:?}"));
         }
-        self.place = place + 1;
-        self.owed_from = right.revision + 1;
+        self.position = position + 1;
+        self.next_revision = expected.revision + 1;
         Ok(())
     }
 
-    fn is_previous_of(&self, event: &Event, change: &Change, history: &History) -> bool {
+    fn is_previous_of(&self, event: &Event, change: &KeyChange, history: &History) -> bool {
         match &event.prev_kv {
             None => !self.previous || change.before.is_none() || change.revision - 1 < history.compacted(),
             shown => self.previous && *shown == change.before,
@@ -209,8 +209,8 @@ impl Watch {
 
     /// The index of the next change that this watch must receive.
     fn next(&self, history: &History) -> Option<usize> {
-        let rest = history.changes.iter().enumerate().skip(self.place);
-        rest.into_iter().find(|(_, change)| is_in(&change.key, &self.key, &self.end)).map(|(place, _)| place)
+        let rest = history.changes.iter().enumerate().skip(self.position);
+        rest.into_iter().find(|(_, change)| is_in(&change.key, &self.key, &self.end)).map(|(position, _)| position)
     }
 }
 
@@ -218,7 +218,7 @@ fn first_from(history: &History, revision: i64) -> usize {
     history.changes.partition_point(|change| change.revision < revision)
 }
 
-fn is_event_of(event: &Event, change: &Change) -> bool {
+fn is_event_of(event: &Event, change: &KeyChange) -> bool {
     match &change.now {
         Some(kv) => event.r#type() == EventType::Put && event.kv.as_ref() == Some(kv),
         None => {
@@ -246,7 +246,7 @@ mod tests {
                 term: Term::new(1),
                 index: Index::new(index),
                 kind: EntryKind::Normal,
-                data: put.encode(index, kuorum_state::command::Judgement::default()),
+                data: put.encode(index, kuorum_state::command::AdmissionStamp::default()),
             };
             history.commit(1, &entry, 0).unwrap();
         }
@@ -258,19 +258,19 @@ mod tests {
         WatchResponse { header, events: events.to_vec(), ..WatchResponse::default() }
     }
 
-    fn event(history: &History, place: usize) -> Event {
-        let change = &history.changes[place];
+    fn event(history: &History, position: usize) -> Event {
+        let change = &history.changes[position];
         Event { r#type: EventType::Put.into(), kv: change.now.clone(), prev_kv: change.before.clone() }
     }
 
     /// A watch of "a" that begins before everything.
-    fn watch(history: &History) -> Watch {
-        let mut watch = Watch::new("a".into(), Bytes::new(), true);
+    fn watch(history: &History) -> SimWatch {
+        let mut watch = SimWatch::new("a".into(), Bytes::new(), true);
         watch.take(&WatchResponse { created: true, ..response(1, &[]) }, history).unwrap();
         watch
     }
 
-    fn broken(result: Result<(), Violation>, words: &str) {
+    fn assert_violation(result: Result<(), Violation>, words: &str) {
         let violation = result.expect_err(words);
         assert!(violation.contains(words), "{violation}");
     }
@@ -283,29 +283,29 @@ mod tests {
         watch.take(&response(3, &[]), &history).unwrap();
         watch.take(&response(5, &[event(&history, 2)]), &history).unwrap();
         watch.take(&response(5, &[]), &history).unwrap();
-        assert_eq!((watch.owed_from, watch.next(&history)), (6, None));
+        assert_eq!((watch.next_revision, watch.next(&history)), (6, None));
     }
 
     #[test]
     fn events_out_of_order_missing_twice_or_false_are_seen() {
         let history = history();
-        let [first, second, other] = [0, 2, 1].map(|place| event(&history, place));
+        let [first, second, other] = [0, 2, 1].map(|position| event(&history, position));
         let told = |events: &[Event]| watch(&history).take(&response(5, events), &history);
-        broken(told(&[second.clone(), first.clone()]), "told a watcher of");
-        broken(told(&[first.clone(), first.clone()]), "told a watcher of");
-        broken(told(&[other]), "told a watcher of");
-        broken(
+        assert_violation(told(&[second.clone(), first.clone()]), "told a watcher of");
+        assert_violation(told(&[first.clone(), first.clone()]), "told a watcher of");
+        assert_violation(told(&[other]), "told a watcher of");
+        assert_violation(
             told(&[Event { prev_kv: None, ..first.clone() }, Event { prev_kv: None, ..second.clone() }]),
             "told a watcher of",
         );
-        broken(told(&[first, second.clone(), second]), "that there was not");
-        broken(watch(&history).take(&response(6, &[]), &history), "nobody has committed");
+        assert_violation(told(&[first, second.clone(), second]), "that there was not");
+        assert_violation(watch(&history).take(&response(6, &[]), &history), "nobody has committed");
     }
 
     #[test]
     fn progress_before_an_event_is_seen() {
         let history = history();
-        broken(watch(&history).take(&response(2, &[]), &history), "progress to revision 2 before the change of a at 2");
+        assert_violation(watch(&history).take(&response(2, &[]), &history), "progress to revision 2 before the change of a at 2");
         watch(&history).take(&response(1, &[]), &history).unwrap();
     }
 }

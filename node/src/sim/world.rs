@@ -1,6 +1,6 @@
 //! The world: members, network, clients and faults on one timeline.
 //!
-//! It is a queue of [`Happening`]s, each due at some microsecond, in an order that the seed determines. After each one, every
+//! It is a queue of [`SimEvent`]s, each due at some microsecond, in an order that the seed determines. After each one, every
 //! thread with pending work is scheduled a moment later, and the checker verifies what has changed. Nothing blocks or runs
 //! concurrently.
 
@@ -8,26 +8,26 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kuorum_raft::consensus::effects::SendSnapshot;
-use kuorum_raft::consensus::log_writer::DISK_FULL_RETRY;
-use kuorum_raft::consensus::round::Frame;
-use kuorum_raft::transport::Kind;
-use kuorum_state::cluster::{self, Change, MemberId, founding_entries};
+use kuorum_raft::consensus::wal_writer::DISK_FULL_RETRY;
+use kuorum_raft::consensus::round::FrameRoute;
+use kuorum_raft::transport::FrameKind;
+use kuorum_state::cluster::{self, MemberChange, MemberId, bootstrap_entries};
 use kuorum_state::command::Command;
 use kuorum_store::mvcc::Usage;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
-use crate::sim::checker::{Applied, Checker, Violation};
-use crate::sim::client::{self, Client, Peer};
-use crate::sim::faults::Fault;
-use crate::sim::member::{End, Member, listed};
+use crate::sim::checker::{AppliedState, Checker, Violation};
+use crate::sim::client::{self, SimClient, TargetMember};
+use crate::sim::faults::FaultEnd;
+use crate::sim::member::{ProcessEnd, SimMember, listed};
 use crate::sim::network::Network;
 use crate::sim::operator::Operator;
-use crate::sim::plan::{CALM_MIN_MS, CALM_MS, ELECTION_TICKS, Plan, TICK_MS};
+use crate::sim::plan::{CALM_MIN_MS, CALM_MS, ELECTION_TICKS, RunParams, TICK_MS};
 use crate::sim::process::Process;
 use crate::sim::random::Random;
-use crate::sim::rows::Shipment;
-use crate::sim::surroundings::Done;
-use crate::sim::watching::Watcher;
+use crate::sim::snapshots::SimSnapshot;
+use crate::sim::environment::RoundEffects;
+use crate::sim::watching::WatchClient;
 
 /// The wakeup latency of a thread with work, in microseconds.
 const WAKE_US: (u64, u64) = (10, 400);
@@ -39,7 +39,7 @@ const WRITE_US: (u64, u64) = (100, 4_000);
 const SLOW_WRITE_US: (u64, u64) = (20_000, 400_000);
 const SLOW_WRITE_PERMILLE: u64 = 15;
 /// The tick interval of the clock thread and the disk thread.
-const LOOK_US: u64 = 100_000;
+const POLL_US: u64 = 100_000;
 /// The delays after which an added member starts, and a removed one exits.
 const JOIN_US: (u64, u64) = (10_000, 1_500_000);
 const DEPART_US: u64 = 2 * ELECTION_TICKS * TICK_MS * 1_000;
@@ -50,18 +50,18 @@ const GONE_US: (u64, u64) = (200, 20_000);
 const GONE_UNNOTICED_PERMILLE: u64 = 100;
 /// The delay after healing before one member is told that the leader is gone. Duplicated frames have arrived by then.
 const LONELY_AFTER_MS: u64 = 2_000;
-const WATCHER_LOOK_US: (u64, u64) = (5_000, 200_000);
+const WATCHER_POLL_US: (u64, u64) = (5_000, 200_000);
 /// The duration of a snapshot transfer, and how many transfers in a thousand fail.
-const ROWS_US: (u64, u64) = (5_000, 1_200_000);
-const ROWS_LOST_PERMILLE: u64 = 100;
+const SNAPSHOT_US: (u64, u64) = (5_000, 1_200_000);
+const SNAPSHOT_LOST_PERMILLE: u64 = 100;
 /// The prefixes whose usage every member must count correctly.
 const USAGE_PREFIXES: [&[u8]; 3] = [b"", b"k1", b"k3"];
 /// The members' hashes are compared at every index that is a multiple of this.
 const HASH_ENTRIES: u64 = 8;
 
-pub(super) enum Happening {
+pub(super) enum SimEvent {
     /// A thread of a process takes a step. Has the member id and the boot number, like the variants below.
-    Turn(Thread, u64, u64),
+    Turn(SimThread, u64, u64),
     /// A write of the WAL thread completes.
     Written(u64, u64),
     /// A frame arrives at a process.
@@ -69,18 +69,18 @@ pub(super) enum Happening {
         from: u64,
         to: u64,
         boot: u64,
-        kind: Kind,
+        kind: FrameKind,
         payload: Vec<u8>,
     },
     /// A Raft snapshot arrives. Sender and receiver are (member id, boot number).
-    Rows {
+    Snapshot {
         from: (u64, u64),
         to: (u64, u64),
         term: Term,
-        rows: Shipment,
+        rows: SimSnapshot,
     },
     /// The sender of a snapshot learns the result.
-    RowsSent {
+    SnapshotSent {
         from: u64,
         boot: u64,
         to: u64,
@@ -95,13 +95,13 @@ pub(super) enum Happening {
     Client(usize),
     Watcher(usize),
     Operator,
-    Fault(Fault),
+    Fault(FaultEnd),
     NextFault,
 }
 
 /// The simulated threads: those that wake for work, and the periodic ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Thread {
+pub(super) enum SimThread {
     Tick,
     Raft,
     Log,
@@ -112,20 +112,20 @@ pub(super) enum Thread {
 }
 
 pub(super) struct World {
-    pub(super) plan: Plan,
+    pub(super) plan: RunParams,
     pub(super) random: Random,
     pub(super) now_us: u64,
-    pub(super) queue: BTreeMap<(u64, u64), Happening>,
-    happenings: u64,
-    pub(super) members: BTreeMap<u64, Member>,
+    pub(super) queue: BTreeMap<(u64, u64), SimEvent>,
+    event_count: u64,
+    pub(super) members: BTreeMap<u64, SimMember>,
     /// The thread steps that are queued, so that none is queued twice.
-    due: BTreeMap<(u64, Thread), ()>,
+    due: BTreeMap<(u64, SimThread), ()>,
     /// When each paused member, and each stalled disk, resumes.
     pub(super) paused_until_us: BTreeMap<u64, u64>,
     pub(super) disk_stalled_until_us: BTreeMap<u64, u64>,
     pub(super) network: Network,
-    clients: Vec<Client>,
-    watchers: Vec<Watcher>,
+    clients: Vec<SimClient>,
+    watchers: Vec<WatchClient>,
     operator: Operator,
     pub(super) checker: Checker,
     /// Whether faults and client requests have ended.
@@ -135,10 +135,10 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Call this before the run: see [`Plan::turn_to_policies`].
+    /// Call this before the run: see [`RunParams::focus_on_policies`].
     #[cfg(test)]
-    pub(super) fn turn_to_policies(&mut self) {
-        self.plan.turn_to_policies();
+    pub(super) fn focus_on_policies(&mut self) {
+        self.plan.focus_on_policies();
     }
 
     /// The policy epoch after all committed entries.
@@ -149,18 +149,18 @@ impl World {
 
     pub(super) fn new(seed: u64, traces: bool) -> World {
         let mut random = Random::new(seed);
-        let plan = Plan::draw(&mut random);
+        let plan = RunParams::draw(&mut random);
         let ids: Vec<u64> = (1..=plan.members).collect();
         World {
-            members: ids.iter().map(|id| (*id, Member::new(*id, &ids, &plan))).collect(),
+            members: ids.iter().map(|id| (*id, SimMember::new(*id, &ids, &plan))).collect(),
             operator: Operator::new(plan.members),
-            clients: (1..=plan.clients as u64).map(Client::new).collect(),
-            watchers: (0..plan.watchers).map(|_| Watcher::new(&plan, &mut random)).collect(),
+            clients: (1..=plan.clients as u64).map(SimClient::new).collect(),
+            watchers: (0..plan.watchers).map(|_| WatchClient::new(&plan, &mut random)).collect(),
             plan,
             random,
             now_us: 0,
             queue: BTreeMap::new(),
-            happenings: 0,
+            event_count: 0,
             due: BTreeMap::new(),
             paused_until_us: BTreeMap::new(),
             disk_stalled_until_us: BTreeMap::new(),
@@ -179,20 +179,20 @@ impl World {
         let plan = self.plan.clone();
         self.note(format_args!("{plan:?}"));
         let founders: Vec<_> = self.ids().into_iter().map(listed).collect();
-        for entry in founding_entries(&founders) {
+        for entry in bootstrap_entries(&founders) {
             self.checker.committed(0, &entry, 0)?;
         }
         for id in self.ids() {
             self.start(id)?;
         }
         for client in 0..self.clients.len() {
-            self.later(1_000_000, Happening::Client(client));
+            self.schedule(1_000_000, SimEvent::Client(client));
         }
         for watcher in 0..self.watchers.len() {
-            self.later(1_000_000, Happening::Watcher(watcher));
+            self.schedule(1_000_000, SimEvent::Watcher(watcher));
         }
-        self.later(2_000_000, Happening::NextFault);
-        self.later(3_000_000, Happening::Operator);
+        self.schedule(2_000_000, SimEvent::NextFault);
+        self.schedule(3_000_000, SimEvent::Operator);
         self.run_until(self.plan.storm_ms)?;
         self.calm()?;
         // Run until the cluster has converged, and for at least `CALM_MIN_MS`.
@@ -213,48 +213,48 @@ impl World {
             if first.key().0 > end_ms * 1_000 {
                 break;
             }
-            let ((at_us, _), happening) = first.remove_entry();
+            let ((at_us, _), event) = first.remove_entry();
             self.now_us = at_us;
-            self.happen(happening)?;
+            self.handle_event(event)?;
         }
         self.now_us = end_ms * 1_000;
         Ok(())
     }
 
-    fn happen(&mut self, happening: Happening) -> Result<(), Violation> {
-        match happening {
-            Happening::Turn(thread, id, boot) => self.turn(thread, id, boot),
-            Happening::Written(id, boot) => {
+    fn handle_event(&mut self, event: SimEvent) -> Result<(), Violation> {
+        match event {
+            SimEvent::Turn(thread, id, boot) => self.turn(thread, id, boot),
+            SimEvent::Written(id, boot) => {
                 let Some(process) = self.process(id, boot) else { return Ok(()) };
                 if !process.end_write() {
                     self.note(format_args!("the disk of m{id} is full"));
                     let in_us = u64::try_from(DISK_FULL_RETRY.as_micros()).expect("a short time");
-                    self.later(in_us, Happening::Written(id, boot));
+                    self.schedule(in_us, SimEvent::Written(id, boot));
                 }
-                self.look_after(id)
+                self.wake_pending(id)
             }
-            Happening::Frame { from, to, boot, kind, payload } => self.arrive((from, to), boot, kind, &payload),
-            Happening::Rows { from, to, term, rows } => self.rows_arrive(from, to, term, rows),
-            Happening::RowsSent { from, boot, to, arrived } => {
+            SimEvent::Frame { from, to, boot, kind, payload } => self.arrive((from, to), boot, kind, &payload),
+            SimEvent::Snapshot { from, to, term, rows } => self.snapshot_arrives(from, to, term, rows),
+            SimEvent::SnapshotSent { from, boot, to, arrived } => {
                 if let Some(process) = self.process(from, boot) {
-                    process.rows_sent(to, arrived);
-                    self.look_after(from)?;
+                    process.snapshot_sent(to, arrived);
+                    self.wake_pending(from)?;
                 }
                 Ok(())
             }
             // A member that has restarted accepts connections again.
-            Happening::Gone { id, boot, member } if self.member(member).process.is_none() => {
+            SimEvent::Gone { id, boot, member } if self.member(member).process.is_none() => {
                 if let Some(process) = self.process(id, boot) {
                     process.gone(member);
                 }
-                self.look_after(id)
+                self.wake_pending(id)
             }
-            Happening::Gone { .. } => Ok(()),
-            Happening::Client(number) => self.client_turn(number),
-            Happening::Watcher(number) => self.watcher_turn(number),
-            Happening::Operator => self.operator_turn(),
-            Happening::Fault(fault) => self.end_fault(fault),
-            Happening::NextFault => self.begin_fault(),
+            SimEvent::Gone { .. } => Ok(()),
+            SimEvent::Client(number) => self.client_turn(number),
+            SimEvent::Watcher(number) => self.watcher_turn(number),
+            SimEvent::Operator => self.operator_turn(),
+            SimEvent::Fault(fault) => self.end_fault(fault),
+            SimEvent::NextFault => self.begin_fault(),
         }
     }
 
@@ -264,16 +264,16 @@ impl World {
         self.now_us / 1_000
     }
 
-    pub(super) fn later(&mut self, in_us: u64, happening: Happening) {
-        self.happenings += 1;
-        self.queue.insert((self.now_us + in_us, self.happenings), happening);
+    pub(super) fn schedule(&mut self, in_us: u64, event: SimEvent) {
+        self.event_count += 1;
+        self.queue.insert((self.now_us + in_us, self.event_count), event);
     }
 
-    fn soon(&mut self, thread: Thread, id: u64, (low, high): (u64, u64)) {
+    fn schedule_step(&mut self, thread: SimThread, id: u64, (low, high): (u64, u64)) {
         let boot = self.member(id).boots;
         if self.due.insert((id, thread), ()).is_none() {
             let in_us = self.random.between(low, high);
-            self.later(in_us, Happening::Turn(thread, id, boot));
+            self.schedule(in_us, SimEvent::Turn(thread, id, boot));
         }
     }
 
@@ -290,7 +290,7 @@ impl World {
 
     // ---- members
 
-    pub(super) fn member(&mut self, id: u64) -> &mut Member {
+    pub(super) fn member(&mut self, id: u64) -> &mut SimMember {
         self.members.get_mut(&id).expect("whoever names a member has seen it")
     }
 
@@ -322,84 +322,84 @@ impl World {
         self.note(format_args!("m{id} starts"));
         self.due.retain(|(member, _), ()| *member != id);
         self.paused_until_us.remove(&id);
-        self.soon(Thread::Tick, id, (1, TICK_MS * 1_000));
-        self.soon(Thread::Clock, id, (1, LOOK_US));
-        self.soon(Thread::Disk, id, (1, LOOK_US));
-        self.soon(Thread::Raft, id, WAKE_US);
+        self.schedule_step(SimThread::Tick, id, (1, TICK_MS * 1_000));
+        self.schedule_step(SimThread::Clock, id, (1, POLL_US));
+        self.schedule_step(SimThread::Disk, id, (1, POLL_US));
+        self.schedule_step(SimThread::Raft, id, WAKE_US);
         self.connect(id)
     }
 
-    pub(super) fn end(&mut self, id: u64, how: End) {
+    pub(super) fn end(&mut self, id: u64, how: ProcessEnd) {
         let member = self.members.get_mut(&id).expect("whoever ends a member has seen it");
         if member.process.is_some() {
             member.end(how, &mut self.random);
             self.note(format_args!("m{id} {how:?}"));
-            if how != End::PowerLost {
-                self.tell_of_end(id);
+            if how != ProcessEnd::PowerLost {
+                self.notify_of_exit(id);
             }
         }
     }
 
     /// The OS closes the connections of a process that has exited.
-    fn tell_of_end(&mut self, member: u64) {
+    fn notify_of_exit(&mut self, member: u64) {
         for id in self.ids().into_iter().filter(|id| *id != member) {
             if !self.network.is_cut(member, id) && !self.random.permille(GONE_UNNOTICED_PERMILLE) {
                 let (in_us, boot) = (self.random.between(GONE_US.0, GONE_US.1), self.member(id).boots);
-                self.later(in_us, Happening::Gone { id, boot, member });
+                self.schedule(in_us, SimEvent::Gone { id, boot, member });
             }
         }
     }
 
-    fn turn(&mut self, thread: Thread, id: u64, boot: u64) -> Result<(), Violation> {
+    fn turn(&mut self, thread: SimThread, id: u64, boot: u64) -> Result<(), Violation> {
         let now_us = self.now_us;
         if self.member(id).boots != boot {
             return Ok(());
         }
         if let Some(until) = self.paused_until_us.get(&id).filter(|until| **until > now_us) {
             let wait = until - now_us;
-            self.later(wait, Happening::Turn(thread, id, boot));
+            self.schedule(wait, SimEvent::Turn(thread, id, boot));
             return Ok(());
         }
         self.due.remove(&(id, thread));
         let now_ms = self.now_ms();
         let Some(process) = self.process(id, boot) else { return Ok(()) };
         match thread {
-            Thread::Tick | Thread::Raft => {
+            SimThread::Tick | SimThread::Raft => {
                 let applied = process.applied();
                 let done = process.raft_round(now_ms);
                 let applies_itself = process.applied() > applied;
-                self.take_in(id, done)?;
+                self.handle_effects(id, done)?;
                 if applies_itself {
                     self.check_applied(id)?;
                 }
             }
-            Thread::Log => {
+            SimThread::Log => {
                 if let Some(bytes) = process.begin_write() {
                     let took = self.write_us(id, bytes);
-                    self.later(took, Happening::Written(id, boot));
+                    self.schedule(took, SimEvent::Written(id, boot));
                 }
             }
-            Thread::Apply => {
+            SimThread::Apply => {
                 process.apply_turn();
-                if process.has_departed() {
+                if process.is_removed() {
                     let until_us = now_us + DEPART_US;
-                    self.later(DEPART_POLL_US, Happening::Fault(Fault::Depart { id, boot, until_us }));
+                    self.schedule(DEPART_POLL_US, SimEvent::Fault(FaultEnd::Depart { id, boot, until_us }));
                 }
                 self.check_applied(id)?;
             }
-            Thread::Watch => process.watch_turn(now_ms),
-            Thread::Clock => {
-                process.clock_look(now_ms);
+            SimThread::Watch => process.watch_turn(now_ms),
+            SimThread::Clock => {
+                process.clock_tick(now_ms);
                 process.watch_turn(now_ms);
             }
-            Thread::Disk => self.disk_look(id),
+            SimThread::Disk => self.disk_tick(id),
         }
         match thread {
-            Thread::Tick => self.soon(Thread::Tick, id, (TICK_MS * 1_000, TICK_MS * 1_000)),
-            Thread::Clock | Thread::Disk => self.soon(thread, id, (LOOK_US, LOOK_US)),
-            Thread::Raft | Thread::Log | Thread::Apply | Thread::Watch => {}
+            SimThread::Tick => self.schedule_step(SimThread::Tick, id, (TICK_MS * 1_000, TICK_MS * 1_000)),
+            SimThread::Clock | SimThread::Disk => self.schedule_step(thread, id, (POLL_US, POLL_US)),
+            SimThread::Raft | SimThread::Log | SimThread::Apply | SimThread::Watch => {}
         }
-        self.look_after(id)
+        self.wake_pending(id)
     }
 
     /// How long a write takes.
@@ -410,19 +410,19 @@ impl World {
         stalled + self.random.between(low, high) + bytes as u64 / 100
     }
 
-    fn disk_look(&mut self, id: u64) {
+    fn disk_tick(&mut self, id: u64) {
         if self.disk_stalled_until_us.get(&id).is_some_and(|until| *until > self.now_us) {
             return;
         }
         let now_ms = self.now_ms();
         let member = self.members.get_mut(&id).expect("the member whose turn it is");
         if let Some(process) = &mut member.process {
-            process.disk_look(now_ms, &self.plan);
+            process.disk_tick(now_ms, &self.plan);
         }
     }
 
     /// Handles the effects of a Raft round.
-    fn take_in(&mut self, id: u64, done: Done) -> Result<(), Violation> {
+    fn handle_effects(&mut self, id: u64, done: RoundEffects) -> Result<(), Violation> {
         if let Some(why) = done.dead {
             return Err(format!("m{id} must not go on: {why}"));
         }
@@ -430,10 +430,10 @@ impl World {
             self.member(id).promise(promise);
         }
         for entry in &done.committed {
-            let is_news = entry.index > self.checker.history.last_index();
+            let is_new = entry.index > self.checker.history.last_index();
             self.checker.committed(id, entry, self.now_us)?;
-            if is_news {
-                self.meet_joining(entry);
+            if is_new {
+                self.start_joining(entry);
             }
             if self.trace.is_some() {
                 let what = Command::decode(entry.kind, entry.data.clone()).map(|(_, command)| format!("{command:?}"));
@@ -441,24 +441,24 @@ impl World {
                 self.note(format_args!("m{id} commits {} of term {} {what:.160}", entry.index, entry.term));
             }
         }
-        let standing = self.member(id).process.as_ref().map(Process::standing).unwrap_or_default();
-        if standing.is_leader {
-            self.checker.leads(id, standing.term)?;
+        let raft_state = self.member(id).process.as_ref().map(Process::raft_state).unwrap_or_default();
+        if raft_state.is_leader {
+            self.checker.leads(id, raft_state.term)?;
         }
         if let Some(process) = &self.member(id).process {
-            process.check_in_force().map_err(|what| format!("m{id}: {what}"))?;
+            process.check_membership().map_err(|what| format!("m{id}: {what}"))?;
         }
         for (frame, payload) in done.frames {
             self.send(id, frame, &payload);
         }
         if let Some((order, rows)) = done.rows {
-            self.send_rows(id, order, rows);
+            self.send_snapshot(id, order, rows);
         }
         Ok(())
     }
 
-    fn send(&mut self, from: u64, frame: Frame, payload: &[u8]) {
-        let Frame { to: MemberId(to), kind, is_urgent, .. } = frame;
+    fn send(&mut self, from: u64, frame: FrameRoute, payload: &[u8]) {
+        let FrameRoute { to: MemberId(to), kind, is_urgent, .. } = frame;
         if !self.members.contains_key(&to) {
             return;
         }
@@ -468,50 +468,50 @@ impl World {
         let is_lost = arrivals.is_empty();
         for at_us in arrivals {
             let payload = payload.to_vec();
-            self.later(at_us - self.now_us, Happening::Frame { from, to, boot, kind, payload });
+            self.schedule(at_us - self.now_us, SimEvent::Frame { from, to, boot, kind, payload });
         }
         // The sender learns of some losses.
         if is_lost && self.random.permille(500) {
             let process = self.member(from).process.as_ref();
             match process {
-                Some(process) if kind == Kind::Forward => process.unsent(to, kind, payload),
-                Some(process) if kind == Kind::Message && !is_urgent => process.lost(to),
+                Some(process) if kind == FrameKind::Forward => process.unsent(to, kind, payload),
+                Some(process) if kind == FrameKind::Message && !is_urgent => process.lost(to),
                 _ => {}
             }
         }
     }
 
     /// Sends a Raft snapshot on its own connection, which sometimes fails.
-    fn send_rows(&mut self, from: u64, order: SendSnapshot, rows: Shipment) {
+    fn send_snapshot(&mut self, from: u64, order: SendSnapshot, rows: SimSnapshot) {
         let (to, term) = (order.to.0, order.term);
         self.note(format_args!("m{from} sends m{to} a snapshot as of {}", rows.mark.index));
         let boot = self.member(from).boots;
-        let breaks = self.network.is_cut(from, to) || self.random.permille(ROWS_LOST_PERMILLE);
-        let in_us = self.random.between(ROWS_US.0, ROWS_US.1);
+        let breaks = self.network.is_cut(from, to) || self.random.permille(SNAPSHOT_LOST_PERMILLE);
+        let in_us = self.random.between(SNAPSHOT_US.0, SNAPSHOT_US.1);
         match self.members.get(&to).map(|member| member.boots).filter(|_| !breaks) {
             Some(to_boot) => {
-                self.later(in_us, Happening::Rows { from: (from, boot), to: (to, to_boot), term, rows });
+                self.schedule(in_us, SimEvent::Snapshot { from: (from, boot), to: (to, to_boot), term, rows });
             }
-            None => self.later(in_us, Happening::RowsSent { from, boot, to, arrived: false }),
+            None => self.schedule(in_us, SimEvent::SnapshotSent { from, boot, to, arrived: false }),
         }
     }
 
-    fn rows_arrive(
+    fn snapshot_arrives(
         &mut self,
         (from, boot): (u64, u64),
         (to, to_boot): (u64, u64),
         term: Term,
-        rows: Shipment,
+        rows: SimSnapshot,
     ) -> Result<(), Violation> {
-        let is_taken = self.process(to, to_boot).is_some_and(|process| process.rows_arrived(from, term, rows));
+        let is_taken = self.process(to, to_boot).is_some_and(|process| process.snapshot_arrived(from, term, rows));
         self.note(format_args!("the snapshot of m{from} arrives at m{to}, accepted: {is_taken}"));
-        let arrived = is_taken && !self.random.permille(ROWS_LOST_PERMILLE);
-        let in_us = self.random.between(WAKE_US.0, ROWS_US.0);
-        self.later(in_us, Happening::RowsSent { from, boot, to, arrived });
-        self.look_after(to)
+        let arrived = is_taken && !self.random.permille(SNAPSHOT_LOST_PERMILLE);
+        let in_us = self.random.between(WAKE_US.0, SNAPSHOT_US.0);
+        self.schedule(in_us, SimEvent::SnapshotSent { from, boot, to, arrived });
+        self.wake_pending(to)
     }
 
-    fn arrive(&mut self, (from, to): (u64, u64), boot: u64, kind: Kind, payload: &[u8]) -> Result<(), Violation> {
+    fn arrive(&mut self, (from, to): (u64, u64), boot: u64, kind: FrameKind, payload: &[u8]) -> Result<(), Violation> {
         let Some(process) = self.process(to, boot) else { return Ok(()) };
         if !process.admits(from) {
             let refused = self.member(from).process.as_ref();
@@ -522,50 +522,50 @@ impl World {
         }
         let Some(process) = self.process(to, boot) else { return Ok(()) };
         process.frame(from, kind, payload).map_err(|what| format!("m{to} can't read a frame of m{from}: {what}"))?;
-        self.look_after(to)
+        self.wake_pending(to)
     }
 
     /// Schedules the member's threads that have work, and polls its clients.
-    pub(super) fn look_after(&mut self, id: u64) -> Result<(), Violation> {
+    pub(super) fn wake_pending(&mut self, id: u64) -> Result<(), Violation> {
         let Some(process) = &self.member(id).process else { return Ok(()) };
         let due = [
-            (Thread::Raft, process.raft_is_due()),
-            (Thread::Log, process.write_is_due()),
-            (Thread::Apply, process.apply_is_due()),
-            (Thread::Watch, process.watch_is_due()),
+            (SimThread::Raft, process.raft_is_due()),
+            (SimThread::Log, process.write_is_due()),
+            (SimThread::Apply, process.apply_is_due()),
+            (SimThread::Watch, process.watch_is_due()),
         ];
         for (thread, is_due) in due {
             if is_due {
                 let is_late = self.random.permille(LATE_PERMILLE);
-                self.soon(thread, id, if is_late { LATE_US } else { WAKE_US });
+                self.schedule_step(thread, id, if is_late { LATE_US } else { WAKE_US });
             }
         }
         for number in 0..self.clients.len() {
             if self.clients[number].waits_for(id) {
-                self.client_look(number, id)?;
+                self.poll_client(number, id)?;
             }
         }
         if self.operator.waits_for() == Some(id) {
-            self.operator_look(id)?;
+            self.poll_operator(id)?;
         }
         Ok(())
     }
 
     /// Schedules the start of a member that this entry adds.
-    fn meet_joining(&mut self, entry: &LogEntry) {
+    fn start_joining(&mut self, entry: &LogEntry) {
         if entry.kind == EntryKind::ConfChange
-            && let Ok(Change::Add { id, .. }) = Change::decode(&entry.data)
+            && let Ok(MemberChange::Add { id, .. }) = MemberChange::decode(&entry.data)
             && !self.members.contains_key(&id.0)
         {
-            self.members.insert(id.0, Member::new(id.0, &[], &self.plan));
+            self.members.insert(id.0, SimMember::new(id.0, &[], &self.plan));
             let in_us = self.random.between(JOIN_US.0, JOIN_US.1);
-            self.later(in_us, Happening::Fault(Fault::Start(id.0)));
+            self.schedule(in_us, SimEvent::Fault(FaultEnd::Start(id.0)));
         }
     }
 
     /// A member that has learned of its removal stops for good.
     pub(super) fn depart(&mut self, id: u64) {
-        self.end(id, End::Stopped);
+        self.end(id, ProcessEnd::Stopped);
         self.member(id).is_gone = true;
     }
 
@@ -577,7 +577,7 @@ impl World {
         member.applied = member.applied.max(index);
         let (revision, compacted) = (store.revision().0, store.compacted().0);
         self.note(format_args!("m{id} has applied {index}, revision {revision}"));
-        let applied = Applied { member: id, boot, index, revision, compacted };
+        let applied = AppliedState { member: id, boot, index, revision, compacted };
         self.checker.applied(applied)?;
         for prefix in USAGE_PREFIXES {
             let Usage { keys, bytes } = store.usage_below(prefix);
@@ -591,7 +591,7 @@ impl World {
 
     fn check_hash(&mut self, id: u64, index: Index) -> Result<(), Violation> {
         let Some(process) = &self.member(id).process else { return Ok(()) };
-        let hash = process.store().hash_all(&[cluster::IDENTITY_ROW]);
+        let hash = process.store().hash_all(&[cluster::IDENTITY_KEY]);
         let hash = hash.map_err(|error| format!("m{id} can't be hashed: {error}"))?;
         self.checker.hash(id, index, hash)
     }
@@ -599,11 +599,11 @@ impl World {
     // ---- clients
 
     /// Calls `act` with the member as a client sees it, if it runs.
-    fn with_peer<T>(&mut self, id: u64, act: impl FnOnce(Option<&Peer<'_>>, Side<'_>) -> T) -> T {
+    fn with_peer<T>(&mut self, id: u64, act: impl FnOnce(Option<&TargetMember<'_>>, ClientContext<'_>) -> T) -> T {
         let (now_us, now_ms) = (self.now_us, self.now_ms());
         let member = &self.members[&id];
-        let peer = member.process.as_ref().map(|process| Peer { member: id, boot: member.boots, process, now_ms });
-        let side = Side {
+        let peer = member.process.as_ref().map(|process| TargetMember { member: id, boot: member.boots, process, now_ms });
+        let side = ClientContext {
             clients: &mut self.clients,
             watchers: &mut self.watchers,
             operator: &mut self.operator,
@@ -618,23 +618,23 @@ impl World {
     fn client_turn(&mut self, number: usize) -> Result<(), Violation> {
         if self.clients[number].is_waiting() {
             let asked = self.members.keys().copied().find(|id| self.clients[number].waits_for(*id));
-            return asked.map_or(Ok(()), |id| self.client_look(number, id));
+            return asked.map_or(Ok(()), |id| self.poll_client(number, id));
         }
         if self.is_calm {
             return Ok(());
         }
         let id = self.any();
         let asked = self.with_peer(id, |peer, side| match peer {
-            Some(peer) => side.clients[number].ask(peer, side.checker, side.plan, side.random).map(Some),
+            Some(peer) => side.clients[number].send_request(peer, side.checker, side.plan, side.random).map(Some),
             None => Ok(None),
         })?;
         if let Some(asked) = asked {
             self.note(format_args!("client {} asks m{id}: {asked}", number + 1));
         }
         if self.clients[number].is_waiting() {
-            let patience = self.clients[number].gives_up_us() - self.now_us;
-            self.later(patience, Happening::Client(number));
-            return self.look_after(id);
+            let timeout = self.clients[number].deadline_us() - self.now_us;
+            self.schedule(timeout, SimEvent::Client(number));
+            return self.wake_pending(id);
         }
         self.think(number);
         Ok(())
@@ -642,11 +642,11 @@ impl World {
 
     fn think(&mut self, number: usize) {
         let pause_us = self.random.between(1_000, self.plan.think_ms * 1_000);
-        self.later(pause_us, Happening::Client(number));
+        self.schedule(pause_us, SimEvent::Client(number));
     }
 
-    fn client_look(&mut self, number: usize, id: u64) -> Result<(), Violation> {
-        let came = self.with_peer(id, |peer, side| side.clients[number].look(peer, side.checker, side.now_us))?;
+    fn poll_client(&mut self, number: usize, id: u64) -> Result<(), Violation> {
+        let came = self.with_peer(id, |peer, side| side.clients[number].poll(peer, side.checker, side.now_us))?;
         if let Some(came) = came {
             self.note(format_args!("client {} of m{id}: {came}", number + 1));
             self.think(number);
@@ -665,19 +665,19 @@ impl World {
                     side.watchers[number].open(peer, &side.checker.history, side.random);
                 }
             });
-            self.look_after(id)?;
+            self.wake_pending(id)?;
         } else {
-            let most = if self.random.permille(200) { 0 } else { self.random.place(6) + 1 };
-            self.watchers[number].look(most, &self.checker.history)?;
+            let most = if self.random.permille(200) { 0 } else { self.random.index(6) + 1 };
+            self.watchers[number].poll(most, &self.checker.history)?;
             if self.random.permille(150) {
                 self.watchers[number].ask_progress();
             }
             if let Some((id, _)) = on {
-                self.look_after(id)?;
+                self.wake_pending(id)?;
             }
         }
-        let pause_us = self.random.between(WATCHER_LOOK_US.0, WATCHER_LOOK_US.1);
-        self.later(pause_us, Happening::Watcher(number));
+        let pause_us = self.random.between(WATCHER_POLL_US.0, WATCHER_POLL_US.1);
+        self.schedule(pause_us, SimEvent::Watcher(number));
         Ok(())
     }
 
@@ -687,7 +687,7 @@ impl World {
         }
         let id = self.any();
         if let Some(waits) = self.operator.waits_for() {
-            self.operator_look(waits)?;
+            self.poll_operator(waits)?;
         } else {
             let members = if self.plan.changes_members { self.current_members() } else { Vec::new() };
             let epoch = self.checker.history.policy_epoch();
@@ -697,16 +697,16 @@ impl World {
             });
             if let Some(asked) = asked {
                 self.note(format_args!("the operator asks m{id}: {asked}"));
-                self.look_after(id)?;
+                self.wake_pending(id)?;
             }
         }
         let pause_us = self.random.between(self.plan.operator_us.0, self.plan.operator_us.1);
-        self.later(pause_us, Happening::Operator);
+        self.schedule(pause_us, SimEvent::Operator);
         Ok(())
     }
 
-    fn operator_look(&mut self, id: u64) -> Result<(), Violation> {
-        let came = self.with_peer(id, |peer, side| side.operator.look(peer, side.checker, side.now_us / 1_000))?;
+    fn poll_operator(&mut self, id: u64) -> Result<(), Violation> {
+        let came = self.with_peer(id, |peer, side| side.operator.poll(peer, side.checker, side.now_us / 1_000))?;
         if let Some(came) = came {
             self.note(format_args!("the operator of m{id}: {came}"));
         }
@@ -726,7 +726,7 @@ impl World {
         self.disk_stalled_until_us.clear();
         self.end_pauses();
         for id in self.ids() {
-            self.member(id).make_room();
+            self.member(id).free_disk();
             if self.member(id).process.is_none() {
                 self.start(id)?;
             }
@@ -751,7 +751,7 @@ impl World {
             self.with_peer(id, |peer, side| peer.map_or(Ok(()), |peer| client::read_all(peer, side.checker)))?;
         }
         for number in 0..self.watchers.len() {
-            self.watchers[number].look(usize::MAX, &self.checker.history)?;
+            self.watchers[number].poll(usize::MAX, &self.checker.history)?;
             if self.watchers[number].on().is_some_and(|(id, _)| members.contains(&id)) {
                 self.watchers[number].check_complete(&self.checker.history)?;
             }
@@ -773,7 +773,7 @@ impl World {
         if let Some(process) = &self.member(lonely).process {
             process.gone(leader);
         }
-        self.look_after(lonely)?;
+        self.wake_pending(lonely)?;
         self.run_until(from_ms + 3 * ELECTION_TICKS * TICK_MS)?;
         if self.leader() == Some((term, leader)) {
             return Ok(());
@@ -790,12 +790,12 @@ impl World {
 }
 
 /// The parts of the world that a client's step may use, apart from the member.
-struct Side<'a> {
-    clients: &'a mut Vec<Client>,
-    watchers: &'a mut Vec<Watcher>,
+struct ClientContext<'a> {
+    clients: &'a mut Vec<SimClient>,
+    watchers: &'a mut Vec<WatchClient>,
     operator: &'a mut Operator,
     checker: &'a mut Checker,
-    plan: &'a Plan,
+    plan: &'a RunParams,
     random: &'a mut Random,
     now_us: u64,
 }

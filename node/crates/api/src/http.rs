@@ -3,7 +3,7 @@
 //! Paths, status codes, headers and texts are those of etcd 3.7.3, since probes and load balancers read them. [`gateway`] has the
 //! JSON mapping of gRPC calls.
 
-mod for_members;
+mod peer;
 pub mod gateway;
 pub mod health;
 mod origin;
@@ -31,7 +31,7 @@ use serde::Serialize;
 use self::origin::Origins;
 use crate::service::Node;
 
-pub use self::for_members::{HASH_KV, REPLACE, Replacement};
+pub use self::peer::{HASH_KV, REPLACE, ReplaceRequest};
 pub use self::origin::ForeignOrigin;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -44,19 +44,19 @@ const ALL: &str = "*";
 
 /// The allowed origins and hosts, and whether profiling is enabled.
 #[derive(Clone, Debug)]
-pub struct Access {
+pub struct HttpAccess {
     origins: Origins,
     hosts: BTreeSet<String>,
     profiles: bool,
 }
 
-impl From<&HttpConfig> for Access {
-    fn from(config: &HttpConfig) -> Access {
-        Access { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
+impl From<&HttpConfig> for HttpAccess {
+    fn from(config: &HttpConfig) -> HttpAccess {
+        HttpAccess { origins: Origins::new(&config.cors), hosts: config.host_whitelist.clone(), profiles: config.profiles }
     }
 }
 
-impl Access {
+impl HttpAccess {
     /// Refuses a request from a disallowed origin. Every listener calls this before it routes a request.
     pub(crate) fn check_origin(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
         self.origins.check(path, headers)
@@ -64,38 +64,38 @@ impl Access {
 }
 
 /// The HTTP routes of a client URL. `gateway` has the routes of the JSON gateway.
-pub(crate) fn client_pages(node: Arc<Node>, access: &Access, gateway: Router) -> Router {
+pub(crate) fn client_routes(node: Arc<Node>, access: &HttpAccess, gateway: Router) -> Router {
     let members = node.members.clone();
-    let profiles = if access.profiles { profile::pages() } else { Router::new() };
+    let profiles = if access.profiles { profile::routes() } else { Router::new() };
     let debug = profiles.route("/debug/vars", any(variables::variables)).layer(middleware::from_fn(only_get));
-    for_clients(pages(Arc::clone(&node)).merge(debug.with_state(node)).merge(gateway), members, access)
+    add_client_layers(routes(Arc::clone(&node)).merge(debug.with_state(node)).merge(gateway), members, access)
 }
 
 /// Adds the routes and access checks that only client URLs have.
-fn for_clients(pages: Router, members: Members, access: &Access) -> Router {
-    let pages = pages.merge(version_page(members)).layer(middleware::from_fn(to_clean_path));
-    pages.layer(middleware::from_fn_with_state(Arc::new(access.clone()), check_access))
+fn add_client_layers(routes: Router, members: Members, access: &HttpAccess) -> Router {
+    let routes = routes.merge(version_route(members)).layer(middleware::from_fn(redirect_to_clean_path));
+    routes.layer(middleware::from_fn_with_state(Arc::new(access.clone()), check_access))
 }
 
 /// The routes of a metrics URL.
-pub(crate) fn metrics_pages(node: Arc<Node>) -> Router {
-    pages(node).layer(middleware::from_fn(to_clean_path))
+pub(crate) fn metrics_routes(node: Arc<Node>) -> Router {
+    routes(node).layer(middleware::from_fn(redirect_to_clean_path))
 }
 
 /// The routes of a peer URL: version, members, and the endpoints that members call on each other.
-pub(crate) fn peer_pages(node: Arc<Node>) -> Router {
+pub(crate) fn peer_routes(node: Arc<Node>) -> Router {
     let members = Router::new().route("/members", any(members)).layer(middleware::from_fn(only_get));
-    let pages = members.merge(version_page(node.members.clone())).merge(for_members::pages()).fallback(not_found);
-    pages.layer(middleware::from_fn(to_clean_path)).with_state(node)
+    let routes = members.merge(version_route(node.members.clone())).merge(peer::routes()).fallback(not_found);
+    routes.layer(middleware::from_fn(redirect_to_clean_path)).with_state(node)
 }
 
-fn version_page<S: Clone + Send + Sync + 'static>(members: Members) -> Router<S> {
+fn version_route<S: Clone + Send + Sync + 'static>(members: Members) -> Router<S> {
     let version = async move || version(&members);
     Router::new().route("/version", any(version)).layer(middleware::from_fn(only_get))
 }
 
-fn pages(node: Arc<Node>) -> Router {
-    let health = health::pages().layer(middleware::from_fn(only_get));
+fn routes(node: Arc<Node>) -> Router {
+    let health = health::routes().layer(middleware::from_fn(only_get));
     // etcd answers every method on /metrics.
     health.route("/metrics", any(scrape::metrics)).fallback(not_found).with_state(node)
 }
@@ -152,7 +152,7 @@ async fn only_get(request: Request, next: Next) -> Response<Body> {
 }
 
 /// Redirects a path with empty, `.` or `..` segments to its clean form.
-async fn to_clean_path(request: Request, next: Next) -> Response<Body> {
+async fn redirect_to_clean_path(request: Request, next: Next) -> Response<Body> {
     let path = request.uri().path();
     let clean = clean(path);
     if clean == path {
@@ -188,12 +188,12 @@ fn clean(path: &str) -> String {
 pub struct OverTls;
 
 /// Enforces --host-whitelist against DNS rebinding (CVE-2018-5702), and adds the CORS headers.
-async fn check_access(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response<Body> {
+async fn check_access(State(access): State<Arc<HttpAccess>>, request: Request, next: Next) -> Response<Body> {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     // With TLS, the browser's certificate check already prevents DNS rebinding.
     if request.extensions().get::<OverTls>().is_none() && !is_known_host(&access, host) {
-        let sentence = format!("host {host:?} is not in --host-whitelist");
-        return error(StatusCode::MISDIRECTED_REQUEST, &sentence);
+        let message = format!("host {host:?} is not in --host-whitelist");
+        return error(StatusCode::MISDIRECTED_REQUEST, &message);
     }
     let origin = access.origins.allowed(request.headers());
     let mut response =
@@ -208,7 +208,7 @@ async fn check_access(State(access): State<Arc<Access>>, request: Request, next:
     response
 }
 
-fn is_known_host(access: &Access, host: &str) -> bool {
+fn is_known_host(access: &HttpAccess, host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         // A colon inside brackets belongs to an IPv6 address.
         Some((name, port)) if !port.ends_with(']') => name,
@@ -230,12 +230,12 @@ pub fn busy() -> Response<Body> {
 
 /// An error response in the format of Go's `http.Error`.
 fn error(code: StatusCode, text: &str) -> Response<Body> {
-    let mut response = page(format!("{text}\n"));
+    let mut response = plain_text(format!("{text}\n"));
     *response.status_mut() = code;
     response
 }
 
-fn page(text: String) -> Response<Body> {
+fn plain_text(text: String) -> Response<Body> {
     let mut response = Response::new(text.into());
     response.headers_mut().insert(CONTENT_TYPE, TEXT);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, NOSNIFF);
@@ -256,18 +256,18 @@ mod tests {
     use super::*;
 
     /// The response of a client URL: status code, body and header names.
-    fn check(access: &Access, request: Request) -> (u16, String, Vec<String>) {
-        let mut pages = for_clients(Router::new().fallback(not_found), Members::new(Vec::new()), access);
-        let response = futures::executor::block_on(pages.call(request)).unwrap();
+    fn check(access: &HttpAccess, request: Request) -> (u16, String, Vec<String>) {
+        let mut routes = add_client_layers(Router::new().fallback(not_found), Members::new(Vec::new()), access);
+        let response = futures::executor::block_on(routes.call(request)).unwrap();
         let (code, headers) =
             (response.status().as_u16(), response.headers().keys().map(ToString::to_string).collect());
         let body = futures::executor::block_on(axum::body::to_bytes(response.into_body(), 1 << 20)).unwrap();
         (code, String::from_utf8(body.to_vec()).unwrap(), headers)
     }
 
-    fn access(origins: &[&str], hosts: &[&str]) -> Access {
+    fn access(origins: &[&str], hosts: &[&str]) -> HttpAccess {
         let set = |names: &[&str]| names.iter().map(ToString::to_string).collect();
-        Access { origins: Origins::new(&set(origins)), hosts: set(hosts), profiles: false }
+        HttpAccess { origins: Origins::new(&set(origins)), hosts: set(hosts), profiles: false }
     }
 
     fn request(method: &str, path: &str) -> Request {
@@ -278,7 +278,7 @@ mod tests {
     // Codes, texts and headers as seen on etcd 3.7.3.
 
     #[test]
-    fn version_is_got_and_nothing_else() {
+    fn version_allows_only_get() {
         let access = access(&["*"], &["*"]);
         let version = r#"{"etcdserver":"3.7.3","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
         let (code, text, headers) = check(&access, request("GET", "/version"));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn other_paths_lead_nowhere() {
+    fn unknown_paths_are_not_found() {
         let access = access(&["*"], &["*"]);
         for path in ["/", "/foo", "/version/", "/v2/keys"] {
             let (code, text, _) = check(&access, request("GET", path));

@@ -2,9 +2,9 @@
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
 //! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered bytes.
-//! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inflow`] and [`authority`] rewrite input for h2.
+//! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]). [`inbound`] and [`authority`] rewrite input for h2.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] feeds it calls in JSON.
-//! - [`reply`] frames responses, and [`noted`] reports calls to the audit log.
+//! - [`reply`] frames responses, and [`audited`] reports calls to the audit log.
 //!
 //! gRPC framing is our own, on top of hyper. Only the status type comes from tonic.
 //!
@@ -15,38 +15,38 @@ mod authority;
 mod call;
 mod client;
 mod connection;
-mod entrance;
-mod fault;
+mod establish;
+mod error;
 mod frame;
 mod gateway;
 mod grpc;
-mod inflow;
+mod inbound;
 mod listen;
 mod listener;
-mod noted;
-mod places;
+mod audited;
+mod connection_slots;
 mod reply;
-mod shards;
-mod unfinished;
+mod io_workers;
+mod partial;
 
 #[cfg(any(test, feature = "fuzz"))]
-pub use inflow::fuzz;
+pub use inbound::fuzz;
 use std::time::Duration;
 
 use kuorum_config::Config;
 
-use crate::audit::Audit;
+use crate::audit::AuditLog;
 use crate::http;
 
-pub use self::listen::{Bound, bind};
-pub use self::shards::{Opener, Serving, serve, shards};
+pub use self::listen::{BoundListeners, bind};
+pub use self::io_workers::{ClientOpener, ApiServer, serve, workers};
 
 /// A gRPC message may exceed --max-request-bytes by this much, as in etcd.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 
 /// The settings for client connections.
 #[derive(Clone)]
-pub struct Options {
+pub struct RpcOptions {
     concurrent_streams_max: u32,
     keepalive_interval: Option<Duration>,
     keepalive_timeout: Duration,
@@ -56,15 +56,15 @@ pub struct Options {
     /// How often streams that require a leader check for one.
     election_timeout: Duration,
     /// The origins and hosts that are served.
-    access: http::Access,
+    access: http::HttpAccess,
     has_gateway: bool,
     /// `None` when the audit log is off.
-    audit: Option<Audit>,
+    audit: Option<AuditLog>,
 }
 
-impl Options {
-    pub fn new(config: &Config, audit: Option<Audit>) -> Options {
-        Options {
+impl RpcOptions {
+    pub fn new(config: &Config, audit: Option<AuditLog>) -> RpcOptions {
+        RpcOptions {
             concurrent_streams_max: config.grpc.concurrent_streams_max,
             keepalive_interval: config.grpc.keepalive_interval,
             keepalive_timeout: config.grpc.keepalive_timeout,

@@ -7,10 +7,10 @@
 //! - [`users`] authenticates and authorizes callers. [`stream_rights`] repeats the check on open streams.
 //! - [`writes`] runs a write's admission checks and proposes it. [`full_disk`] refuses writes while the disk is full.
 //! - [`thread_pool`] has fair thread pools for work that would block an I/O worker. [`reads`] chooses where a read runs.
-//! - [`range_answer`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`long_answer`] reads
+//! - [`range_encoding`] encodes a range while it is read, and [`range_stream`] splits one into messages. [`large_range`] reads
 //!   one that is too large for memory at the client's pace. All three return [`encoded`] responses.
 //! - [`stream_slots`] limits the number of expensive streams.
-//! - [`peer_rpc`] and [`errands`] are the peer RPCs.
+//! - [`peer_rpc`] and [`member_space`] are the peer RPCs.
 //!
 //! Apart from open streams, handlers keep no state between requests.
 
@@ -20,98 +20,98 @@ pub(crate) mod caller;
 pub mod cluster;
 pub mod election;
 pub(crate) mod encoded;
-mod errands;
+mod member_space;
 pub(crate) mod full_disk;
 pub mod health;
-mod judged;
+mod writes;
 pub mod jwt;
 pub mod kv;
-pub mod lanes;
+pub mod thread_pool;
 mod large_writes;
-pub mod leader;
+pub mod peer_rpc;
 pub mod lease;
 pub mod lock;
-mod long_answer;
+mod large_range;
 pub mod maintenance;
-mod places;
+mod stream_slots;
 pub mod plugin;
 pub mod quota;
-pub mod range_answer;
+pub mod range_encoding;
 pub(crate) mod range_stream;
 mod reads;
 pub mod snapshot;
 pub mod status;
 pub(crate) mod stream_rights;
-mod turns;
+mod wait_queue;
 pub mod users;
 pub mod watch;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kuorum_base::budget::{Budget, Use};
-use kuorum_maintenance::maintenance::Upkeep;
-use kuorum_maintenance::roster::Roster;
+use kuorum_base::budget::{Budget, BudgetUse};
+use kuorum_maintenance::background::DiskHandle;
+use kuorum_maintenance::loaded_plugins::LoadedPlugins;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_raft::consensus;
 use kuorum_raft::transport::Peers;
-use kuorum_state::admission::{Gate, Limits};
+use kuorum_state::admission::{Admitter, RequestLimits};
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply::Reply;
-use kuorum_state::cluster::{Facts, Members};
+use kuorum_state::cluster::{HeaderFields, Members};
 use kuorum_state::lease::Leases;
-use kuorum_state::policy::plugins::{Registry, TrustedKeys};
+use kuorum_state::policy::plugins::{PluginRegistry, TrustedKeys};
 use kuorum_state::refusal::Refusal;
-use kuorum_state::watch::Hub;
-use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, Sizes};
+use kuorum_state::watch::WatchHub;
+use kuorum_store::mvcc::{CurrentStore, KvHash, ReadError, StoreSizes};
 
-pub use self::cluster::{ChangeRules, others_are_quorum};
-pub(crate) use self::cluster::{Unreplaced, replace_member};
-use self::judged::SlowLane;
-pub use self::lanes::Lanes;
+pub use self::cluster::{MembershipRules, others_are_quorum};
+pub(crate) use self::cluster::{ReplaceError, replace_member};
+use self::writes::AdmissionPool;
+pub use self::thread_pool::ThreadPools;
 pub use self::large_writes::LargeWrites;
-pub use self::long_answer::Measures;
-use self::places::Places;
+pub use self::large_range::RangeLengths;
+use self::stream_slots::StreamSlots;
 pub use self::snapshot::Snapshots;
-pub(crate) use self::turns::all_have_left;
+pub(crate) use self::wait_queue::wait_for_cleanups;
 
 /// The state that handlers share. There is one per process.
 pub struct Node {
-    pub limits: Limits,
-    pub rules: ChangeRules,
-    pub facts: Arc<Facts>,
-    pub consensus: consensus::Handle,
+    pub limits: RequestLimits,
+    pub rules: MembershipRules,
+    pub facts: Arc<HeaderFields>,
+    pub consensus: consensus::RaftHandle,
     pub store: CurrentStore,
     pub leases: Leases,
     pub alarms: Alarms,
     pub members: Members,
     pub users: users::Users,
-    pub watch: Hub,
-    pub upkeep: Upkeep,
-    pub gate: Gate,
+    pub watch: WatchHub,
+    pub background: DiskHandle,
+    pub admitter: Admitter,
     pub peers: Peers,
-    pub questions: leader::Questions,
-    pub plugins: Registry,
-    pub backups: kuorum_maintenance::backup::Handle,
+    pub peer_rpcs: peer_rpc::PeerRpcs,
+    pub plugins: PluginRegistry,
+    pub backups: kuorum_maintenance::backup::BackupHandle,
     /// The plugins that are loaded on this member.
-    pub roster: Roster,
+    pub loaded_plugins: LoadedPlugins,
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
     /// Slots for plugin uploads. Each upload holds a chunk of its component in memory.
-    pub uploads: Places,
-    pub measures: Measures,
+    pub upload_slots: StreamSlots,
+    pub range_lengths: RangeLengths,
     /// Thread pools for long reads, hashes and passwords.
-    pub lanes: Lanes,
+    pub pools: ThreadPools,
     pub snapshots: Snapshots,
     /// Thread pool for slow admission checks.
-    pub slow_lane: SlowLane,
+    pub admission_pool: AdmissionPool,
     pub large_writes: LargeWrites,
     /// The keys whose plugin signatures this member trusts.
     pub trusted_keys: TrustedKeys,
     /// Signals each change to the plugins, and each plugin that becomes ready on this member.
     pub plugins_changed: tokio::sync::watch::Receiver<()>,
     /// Timeout for requests that wait for other members.
-    pub patience: Duration,
+    pub request_timeout: Duration,
     /// The origin of this process's monotonic time.
     pub started: Instant,
 }
@@ -119,33 +119,33 @@ pub struct Node {
 /// Concurrent plugin uploads. Each holds one or two chunks in memory.
 const UPLOADS_MAX: usize = 16;
 /// How long a learner waits for the leader to confirm that it still is one. A promotion needs two disk writes to arrive.
-const PROMOTION_HEARD_WITHIN: Duration = Duration::from_secs(1);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates the slots for plugin uploads.
-pub fn uploads() -> Places {
-    Places::new(UPLOADS_MAX)
+pub fn upload_slots() -> StreamSlots {
+    StreamSlots::new(UPLOADS_MAX)
 }
 
 /// Starts the thread pool for slow admission checks. It checks one request per core at a time.
 ///
 /// # Errors
 /// When the OS cannot start a thread.
-pub fn slow_lane(cores: u16) -> std::io::Result<SlowLane> {
-    SlowLane::start(cores.into())
+pub fn admission_pool(cores: u16) -> std::io::Result<AdmissionPool> {
+    AdmissionPool::start(cores.into())
 }
 
 impl Node {
     /// The sizes of the store, including plugin components.
-    pub fn sizes(&self) -> Sizes {
-        self.store.get().sizes().and(self.plugins.pieces_bytes())
+    pub fn sizes(&self) -> StoreSizes {
+        self.store.get().sizes().plus_in_use(self.plugins.chunk_bytes())
     }
 
     /// Waits until the budget has capacity for a response, at most for the request timeout.
-    pub async fn room(&self, of: Use) -> Result<(), Refusal> {
+    pub async fn wait_for_budget(&self, of: BudgetUse) -> Result<(), Refusal> {
         if !self.budget.is_full(of) {
             return Ok(());
         }
-        tokio::time::timeout(self.patience, self.budget.wait_for_room(of)).await.map_err(|_| Refusal::NoRoom)
+        tokio::time::timeout(self.request_timeout, self.budget.wait_for_capacity(of)).await.map_err(|_| Refusal::BudgetExhausted)
     }
 
     /// A header at the current revision.
@@ -154,7 +154,7 @@ impl Node {
     }
 
     /// Fills in a response header. Uses the current revision if apply set none.
-    fn complete(&self, header: &mut Option<ResponseHeader>) {
+    fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
         *header = Some(if revision == 0 { self.header() } else { self.facts.header(revision) });
     }
@@ -170,32 +170,32 @@ impl Node {
             return self.is_learner();
         }
         // If the leader does not answer in time, the local state decides.
-        let _caught_up = tokio::time::timeout(PROMOTION_HEARD_WITHIN, self.consensus.read_barrier()).await;
+        let _caught_up = tokio::time::timeout(PROMOTION_TIMEOUT, self.consensus.read_barrier()).await;
         self.is_learner()
     }
 
     /// Whether a CORRUPT alarm names this member. Never true for a lone member, which has no peer to differ from.
-    pub(crate) fn is_distrusted(&self) -> bool {
-        self.alarms.names_corrupt(self.facts.member_id.0) && self.members.list().len() > 1
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.alarms.is_member_corrupt(self.facts.member_id.0) && self.members.list().len() > 1
     }
 
     /// HashKV for peers. It shares the hash thread fairly with clients.
     pub(crate) async fn hash_for_members(&self, revision: i64) -> Result<Result<KvHash, ReadError>, Refusal> {
         let store = self.store.get();
-        self.lanes.hashes.run(lanes::FOR_ALL, move || store.hash(revision)).await
+        self.pools.hashes.run(thread_pool::PEER_CLIENT, move || store.hash(revision)).await
     }
 
     /// The quota as Status and metrics show it; -1 when it is off, as in etcd.
     pub fn quota_bytes(&self) -> i64 {
-        self.gate.quota_bytes().map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
+        self.admitter.quota_bytes().map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
     }
 }
 
 pub(crate) fn refusal_of(error: ReadError) -> Refusal {
     match error {
         ReadError::Refused(refusal) => refusal.into(),
-        ReadError::TooLarge => Refusal::AnswerTooLarge,
-        error @ (ReadError::Large | ReadError::Storage(_)) => Refusal::Internal(error.to_string()),
+        ReadError::ResultTooLarge => Refusal::ResponseTooLarge,
+        error @ (ReadError::OverBudget | ReadError::Storage(_)) => Refusal::Internal(error.to_string()),
     }
 }
 

@@ -4,16 +4,16 @@
 /// escaped key and a revision, and escaping doubles each zero byte.
 pub const KEY_BYTES_MAX: usize = 30 << 10;
 /// The most servers, and the most directories, that one plugin revision may be granted.
-pub const OUTSIDE_GRANTS_MAX: usize = 16;
+pub const GRANTS_MAX: usize = 16;
 /// The most prefixes that may have a limit.
-pub(crate) const LIMITS_MAX: usize = 256;
+pub(crate) const PREFIX_LIMITS_MAX: usize = 256;
 /// The longest prefix that may have a limit, in bytes.
 pub const PREFIX_BYTES_MAX: usize = 1_024;
 
 /// Checks the number and the length of the prefixes that have limits. The error is a message for the operator.
 pub fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {
-    if prefixes.len() > LIMITS_MAX {
-        return Err(format!("{} prefixes have limits, and {LIMITS_MAX} may", prefixes.len()));
+    if prefixes.len() > PREFIX_LIMITS_MAX {
+        return Err(format!("{} prefixes have limits, and {PREFIX_LIMITS_MAX} may", prefixes.len()));
     }
     match prefixes.map(<[u8]>::len).find(|bytes| *bytes > PREFIX_BYTES_MAX) {
         Some(bytes) => Err(format!("a prefix with a limit has {bytes} bytes, and may have {PREFIX_BYTES_MAX}")),

@@ -4,7 +4,7 @@
 
 pub mod date;
 pub mod duration;
-pub mod rest;
+pub mod throttle;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

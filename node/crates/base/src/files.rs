@@ -2,14 +2,14 @@
 //!
 //! Each connection takes a file descriptor. Without fixed shares, clients could starve the store and the peers of descriptors.
 //! [`named`] opens the files that flags name. [`unsynced`] writes and [`removal`] deletes large files without stalling other
-//! disk I/O. [`room`] reserves free space for client writes. [`memory`] reads the memory limit from /proc and cgroups.
+//! disk I/O. [`disk_reserve`] reserves free space for client writes. [`memory`] reads the memory limit from /proc and cgroups.
 //! [`text`] decodes text files, and [`json`] parses hand-written JSON.
 
 pub mod json;
 pub mod memory;
 pub mod named;
 pub mod removal;
-pub mod room;
+pub mod disk_reserve;
 pub mod text;
 pub mod unsynced;
 
@@ -19,32 +19,32 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors for the WAL, engine journals, listeners, pipes to the plugin compiler, files being deleted, and outgoing peer
 /// connections.
-const OWN_FILES: u64 = 200;
+const RESERVED_FILES: u64 = 200;
 /// Tables that the engine keeps open. It briefly opens more when it needs them. The upper bound is the engine's default.
-const TABLE_FILES: Share = Share { part: 8, min: 50, max: 900 };
+const TABLE_FILES: FileShare = FileShare { divisor: 8, min: 50, max: 900 };
 /// Incoming peer connections. A member opens up to three, and a cluster rarely has more than seven members. The rest
 /// is for connections that have not finished their handshake.
-const PEER_FILES: Share = Share { part: 8, min: 16, max: 64 };
+const PEER_FILES: FileShare = FileShare { divisor: 8, min: 16, max: 64 };
 /// Clients get at least the limit divided by this.
-const CLIENT_PART: u64 = 4;
+const CLIENT_DIVISOR: u64 = 4;
 /// Connections to the metrics URL.
-const METRICS_FILES: Share = Share { part: 16, min: 8, max: 32 };
+const METRICS_FILES: FileShare = FileShare { divisor: 16, min: 8, max: 32 };
 
 /// Whether the error means that a disk, or a checksumming file system, cannot read back what was written.
 pub fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN))
 }
 
-/// The open-file limit divided by `part`, clamped to `min..=max`.
-struct Share {
-    part: u64,
+/// The open-file limit divided by `divisor`, clamped to `min..=max`.
+struct FileShare {
+    divisor: u64,
     min: u64,
     max: u64,
 }
 
 /// The number of file descriptors for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Shares {
+pub struct FileLimits {
     pub tables: usize,
     pub peers: usize,
     pub metrics: usize,
@@ -52,20 +52,20 @@ pub struct Shares {
     pub clients: usize,
 }
 
-impl Shares {
-    pub fn of_this_process() -> Shares {
-        Shares::of(limit().unwrap_or(u64::MAX))
+impl FileLimits {
+    pub fn of_this_process() -> FileLimits {
+        FileLimits::of(limit().unwrap_or(u64::MAX))
     }
 
-    fn of(files: u64) -> Shares {
-        let share = |Share { part, min, max }| (files / part).clamp(min, max);
+    fn of(files: u64) -> FileLimits {
+        let share = |FileShare { divisor, min, max }| (files / divisor).clamp(min, max);
         let [tables, peers, metrics] = [TABLE_FILES, PEER_FILES, METRICS_FILES].map(share);
-        let left = files.saturating_sub(OWN_FILES + tables + peers + metrics);
+        let left = files.saturating_sub(RESERVED_FILES + tables + peers + metrics);
         // Under a very low limit, clients get a part of the process's own reserve.
-        let clients = left.max(files / CLIENT_PART).max(1);
+        let clients = left.max(files / CLIENT_DIVISOR).max(1);
         let [tables, peers, metrics, clients] =
             [tables, peers, metrics, clients].map(|files| usize::try_from(files).unwrap_or(usize::MAX));
-        Shares { tables, peers, metrics, clients }
+        FileLimits { tables, peers, metrics, clients }
     }
 }
 
@@ -86,10 +86,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_and_monitors_have_places_however_few_files_there_are() {
-        assert_eq!(Shares::of(0), Shares { tables: 50, peers: 16, metrics: 8, clients: 1 });
-        assert_eq!(Shares::of(400), Shares { tables: 50, peers: 50, metrics: 25, clients: 100 });
-        assert_eq!(Shares::of(1_024), Shares { tables: 128, peers: 64, metrics: 32, clients: 600 });
-        assert_eq!(Shares::of(20_000), Shares { tables: 900, peers: 64, metrics: 32, clients: 18_804 });
+    fn peers_and_metrics_get_descriptors_under_any_limit() {
+        assert_eq!(FileLimits::of(0), FileLimits { tables: 50, peers: 16, metrics: 8, clients: 1 });
+        assert_eq!(FileLimits::of(400), FileLimits { tables: 50, peers: 50, metrics: 25, clients: 100 });
+        assert_eq!(FileLimits::of(1_024), FileLimits { tables: 128, peers: 64, metrics: 32, clients: 600 });
+        assert_eq!(FileLimits::of(20_000), FileLimits { tables: 900, peers: 64, metrics: 32, clients: 18_804 });
     }
 }

@@ -19,12 +19,12 @@ const PEER_BYTES_MAX: usize = 64 << 20;
 /// thread issued and bounds.
 // A mutex with condition variables: std's channels can neither be drained in one step nor bound one kind of sender.
 pub struct Inbox<E> {
-    state: Mutex<State<E>>,
+    state: Mutex<InboxState<E>>,
     arrived: Condvar,
     taken: Condvar,
 }
 
-struct State<E> {
+struct InboxState<E> {
     events: Vec<E>,
     clients: usize,
     client_bytes: usize,
@@ -34,7 +34,7 @@ struct State<E> {
 
 impl<E> Inbox<E> {
     pub fn new() -> Inbox<E> {
-        let state = State { events: Vec::new(), clients: 0, client_bytes: 0, peer_bytes: 0, closed: false };
+        let state = InboxState { events: Vec::new(), clients: 0, client_bytes: 0, peer_bytes: 0, closed: false };
         Inbox { state: Mutex::new(state), arrived: Condvar::new(), taken: Condvar::new() }
     }
 
@@ -72,7 +72,7 @@ impl<E> Inbox<E> {
         self.taken.notify_all();
     }
 
-    fn put(&self, mut state: parking_lot::MutexGuard<'_, State<E>>, event: E) {
+    fn put(&self, mut state: parking_lot::MutexGuard<'_, InboxState<E>>, event: E) {
         state.events.push(event);
         let first = state.events.len() == 1;
         drop(state);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_members_send_waits_until_there_is_room() {
+    fn peers_block_until_there_is_capacity() {
         let inbox = std::sync::Arc::new(Inbox::new());
         inbox.push_from_peer(1, PEER_BYTES_MAX + 1);
         let sender = std::thread::spawn({

@@ -2,10 +2,10 @@
 //!
 //! - [`clock`]: monotonic and wall-clock time, dates and durations as text, throttling of background threads
 //! - [`files`]: open-file and memory limits, the disk space reserve, large files, text decoding
-//! - [`trace`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
+//! - [`logging`] and [`metrics`]: log lines and Prometheus metrics, in etcd's formats
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
-//! - [`sabotage`]: failpoints for the simulation, absent from releases
+//! - [`failpoint`]: failpoints for the simulation, absent from releases
 //!
 //! Knows nothing of keys, Raft, requests or plugins, and opens no network connection.
 
@@ -18,5 +18,5 @@ pub mod method;
 pub mod metrics;
 pub mod position;
 pub mod progress;
-pub mod sabotage;
-pub mod trace;
+pub mod failpoint;
+pub mod logging;

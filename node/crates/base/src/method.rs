@@ -4,14 +4,14 @@ use std::fmt;
 
 /// The streaming type of a method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum StreamingType {
     Unary,
     /// A stream of requests and one response.
     ClientStream,
     /// One request and a stream of responses.
     ServerStream,
     /// Streams in both directions.
-    BothStream,
+    BidiStream,
 }
 
 /// A gRPC method that the server routes.
@@ -87,18 +87,18 @@ pub enum Method {
 
 /// Who may call a method while authentication is enabled, as in etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asker {
+pub enum MethodAccess {
     /// Any caller. Key permissions decide, or the response is public.
-    Anybody,
+    Anyone,
     /// Any authenticated user.
-    Named,
+    Authenticated,
     /// Users with the role `root`.
     Root,
 }
 
 /// One entry for each method, in the order of the enum.
-const TABLE: [(Method, &str, Kind); 65] = {
-    use Kind::{BothStream, ClientStream, ServerStream, Unary};
+const TABLE: [(Method, &str, StreamingType); 65] = {
+    use StreamingType::{BidiStream, ClientStream, ServerStream, Unary};
     use Method::*;
     [
         (Range, "/etcdserverpb.KV/Range", Unary),
@@ -107,10 +107,10 @@ const TABLE: [(Method, &str, Kind); 65] = {
         (DeleteRange, "/etcdserverpb.KV/DeleteRange", Unary),
         (Compact, "/etcdserverpb.KV/Compact", Unary),
         (RangeStream, "/etcdserverpb.KV/RangeStream", ServerStream),
-        (Watch, "/etcdserverpb.Watch/Watch", BothStream),
+        (Watch, "/etcdserverpb.Watch/Watch", BidiStream),
         (LeaseGrant, "/etcdserverpb.Lease/LeaseGrant", Unary),
         (LeaseRevoke, "/etcdserverpb.Lease/LeaseRevoke", Unary),
-        (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BothStream),
+        (LeaseKeepAlive, "/etcdserverpb.Lease/LeaseKeepAlive", BidiStream),
         (LeaseTimeToLive, "/etcdserverpb.Lease/LeaseTimeToLive", Unary),
         (LeaseLeases, "/etcdserverpb.Lease/LeaseLeases", Unary),
         (MemberAdd, "/etcdserverpb.Cluster/MemberAdd", Unary),
@@ -182,20 +182,20 @@ impl Method {
 
     /// The method with this path.
     // A linear scan is enough: most entries differ in length, and the most frequent methods come first.
-    pub fn at(path: &str) -> Result<Method, NoMethod> {
-        TABLE.iter().find(|row| row.1 == path).map(|row| row.0).ok_or_else(|| NoMethod::at(path))
+    pub fn from_path(path: &str) -> Result<Method, UnknownMethod> {
+        TABLE.iter().find(|entry| entry.1 == path).map(|entry| entry.0).ok_or_else(|| UnknownMethod::for_path(path))
     }
 
     /// The method's index in [`Method::ALL`].
-    pub fn number(self) -> usize {
+    pub fn index(self) -> usize {
         self as usize
     }
 
-    pub fn kind(self) -> Kind {
-        TABLE[self.number()].2
+    pub fn kind(self) -> StreamingType {
+        TABLE[self.index()].2
     }
 
-    pub fn asker(self) -> Asker {
+    pub fn access(self) -> MethodAccess {
         match self {
             // The permissions on the keys of the request or the lease decide.
             Method::Range
@@ -220,7 +220,7 @@ impl Method {
             | Method::Unlock
             | Method::HealthCheck
             | Method::HealthList
-            | Method::HealthWatch => Asker::Anybody,
+            | Method::HealthWatch => MethodAccess::Anyone,
             Method::LeaseGrant
             | Method::LeaseRevoke
             | Method::LeaseTimeToLive
@@ -228,7 +228,7 @@ impl Method {
             | Method::MemberList
             // The service lets only root raise and clear alarms.
             | Method::Alarm
-            | Method::Status => Asker::Named,
+            | Method::Status => MethodAccess::Authenticated,
             Method::Compact
             | Method::MemberAdd
             | Method::MemberRemove
@@ -265,7 +265,7 @@ impl Method {
             | Method::BackupTake
             | Method::BackupList
             | Method::QuotaSet
-            | Method::QuotaShow => Asker::Root,
+            | Method::QuotaShow => MethodAccess::Root,
         }
     }
 
@@ -291,14 +291,14 @@ impl Method {
     }
 
     /// Whether `name` is the method's name, its service's short name, or its path.
-    pub fn is_called(self, name: &str) -> bool {
+    pub fn has_name(self, name: &str) -> bool {
         let (service, method) = self.parts();
         let short = service.rsplit('.').next().unwrap_or_default();
-        [method, short, TABLE[self.number()].1].contains(&name)
+        [method, short, TABLE[self.index()].1].contains(&name)
     }
 
     fn parts(self) -> (&'static str, &'static str) {
-        split(TABLE[self.number()].1).expect("every path of the table has two parts")
+        split(TABLE[self.index()].1).expect("every path of the table has two parts")
     }
 }
 
@@ -308,30 +308,30 @@ fn split(path: &str) -> Option<(&str, &str)> {
 
 /// Why a path matches no method. The messages are grpc-go's.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NoMethod {
+pub enum UnknownMethod {
     Malformed(String),
     Service(String),
     Method { service: String, method: String },
 }
 
-impl NoMethod {
-    fn at(path: &str) -> NoMethod {
+impl UnknownMethod {
+    fn for_path(path: &str) -> UnknownMethod {
         match split(path) {
-            None => NoMethod::Malformed(path.to_owned()),
+            None => UnknownMethod::Malformed(path.to_owned()),
             Some((service, method)) if Method::ALL.iter().any(|known| known.service() == service) => {
-                NoMethod::Method { service: service.to_owned(), method: method.to_owned() }
+                UnknownMethod::Method { service: service.to_owned(), method: method.to_owned() }
             }
-            Some((service, _)) => NoMethod::Service(service.to_owned()),
+            Some((service, _)) => UnknownMethod::Service(service.to_owned()),
         }
     }
 }
 
-impl fmt::Display for NoMethod {
+impl fmt::Display for UnknownMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NoMethod::Malformed(path) => write!(f, "malformed method name: {path:?}"),
-            NoMethod::Service(service) => write!(f, "unknown service {service}"),
-            NoMethod::Method { service, method } => write!(f, "unknown method {method} for service {service}"),
+            UnknownMethod::Malformed(path) => write!(f, "malformed method name: {path:?}"),
+            UnknownMethod::Service(service) => write!(f, "unknown service {service}"),
+            UnknownMethod::Method { service, method } => write!(f, "unknown method {method} for service {service}"),
         }
     }
 }
@@ -341,18 +341,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_stands_in_the_order_of_the_enum() {
+    fn the_table_is_in_the_order_of_the_enum() {
         for (number, (method, path, kind)) in TABLE.into_iter().enumerate() {
-            assert_eq!(method.number(), number, "{path}");
+            assert_eq!(method.index(), number, "{path}");
             assert_eq!(method.kind(), kind);
-            assert_eq!(Method::at(path), Ok(method));
+            assert_eq!(Method::from_path(path), Ok(method));
             assert_eq!(format!("/{}/{}", method.service(), method.name()), path);
         }
     }
 
     #[test]
-    fn a_path_that_leads_nowhere_is_refused_in_the_words_of_etcd() {
-        let refusal = |path: &str| Method::at(path).unwrap_err().to_string();
+    fn an_unknown_path_is_refused_with_etcds_message() {
+        let refusal = |path: &str| Method::from_path(path).unwrap_err().to_string();
         // Seen on etcd 3.7.3.
         assert_eq!(refusal("/etcdserverpb.KV/Nope"), "unknown method Nope for service etcdserverpb.KV");
         assert_eq!(refusal("/foo.Bar/Nope"), "unknown service foo.Bar");

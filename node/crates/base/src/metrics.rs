@@ -23,39 +23,39 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use ::metrics::Counter;
-pub use backup::Backups;
-pub use group::{Client, ClientBuffer, Disk, Health, Lease, Mvcc, Server, Watch};
+pub use backup::BackupMetrics;
+pub use group::{ClientMetrics, ClientBufferMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, ServerMetrics, WatchMetrics};
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-pub use peer::{Peer, Transfers, Way};
-pub use plugin::{Calls, Plans, Plugin, Policies, UserKind, UserSeries, Verdicts};
-pub use process::threads::Threads;
-pub use window::{SLICE, Window};
+pub use peer::{PeerMetrics, TransferMetrics, TransferDirection};
+pub use plugin::{CallMetrics, PlanMetrics, PluginMetrics, PolicyMetrics, CustomMetricKind, CustomSeries, VerdictCounters};
+pub use process::threads::ThreadSample;
+pub use window::{SLICE, LatencyWindow};
 
 use self::registrar::Registrar;
 
 /// All metric handles, grouped by the component that updates them.
 pub struct Metrics {
-    pub server: Server,
-    pub mvcc: Mvcc,
-    pub lease: Lease,
-    pub watch: Watch,
-    pub disk: Disk,
-    pub client: Client,
-    pub health: Health,
+    pub server: ServerMetrics,
+    pub mvcc: MvccMetrics,
+    pub lease: LeaseMetrics,
+    pub watch: WatchMetrics,
+    pub disk: DiskMetrics,
+    pub client: ClientMetrics,
+    pub health: HealthMetrics,
     pub methods: MethodCounts,
     pub latencies: Latencies,
     /// The alarms that scrapes have exported so far. A lock, since scrapes may run concurrently.
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
-    client_buffer: OnceLock<ClientBuffer>,
+    client_buffer: OnceLock<ClientBufferMetrics>,
     audit_lines_lost: OnceLock<Counter>,
-    policies: OnceLock<Policies>,
-    backups: OnceLock<Backups>,
-    plugin_names: plugin::Names,
-    pub recent: Recent,
-    user_names: plugin::UserNames,
+    policies: OnceLock<PolicyMetrics>,
+    backups: OnceLock<BackupMetrics>,
+    plugin_names: plugin::PluginLabels,
+    pub recent: RecentLoad,
+    user_names: plugin::CustomMetrics,
     registrar: Registrar,
     handle: PrometheusHandle,
 }
@@ -63,7 +63,7 @@ pub struct Metrics {
 const CLUSTER_VERSION_HELP: &str = "1 for the current cluster version, 0 for previous ones.";
 
 /// Constants of this process. Each is exported as a label of a gauge that is always 1, or as a gauge's value.
-pub struct Identity<'a> {
+pub struct ServerIdentity<'a> {
     /// The version that clients see.
     pub server_version: &'a str,
     pub cluster_version: &'a str,
@@ -74,16 +74,16 @@ pub struct Identity<'a> {
 
 /// Recent load statistics, which are input for policies.
 #[derive(Default)]
-pub struct Recent {
+pub struct RecentLoad {
     /// The latencies of writes by this member's clients, from the proposal to the response.
-    pub writes: Window,
-    pub fsyncs: Window,
+    pub writes: LatencyWindow,
+    pub fsyncs: LatencyWindow,
     writes_per_s: AtomicU32,
     growth_bytes_per_s: AtomicI64,
     puts: AtomicU64,
 }
 
-impl Recent {
+impl RecentLoad {
     /// Counts an applied write that needs space.
     pub fn add_put(&self) {
         self.puts.fetch_add(1, Ordering::Relaxed);
@@ -113,9 +113,9 @@ impl Recent {
     }
 
     /// Begins a new slice in both windows. One thread must call this every [`SLICE`].
-    pub fn turn(&self) {
-        self.writes.turn();
-        self.fsyncs.turn();
+    pub fn advance(&self) {
+        self.writes.advance();
+        self.fsyncs.advance();
     }
 }
 
@@ -127,14 +127,14 @@ pub fn get() -> &'static Metrics {
 }
 
 /// Calibrates the metrics library's clock in the background. That happens once, and may take 0.2 s.
-pub fn prepare() {
+pub fn calibrate_clock() {
     // If no thread can be spawned, `start` calibrates it.
     std::thread::Builder::new().spawn(|| drop(registrar::recorder())).ok();
 }
 
 /// Registers the metrics and sets the constants of this process. `extensive` adds a latency histogram for each method,
 /// like etcd's `--metrics=extensive`. Call it once, before anything is counted.
-pub fn start(extensive: bool, identity: &Identity<'_>) {
+pub fn start(extensive: bool, identity: &ServerIdentity<'_>) {
     METRICS.get_or_init(|| Metrics::new(extensive)).set_identity(identity);
 }
 
@@ -143,16 +143,16 @@ impl Metrics {
         let recorder = registrar::recorder();
         let handle = recorder.handle();
         let registrar = Registrar::new(recorder);
-        Peer::describe(&registrar);
-        Plugin::describe(&registrar);
+        PeerMetrics::describe(&registrar);
+        PluginMetrics::describe(&registrar);
         Metrics {
-            server: Server::register(&registrar),
-            mvcc: Mvcc::register(&registrar),
-            lease: Lease::register(&registrar),
-            watch: Watch::register(&registrar),
-            disk: Disk::register(&registrar),
-            client: Client::register(&registrar),
-            health: Health::register(&registrar),
+            server: ServerMetrics::register(&registrar),
+            mvcc: MvccMetrics::register(&registrar),
+            lease: LeaseMetrics::register(&registrar),
+            watch: WatchMetrics::register(&registrar),
+            disk: DiskMetrics::register(&registrar),
+            client: ClientMetrics::register(&registrar),
+            health: HealthMetrics::register(&registrar),
             methods: MethodCounts::register(&registrar, extensive),
             latencies: Latencies::default(),
             alarms: Mutex::default(),
@@ -160,20 +160,20 @@ impl Metrics {
             audit_lines_lost: OnceLock::new(),
             policies: OnceLock::new(),
             backups: OnceLock::new(),
-            plugin_names: plugin::Names::default(),
-            recent: Recent::default(),
-            user_names: plugin::UserNames::default(),
+            plugin_names: plugin::PluginLabels::default(),
+            recent: RecentLoad::default(),
+            user_names: plugin::CustomMetrics::default(),
             registrar,
             handle,
         }
     }
 
-    fn set_identity(&self, identity: &Identity<'_>) {
-        let Identity { server_version, cluster_version, server_id, quota_bytes } = *identity;
+    fn set_identity(&self, identity: &ServerIdentity<'_>) {
+        let ServerIdentity { server_version, cluster_version, server_id, quota_bytes } = *identity;
         let r = &self.registrar;
-        r.fact("etcd_server_version", "The version this member runs; always 1.", ["server_version", server_version]);
-        r.fact("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", cluster_version]);
-        r.fact("etcd_server_id", "The id of this member in hexadecimal; always 1.", ["server_id", server_id]);
+        r.info_gauge("etcd_server_version", "The version this member runs; always 1.", ["server_version", server_version]);
+        r.info_gauge("etcd_cluster_version", CLUSTER_VERSION_HELP, ["cluster_version", cluster_version]);
+        r.info_gauge("etcd_server_id", "The id of this member in hexadecimal; always 1.", ["server_id", server_id]);
         r.labelled_gauge(peer::KNOWN.0, peer::KNOWN.1, [("Local", server_id), ("Remote", server_id)]).set(1.0);
         #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; quotas beyond 2^53 bytes don't occur")]
         self.server.quota_backend_bytes.set(quota_bytes as f64);
@@ -195,13 +195,13 @@ impl Metrics {
     }
 
     /// The series of a peer. Both ids are in hexadecimal. Each call returns the same series.
-    pub fn peer(&self, local: &str, remote: &str) -> Peer {
-        Peer::register(&self.registrar, local, remote)
+    pub fn peer(&self, local: &str, remote: &str) -> PeerMetrics {
+        PeerMetrics::register(&self.registrar, local, remote)
     }
 
     /// The series of Raft snapshot transfers to or from a peer. The first call registers them for good.
-    pub fn transfers(&self, way: Way, remote: &str) -> Transfers {
-        Transfers::register(&self.registrar, way, remote)
+    pub fn transfers(&self, direction: TransferDirection, remote: &str) -> TransferMetrics {
+        TransferMetrics::register(&self.registrar, direction, remote)
     }
 
     /// Counts a learner promotion that this leader refused. The set of reasons is small.
@@ -212,7 +212,7 @@ impl Metrics {
     }
 
     /// Exports whether a feature gate is enabled.
-    pub fn show_feature(&self, name: &str, stage: &str, is_on: bool) {
+    pub fn set_feature_gate(&self, name: &str, stage: &str, is_on: bool) {
         let help = "1 if the feature gate is enabled, else 0.";
         let gauge =
             self.registrar.labelled_gauge("etcd_server_feature_enabled", help, [("name", name), ("stage", stage)]);
@@ -220,15 +220,15 @@ impl Metrics {
     }
 
     /// Exports 1 for each raised alarm and 0 for each cleared one. Member ids are in hexadecimal.
-    pub fn show_alarms(&self, raised: BTreeSet<(String, &'static str)>) {
-        let mut shown = self.alarms.lock();
-        let ended = shown.difference(&raised).map(|alarm| (alarm, 0.0));
+    pub fn set_alarms(&self, raised: BTreeSet<(String, &'static str)>) {
+        let mut exported = self.alarms.lock();
+        let ended = exported.difference(&raised).map(|alarm| (alarm, 0.0));
         for ((member, alarm), value) in ended.chain(raised.iter().map(|alarm| (alarm, 1.0))) {
             let labels = [("server_id", member.as_str()), ("alarm_type", alarm)];
             let help = "1 while the alarm is raised for the member, else 0.";
             self.registrar.labelled_gauge("etcd_debugging_server_alarms", help, labels).set(value);
         }
-        shown.extend(raised);
+        exported.extend(raised);
     }
 
     /// The counter of calls missing from the audit log. The first loss registers it.
@@ -238,28 +238,28 @@ impl Metrics {
     }
 
     /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
-    pub fn client_buffer(&self) -> &ClientBuffer {
-        self.client_buffer.get_or_init(|| ClientBuffer::register(&self.registrar))
+    pub fn client_buffer(&self) -> &ClientBufferMetrics {
+        self.client_buffer.get_or_init(|| ClientBufferMetrics::register(&self.registrar))
     }
 
     /// The series that cover all plugins. They appear with the first call, so a cluster without plugins has none.
-    pub fn policies(&self) -> &Policies {
-        self.policies.get_or_init(|| Policies::register(&self.registrar))
+    pub fn policies(&self) -> &PolicyMetrics {
+        self.policies.get_or_init(|| PolicyMetrics::register(&self.registrar))
     }
 
     /// The series of backups. They appear with the first call.
-    pub fn backups(&self) -> &Backups {
-        self.backups.get_or_init(|| Backups::register(&self.registrar))
+    pub fn backups(&self) -> &BackupMetrics {
+        self.backups.get_or_init(|| BackupMetrics::register(&self.registrar))
     }
 
     /// The series of one plugin. The first call registers them for good, and each call returns the same series.
-    pub fn plugin(&self, name: &str) -> Plugin {
-        Plugin::register(&self.registrar, self.plugin_names.label(name))
+    pub fn plugin(&self, name: &str) -> PluginMetrics {
+        PluginMetrics::register(&self.registrar, self.plugin_names.label(name))
     }
 
     /// The series of one compaction plugin. Each call returns the same series.
-    pub fn plans(&self, plugin: &str) -> Plans {
-        Plans::register(&self.registrar, self.plugin_names.label(plugin))
+    pub fn plans(&self, plugin: &str) -> PlanMetrics {
+        PlanMetrics::register(&self.registrar, self.plugin_names.label(plugin))
     }
 
     /// Counts a decision of a quota plugin, or its failure to decide.
@@ -270,17 +270,17 @@ impl Metrics {
 
     /// A custom series of a plugin, exported as `plugin_user_<name>`. `None` if it is refused. The caller must bound the
     /// number of series per plugin.
-    pub fn plugin_user(&self, kind: UserKind, name: &str, labels: Vec<(String, String)>) -> Option<UserSeries> {
+    pub fn plugin_user(&self, kind: CustomMetricKind, name: &str, labels: Vec<(String, String)>) -> Option<CustomSeries> {
         self.user_names.series(&self.registrar, kind, name, labels)
     }
 
     /// Counts one run of a health check. Its series appear with the first run, as in etcd, because a zero before that
     /// would look like a failed check.
-    pub fn count_check(&self, page: &str, check: &str, passed: bool) {
+    pub fn count_health_check(&self, endpoint: &str, check: &str, passed: bool) {
         let help = "1 if the check passed when it last ran, else 0.";
-        let latest = self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", page), ("name", check)]);
+        let latest = self.registrar.labelled_gauge("etcd_server_healthcheck", help, [("type", endpoint), ("name", check)]);
         latest.set(if passed { 1.0 } else { 0.0 });
-        let labels = [("type", page), ("name", check), ("status", if passed { "success" } else { "error" })];
+        let labels = [("type", endpoint), ("name", check), ("status", if passed { "success" } else { "error" })];
         self.registrar.labelled_counter("etcd_server_healthchecks_total", labels).increment(1);
     }
 
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     /// Series that etcd's own dashboards and alerts read. They must exist before anything has happened.
-    const ALWAYS_SHOWN: &[&str] = &[
+    const ALWAYS_EXPORTED: &[&str] = &[
         "etcd_server_has_leader 0",
         "etcd_server_leader_changes_seen_total 0",
         "etcd_server_proposals_failed_total 0",
@@ -328,18 +328,18 @@ mod tests {
     ];
 
     #[test]
-    fn everything_is_shown_with_its_zero_before_the_first_request() {
+    fn everything_is_exported_as_zero_before_the_first_request() {
         let text = Metrics::new(false).render();
-        for line in ALWAYS_SHOWN {
-            assert!(text.lines().any(|shown| shown == *line), "no line {line} in:\n{text}");
+        for line in ALWAYS_EXPORTED {
+            assert!(text.lines().any(|exported| exported == *line), "no line {line} in:\n{text}");
         }
         for name in ["process_resident_memory_bytes", "process_cpu_seconds_total", "os_fd_used", "os_fd_limit"] {
-            assert!(text.lines().any(|shown| shown.starts_with(name)), "no {name} in:\n{text}");
+            assert!(text.lines().any(|exported| exported.starts_with(name)), "no {name} in:\n{text}");
         }
     }
 
     #[test]
-    fn every_method_is_shown_with_every_code_and_latency_only_if_extensive() {
+    fn every_method_has_every_code_and_latency_only_if_extensive() {
         let basic = Metrics::new(false).render();
         let watch = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Watch\",\
                      grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 0";

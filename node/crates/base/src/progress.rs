@@ -71,7 +71,7 @@ impl Progress {
                 let log = || {
                     crate::info!("restoring a snapshot", step = step, done_bytes = done_bytes, bytes_at_most = at_most)
                 };
-                self.bar.as_ref().map_or_else(log, |bar| bar.suspend(|| (log(), crate::trace::flush()).0));
+                self.bar.as_ref().map_or_else(log, |bar| bar.suspend(|| (log(), crate::logging::flush()).0));
             }
         }
     }

@@ -1,11 +1,11 @@
 //! Failpoints: deliberate bugs that show that the simulation detects each of them.
 //!
-//! The code at a failpoint calls [`is_on`]. One failpoint at a time is enabled, for the simulation's thread only. In a release
-//! build [`is_on`] is the constant `false`, and the failpoints are compiled out.
+//! The code at a failpoint calls [`is_enabled`]. One failpoint at a time is enabled, for the simulation's thread only. In a release
+//! build [`is_enabled`] is the constant `false`, and the failpoints are compiled out.
 
 /// The bugs that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sabotage {
+pub enum Failpoint {
     /// A vote is sent before it is fsynced.
     VoteWithoutFsync,
     /// Read index rounds share one context.
@@ -38,21 +38,21 @@ pub enum Sabotage {
 
 #[cfg(any(test, feature = "testing"))]
 thread_local! {
-    static ON: std::cell::Cell<Option<Sabotage>> = const { std::cell::Cell::new(None) };
+    static ENABLED: std::cell::Cell<Option<Failpoint>> = const { std::cell::Cell::new(None) };
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub fn is_on(fault: Sabotage) -> bool {
-    ON.get() == Some(fault)
+pub fn is_enabled(failpoint: Failpoint) -> bool {
+    ENABLED.get() == Some(failpoint)
 }
 
 #[cfg(not(any(test, feature = "testing")))]
-pub const fn is_on(_: Sabotage) -> bool {
+pub const fn is_on(_: Failpoint) -> bool {
     false
 }
 
 /// Enables one failpoint for the calling thread, or none.
 #[cfg(any(test, feature = "testing"))]
-pub fn switch(fault: Option<Sabotage>) {
-    ON.set(fault);
+pub fn set(failpoint: Option<Failpoint>) {
+    ENABLED.set(failpoint);
 }

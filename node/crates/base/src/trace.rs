@@ -12,7 +12,7 @@ mod bridge;
 mod escape;
 mod journal;
 mod line;
-mod outlet;
+mod writer;
 mod rotation;
 
 use std::fs::{File, OpenOptions};
@@ -28,7 +28,7 @@ use anyhow::Context as _;
 pub use escape::{escaped, escaped_lines};
 pub use line::time;
 pub use line::{Field, FieldValue, Shown};
-use outlet::Outlet;
+use writer::LogLineWriter;
 use rotation::Rotated;
 pub use rotation::Rotation;
 
@@ -100,11 +100,11 @@ pub struct LogConfig {
 
 /// Info until [`init`] sets it, as in etcd.
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
-static LOG: OnceLock<Log> = OnceLock::new();
+static LOGGER: OnceLock<Logger> = OnceLock::new();
 
-struct Log {
+struct Logger {
     format: LogFormat,
-    outlet: Arc<Outlet>,
+    writer: Arc<LogLineWriter>,
 }
 
 enum Sink {
@@ -149,7 +149,7 @@ pub fn init(config: &LogConfig) -> anyhow::Result<()> {
     let mut sinks = config.outputs.iter().map(Sink::open).collect::<anyhow::Result<Vec<Sink>>>()?;
     // A write error is ignored on purpose, since it could only be reported to these same outputs.
     let mut write = move |level, line: &[u8]| sinks.iter_mut().for_each(|sink| drop(sink.write(level, line)));
-    let outlet = Outlet::start(move |dropped, level, line| {
+    let writer = LogLineWriter::start(move |dropped, level, line| {
         if dropped > 0 {
             let caller = Caller { file: file!(), line: line!() };
             let message = "log lines are missing here, because one of --log-outputs was too slow";
@@ -157,8 +157,8 @@ pub fn init(config: &LogConfig) -> anyhow::Result<()> {
         }
         write(level, line);
     });
-    let outlet = outlet.context("cannot start the logging thread")?;
-    LOG.get_or_init(|| Log { format: config.format, outlet });
+    let writer = writer.context("cannot start the logging thread")?;
+    LOGGER.get_or_init(|| Logger { format: config.format, writer });
     set_level(config.level);
     bridge::install(config.level);
     Ok(())
@@ -179,23 +179,23 @@ pub fn is_enabled(level: Level) -> bool {
 #[cold]
 pub fn write(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) {
     let line = build(level, caller, message, fields);
-    match LOG.get() {
-        Some(log) => log.outlet.add(level, line),
+    match LOGGER.get() {
+        Some(log) => log.writer.add(level, line),
         None => drop(io::stderr().write_all(&line)),
     }
 }
 
 /// Waits up to two seconds for queued lines to be written. Call it before the process exits.
 pub fn flush() {
-    if let Some(log) = LOG.get() {
-        log.outlet.flush();
+    if let Some(log) = LOGGER.get() {
+        log.writer.flush();
     }
 }
 
 fn build(level: Level, caller: Caller, message: &str, fields: &[Field<'_>]) -> Vec<u8> {
-    let format = LOG.get().map_or(LogFormat::Json, |log| log.format);
+    let format = LOGGER.get().map_or(LogFormat::Json, |log| log.format);
     let mut buffer = Vec::with_capacity(256);
-    line::build(&mut buffer, format, &line::Event { level, at: now(), caller, message, fields });
+    line::build(&mut buffer, format, &line::LogEvent { level, at: now(), caller, message, fields });
     buffer
 }
 
@@ -216,12 +216,12 @@ pub struct Caller {
 #[macro_export]
 macro_rules! log_at {
     ($level:expr, $message:expr $(, $key:tt = $value:expr)* $(,)?) => {
-        if $crate::trace::is_enabled($level) {
-            $crate::trace::write(
+        if $crate::logging::is_enabled($level) {
+            $crate::logging::write(
                 $level,
-                $crate::trace::Caller { file: file!(), line: line!() },
+                $crate::logging::Caller { file: file!(), line: line!() },
                 ::std::convert::AsRef::<str>::as_ref(&$message),
-                &[$($crate::trace::Field::new(stringify!($key), &$value)),*],
+                &[$($crate::logging::Field::new(stringify!($key), &$value)),*],
             );
         }
     };
@@ -229,30 +229,30 @@ macro_rules! log_at {
 
 #[macro_export]
 macro_rules! debug {
-    ($($line:tt)+) => { $crate::log_at!($crate::trace::Level::Debug, $($line)+) };
+    ($($line:tt)+) => { $crate::log_at!($crate::logging::Level::Debug, $($line)+) };
 }
 
 #[macro_export]
 macro_rules! info {
-    ($($line:tt)+) => { $crate::log_at!($crate::trace::Level::Info, $($line)+) };
+    ($($line:tt)+) => { $crate::log_at!($crate::logging::Level::Info, $($line)+) };
 }
 
 #[macro_export]
 macro_rules! warn {
-    ($($line:tt)+) => { $crate::log_at!($crate::trace::Level::Warn, $($line)+) };
+    ($($line:tt)+) => { $crate::log_at!($crate::logging::Level::Warn, $($line)+) };
 }
 
 #[macro_export]
 macro_rules! error {
-    ($($line:tt)+) => { $crate::log_at!($crate::trace::Level::Error, $($line)+) };
+    ($($line:tt)+) => { $crate::log_at!($crate::logging::Level::Error, $($line)+) };
 }
 
 /// Logs why the process cannot continue, and exits with code 1 as zap's `Fatal` does.
 #[macro_export]
 macro_rules! fatal {
     ($($line:tt)+) => {{
-        $crate::log_at!($crate::trace::Level::Fatal, $($line)+);
-        $crate::trace::flush();
+        $crate::log_at!($crate::logging::Level::Fatal, $($line)+);
+        $crate::logging::flush();
         ::std::process::exit(1)
     }};
 }
@@ -260,7 +260,7 @@ macro_rules! fatal {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_line_that_is_not_wanted_evaluates_nothing() {
+    fn a_disabled_line_evaluates_nothing() {
         let mut evaluated = 0_u64;
         crate::debug!(
             "not wanted",

@@ -7,31 +7,31 @@
 use std::ffi::OsString;
 
 use super::ConfigError;
-use super::earlier::{self, Successor};
-use super::flags::{self, Flag, Kind};
-use super::settings::{self, Settings, Value};
+use super::legacy::{self, Successor};
+use super::flags::{self, Flag, FlagKind};
+use super::settings::{self, Settings, FlagValue};
 
 /// The result of parsing the command line.
-pub(super) enum Read {
+pub(super) enum ParsedArguments {
     Version,
     Help,
     Settings(Settings),
 }
 
-pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<Read, ConfigError> {
+pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedArguments, ConfigError> {
     let mut arguments = arguments.map(|argument| argument.into_string()).peekable();
     refuse_subcommands(arguments.peek())?;
     let mut settings = Settings::default();
-    let mut earlier_gates = Vec::new();
+    let mut legacy_gates = Vec::new();
     while let Some(argument) = arguments.next() {
         let argument = utf8(argument)?;
-        let word = match flag_word(&argument) {
-            Word::Flag(word) => word,
-            Word::End => match arguments.next() {
+        let word = match classify(&argument) {
+            Argument::Flag(word) => word,
+            Argument::End => match arguments.next() {
                 Some(word) => return Err(not_a_flag(&utf8(word)?)),
                 None => break,
             },
-            Word::Other => return Err(not_a_flag(&argument)),
+            Argument::Other => return Err(not_a_flag(&argument)),
         };
         let (name, given) = match word.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -41,40 +41,40 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<Read, Co
             return Err(ConfigError::Usage(format!("bad flag syntax: {argument}")));
         }
         if matches!(name, "h" | "help") {
-            return Ok(Read::Help);
+            return Ok(ParsedArguments::Help);
         }
-        if flags::is_historic(name) {
+        if flags::is_removed(name) {
             settings.warn("flag is no longer supported - ignoring", vec![("flag-name", name.to_owned())]);
             continue;
         }
         let found = flags::find(name).map(Successor::Flag);
-        let flag = match found.or_else(|| earlier::successor(name)) {
+        let flag = match found.or_else(|| legacy::successor(name)) {
             Some(Successor::Flag(flag)) => flag,
             Some(Successor::Gate(gate)) => {
                 let given = given.unwrap_or_else(|| "true".to_owned());
-                earlier_gates.push((name.to_owned(), gate, given));
+                legacy_gates.push((name.to_owned(), gate, given));
                 continue;
             }
             None => return Err(ConfigError::Usage(format!("flag provided but not defined: -{name}"))),
         };
         let given = match given {
-            None if !matches!(flag.kind, Kind::Bool) => arguments.next().map(utf8).transpose()?,
+            None if !matches!(flag.kind, FlagKind::Bool) => arguments.next().map(utf8).transpose()?,
             given => given,
         };
         settings.put(flag, value(flag, given)?);
     }
     // Legacy gate flags override --feature-gates, regardless of their order.
-    for (name, gate, given) in earlier_gates {
-        earlier::set_gate(&mut settings, gate, &given)
-            .map_err(|words| ConfigError::Usage(format!("invalid value {given:?} for -{name}: {words}")))?;
+    for (name, gate, given) in legacy_gates {
+        legacy::set_gate(&mut settings, gate, &given)
+            .map_err(|reason| ConfigError::Usage(format!("invalid value {given:?} for -{name}: {reason}")))?;
     }
     if settings.bool("version") {
-        return Ok(Read::Version);
+        return Ok(ParsedArguments::Version);
     }
-    Ok(Read::Settings(settings))
+    Ok(ParsedArguments::Settings(settings))
 }
 
-enum Word<'a> {
+enum Argument<'a> {
     /// A flag without its dashes. It may be unknown.
     Flag(&'a str),
     /// `--`.
@@ -82,26 +82,26 @@ enum Word<'a> {
     Other,
 }
 
-fn flag_word(argument: &str) -> Word<'_> {
+fn classify(argument: &str) -> Argument<'_> {
     match argument.strip_prefix('-') {
-        None | Some("") => Word::Other,
-        Some("-") => Word::End,
-        Some(word) => Word::Flag(word.strip_prefix('-').unwrap_or(word)),
+        None | Some("") => Argument::Other,
+        Some("-") => Argument::End,
+        Some(word) => Argument::Flag(word.strip_prefix('-').unwrap_or(word)),
     }
 }
 
-fn value(flag: &'static Flag, given: Option<String>) -> Result<Value, ConfigError> {
+fn value(flag: &'static Flag, given: Option<String>) -> Result<FlagValue, ConfigError> {
     let name = flag.name;
     let Some(text) = given else {
         return match flag.kind {
-            Kind::Bool => Ok(Value::Bool(true)),
+            FlagKind::Bool => Ok(FlagValue::Bool(true)),
             _ => Err(ConfigError::Usage(format!("flag needs an argument: -{name}"))),
         };
     };
-    settings::read(flag, &text).map_err(|words| {
+    settings::read(flag, &text).map_err(|reason| {
         ConfigError::Usage(match flag.kind {
-            Kind::Bool => format!("invalid boolean value {text:?} for -{name}: {words}"),
-            _ => format!("invalid value {text:?} for flag -{name}: {words}"),
+            FlagKind::Bool => format!("invalid boolean value {text:?} for -{name}: {reason}"),
+            _ => format!("invalid value {text:?} for flag -{name}: {reason}"),
         })
     })
 }

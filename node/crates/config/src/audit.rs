@@ -48,10 +48,10 @@ pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>, Conf
 fn rule(text: &str) -> Result<AuditRule, ConfigError> {
     let mut rule = AuditRule { call: None, user: None, prefix: None, is_refused: None, one_in: 1 };
     for condition in text.split('&') {
-        let wrong = |words: &str| refused(format!("--audit-rules has {condition:?}: {words}"));
+        let wrong = |reason: &str| refused(format!("--audit-rules has {condition:?}: {reason}"));
         let (name, value) = condition.split_once('=').unwrap_or((condition, ""));
         match name {
-            "call" if Method::ALL.iter().any(|method| method.is_called(value)) => rule.call = Some(value.to_owned()),
+            "call" if Method::ALL.iter().any(|method| method.has_name(value)) => rule.call = Some(value.to_owned()),
             "call" => return Err(wrong("there is no such method or service; name one such as Put or Auth")),
             "user" => rule.user = Some(value.to_owned()),
             "prefix" => rule.prefix = Some(value.to_owned()),

@@ -11,16 +11,16 @@ use super::validate::refused;
 use super::{Config, ConfigError};
 
 /// The initial members, and the errors that forbid a bootstrap with them. The fields are those of `ClusterConfig`.
-pub(super) struct Initial {
+pub(super) struct InitialCluster {
     pub(super) members: BTreeMap<String, Vec<Url>>,
     pub(super) elsewhere: Option<String>,
     pub(super) unfit: Option<String>,
 }
 
-pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result<Initial, ConfigError> {
+pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result<InitialCluster, ConfigError> {
     let name = settings.text("name");
     let mut cluster = parse(&text(settings, name, advertised))
-        .map_err(|words| refused(format!("error setting up initial cluster: {words}")))?;
+        .map_err(|reason| refused(format!("error setting up initial cluster: {reason}")))?;
     let elsewhere = match cluster.get(name) {
         // A joining member is not checked: the running cluster already has its URLs.
         Some(own) if settings.text("initial-cluster-state") != "existing" => {
@@ -30,10 +30,10 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
     };
     let unfit = match cluster.contains_key(name) {
         false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
-        true => has_url_twice(&cluster).then(|| format!("initial cluster {} has duplicate url", written(&cluster))),
+        true => has_duplicate_url(&cluster).then(|| format!("initial cluster {} has duplicate url", format_cluster(&cluster))),
     };
     cluster.entry(name.to_owned()).or_insert_with(|| advertised.to_vec());
-    Ok(Initial { members: cluster, elsewhere, unfit })
+    Ok(InitialCluster { members: cluster, elsewhere, unfit })
 }
 
 /// Parses the members that discovery found, given in the syntax of `--initial-cluster`.
@@ -41,12 +41,12 @@ pub(super) fn initial_cluster(settings: &Settings, advertised: &[Url]) -> Result
 /// # Errors
 /// A message, when they can't form a cluster with this member.
 pub fn discovered_cluster(config: &Config, members: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let cluster = parse(members).map_err(|words| format!("the members that discovery found: {words}"))?;
+    let cluster = parse(members).map_err(|reason| format!("the members that discovery found: {reason}"))?;
     if !cluster.contains_key(&config.member.name) {
         return Err(format!("discovery found {members}, and {:?} is not among them", config.member.name));
     }
-    if has_url_twice(&cluster) {
-        return Err(format!("discovery cluster {} has duplicate url", written(&cluster)));
+    if has_duplicate_url(&cluster) {
+        return Err(format!("discovery cluster {} has duplicate url", format_cluster(&cluster)));
     }
     Ok(cluster)
 }
@@ -117,12 +117,12 @@ fn quoted(urls: &[Url]) -> String {
     format!("[{}]", urls.join(" "))
 }
 
-fn has_url_twice(cluster: &BTreeMap<String, Vec<Url>>) -> bool {
+fn has_duplicate_url(cluster: &BTreeMap<String, Vec<Url>>) -> bool {
     let mut seen = BTreeSet::new();
     !cluster.values().flatten().all(|url| seen.insert(url.text()))
 }
 
-fn written(cluster: &BTreeMap<String, Vec<Url>>) -> String {
+fn format_cluster(cluster: &BTreeMap<String, Vec<Url>>) -> String {
     let pairs = cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     pairs.collect::<Vec<_>>().join(",")
 }

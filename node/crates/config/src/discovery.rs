@@ -81,11 +81,11 @@ fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery, Conf
     };
     let authorities = path("discovery-cacert");
     let believes_anyone = settings.bool("discovery-insecure-skip-tls-verify");
-    let speaks_tls = when_calling.is_some()
+    let uses_tls = when_calling.is_some()
         || authorities.is_some()
         || believes_anyone
         || !settings.bool("discovery-insecure-transport");
-    let scheme = if speaks_tls { "https" } else { "http" };
+    let scheme = if uses_tls { "https" } else { "http" };
     let url = |endpoint: &String| match endpoint.contains("://") {
         true => endpoint.trim().to_owned(),
         false => format!("{scheme}://{}", endpoint.trim()),

@@ -2,7 +2,7 @@
 
 use super::ConfigError;
 use super::flags::{self, Flag};
-use super::settings::{self, Settings, Value};
+use super::settings::{self, Settings, FlagValue};
 
 /// The prefix of the legacy flags. For most of them, the rest is the current name.
 pub(super) const EXPERIMENTAL: &str = "experimental-";
@@ -24,13 +24,13 @@ pub(super) enum Successor {
 }
 
 pub(super) fn successor(name: &str) -> Option<Successor> {
-    let gate = GATES.iter().find(|(earlier, _)| *earlier == name).map(|(_, gate)| Successor::Gate(gate));
-    let today = match name.strip_prefix(EXPERIMENTAL) {
+    let gate = GATES.iter().find(|(legacy, _)| *legacy == name).map(|(_, gate)| Successor::Gate(gate));
+    let current = match name.strip_prefix(EXPERIMENTAL) {
         // etcd spells it one way as a YAML key and the other way as a flag.
         Some("snapshot-catch-up-entries") => Some("snapshot-catchup-entries"),
-        today => today,
+        current => current,
     };
-    gate.or_else(|| flags::find(today?).map(Successor::Flag))
+    gate.or_else(|| flags::find(current?).map(Successor::Flag))
 }
 
 /// Sets a gate to the value of its legacy flag.
@@ -39,8 +39,8 @@ pub(super) fn successor(name: &str) -> Option<Successor> {
 /// The reason why the value is invalid.
 pub(super) fn set_gate(settings: &mut Settings, gate: &str, text: &str) -> Result<(), String> {
     let flag = flags::find("feature-gates").expect("the table has it");
-    let Value::Gates(given) = settings::read(flag, &format!("{gate}={text}"))? else { return Ok(()) };
-    settings.put(flag, Value::Gates(settings.gates().with(gate, given)));
+    let FlagValue::Gates(given) = settings::read(flag, &format!("{gate}={text}"))? else { return Ok(()) };
+    settings.put(flag, FlagValue::Gates(settings.gates().with(gate, given)));
     Ok(())
 }
 
@@ -55,6 +55,6 @@ pub(super) fn fill(settings: &mut Settings, variable: &str, text: &str, has_gate
         Successor::Gate(_) if text.is_empty() || has_gates => Ok(()),
         Successor::Gate(gate) => set_gate(settings, gate, text),
     };
-    filled.map_err(|words| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {words}")))?;
+    filled.map_err(|reason| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}")))?;
     Ok(true)
 }

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use super::ConfigError;
-use super::earlier;
+use super::legacy;
 use super::flags;
 use super::settings::{self, Settings};
 
 /// Variables that set no flag but are ignored without a warning. etcd's builds and tests use most of them.
-const SPECIAL: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CONFIG_FILE"];
+const IGNORED: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CONFIG_FILE"];
 
 pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, String>) -> Result<(), ConfigError> {
     let mut known = BTreeMap::new();
@@ -27,7 +27,7 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
                 );
             } else {
                 let value = settings::read(flag, text)
-                    .map_err(|words| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {words}")))?;
+                    .map_err(|reason| ConfigError::Refused(format!("invalid value {text:?} for {variable}: {reason}")))?;
                 settings.put(flag, value);
             }
         }
@@ -36,10 +36,10 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
     let has_gates = settings.is_set("feature-gates");
     for variable in environment.keys() {
         let is_ours = variable.starts_with("ETCD_") && !known.contains_key(variable);
-        if is_ours && earlier::fill(settings, variable, &environment[variable], has_gates)? {
+        if is_ours && legacy::fill(settings, variable, &environment[variable], has_gates)? {
             continue;
         }
-        if is_ours && !SPECIAL.contains(&variable.as_str()) && !is_historic(variable) {
+        if is_ours && !IGNORED.contains(&variable.as_str()) && !is_removed(variable) {
             // The value is not logged, since it may be a password: some images take root's from ETCD_ROOT_PASSWORD.
             settings.warn("unrecognized environment variable", vec![("environment-variable", variable.clone())]);
         }
@@ -48,8 +48,8 @@ pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, Strin
 }
 
 /// The names of the variables that would set a flag.
-pub(super) fn of_flags(environment: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
-    let names = flags::all().map(|flag| variable_name(flag.name)).filter(|name| !SPECIAL.contains(&name.as_str()));
+pub(super) fn flag_variables(environment: &BTreeMap<String, String>) -> impl Iterator<Item = String> {
+    let names = flags::all().map(|flag| variable_name(flag.name)).filter(|name| !IGNORED.contains(&name.as_str()));
     names.filter(|name| environment.get(name).is_some_and(|text| !text.is_empty()))
 }
 
@@ -58,6 +58,6 @@ pub(super) fn variable_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-fn is_historic(variable: &str) -> bool {
-    flags::HISTORIC.iter().any(|flag| variable_name(flag) == variable)
+fn is_removed(variable: &str) -> bool {
+    flags::REMOVED.iter().any(|flag| variable_name(flag) == variable)
 }

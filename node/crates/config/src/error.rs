@@ -24,11 +24,11 @@ impl ConfigError {
     /// The lines for stderr.
     pub fn lines(&self) -> Vec<String> {
         match self {
-            ConfigError::Usage(words) => {
+            ConfigError::Usage(message) => {
                 let usage = usage::short();
-                std::iter::once(words.clone()).chain(usage.lines().map(str::to_owned)).collect()
+                std::iter::once(message.clone()).chain(usage.lines().map(str::to_owned)).collect()
             }
-            ConfigError::Refused(words) => vec![format!("kuorum: {words}")],
+            ConfigError::Refused(message) => vec![format!("kuorum: {message}")],
         }
     }
 }
@@ -36,7 +36,7 @@ impl ConfigError {
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ConfigError::Usage(words) | ConfigError::Refused(words) => f.write_str(words),
+            ConfigError::Usage(message) | ConfigError::Refused(message) => f.write_str(message),
         }
     }
 }

@@ -10,10 +10,10 @@ use std::path::Path;
 use kuorum_base::{clock, files};
 
 use super::ConfigError;
-use super::earlier::{self, EXPERIMENTAL, Successor};
-use super::flags::{self, Flag, Kind};
-use super::settings::{self, Settings, Value};
-use super::yaml::{self, Dropped, Node, Yaml};
+use super::legacy::{self, EXPERIMENTAL, Successor};
+use super::flags::{self, Flag, FlagKind};
+use super::settings::{self, Settings, FlagValue};
+use super::yaml::{self, DroppedKey, YamlNode, Yaml};
 
 /// The sections, with the flag that each key sets. A nested section has a dotted name. The TLS sections come first.
 pub(super) const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
@@ -72,7 +72,7 @@ pub(super) const SECTIONS: [(&str, &[(&str, &str)]); 7] = [
 ];
 
 /// Flags that have no YAML key in etcd.
-pub(super) const NOT_KEYS: [&str; 5] =
+pub(super) const FLAGS_WITHOUT_KEY: [&str; 5] =
     ["raft-read-timeout", "raft-write-timeout", "config-file", "version", "discovery-fallback"];
 
 const TLS_SECTIONS: &str = "client-transport-security or peer-transport-security";
@@ -90,13 +90,13 @@ const SAMPLE_KEYS: [&str; 4] = ["discovery", "discovery-proxy", "discovery-fallb
 /// A smaller number was meant as seconds, not nanoseconds: this many seconds are three years.
 const DURATION_NS_MIN: i64 = 100_000_000;
 /// The same threshold for etcd's keys, for some of which a few milliseconds are a sensible value.
-const DURATION_OF_ETCD_NS_MIN: i64 = 1_000_000;
+const ETCD_DURATION_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     let text = files::named::read_text(Path::new(path)).map_err(|error| {
-        ConfigError::Refused(format!("config file {path} cannot be read: {}; name a readable YAML file", plain(&error)))
+        ConfigError::Refused(format!("config file {path} cannot be read: {}; name a readable YAML file", os_message(&error)))
     })?;
-    let mut reader = Reader { path, settings: Settings::of_file(), gates: Vec::new(), unknown: Vec::new() };
+    let mut reader = ConfigFileReader { path, settings: Settings::for_file(), gates: Vec::new(), unknown: Vec::new() };
     let document =
         yaml::parse(&text).map_err(|error| reader.refuse(error.line, &format!("this is not YAML: {}", error.cause)))?;
     document.dropped.iter().try_for_each(|dropped| reader.dropped(dropped))?;
@@ -109,53 +109,53 @@ pub(super) fn read(path: &str) -> Result<Settings, ConfigError> {
     Ok(reader.settings)
 }
 
-struct Reader<'a> {
+struct ConfigFileReader<'a> {
     path: &'a str,
     settings: Settings,
     /// The gates that `feature-gates` names.
     gates: Vec<String>,
     /// Keys outside of the security sections that set nothing.
-    unknown: Vec<(String, Node)>,
+    unknown: Vec<(String, YamlNode)>,
 }
 
-impl Reader<'_> {
-    fn root(&mut self, root: &Node) -> Result<(), ConfigError> {
+impl ConfigFileReader<'_> {
+    fn root(&mut self, root: &YamlNode) -> Result<(), ConfigError> {
         let Some(entries) = root.mapping() else {
             let cause = format!("the file holds {root} instead of keys; write one `flag-name: value` a line");
             return Err(self.refuse(root.line, &cause));
         };
-        let entries: Vec<(String, &Node)> = entries.iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
+        let entries: Vec<(String, &YamlNode)> = entries.iter().map(|(key, value)| (key.to_lowercase(), value)).collect();
         let gates = entries.iter().rfind(|(key, _)| key == "feature-gates").and_then(|(_, gates)| gates.text());
         let gates = gates.unwrap_or_default().split(',').filter_map(|gate| gate.split('=').next());
         self.gates = gates.map(|name| name.trim().to_owned()).collect();
         // Legacy keys are read last, so that the current key wins if a file has both.
-        let (earlier, today): (Vec<_>, Vec<_>) =
+        let (legacy, current): (Vec<_>, Vec<_>) =
             entries.into_iter().partition(|(key, _)| key.starts_with(EXPERIMENTAL));
-        today.into_iter().chain(earlier).try_for_each(|(key, value)| self.top_level(&key, value))?;
+        current.into_iter().chain(legacy).try_for_each(|(key, value)| self.top_level(&key, value))?;
         std::mem::take(&mut self.unknown).iter().try_for_each(|(key, value)| self.unknown_key(key, value))
     }
 
-    fn top_level(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
+    fn top_level(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
         if let Some((section, flags)) = SECTIONS.iter().find(|(section, _)| *section == key) {
             return self.section(section, flags, value);
         }
         let is_sectioned = SECTIONS.iter().any(|(_, flags)| flags.iter().any(|(_, flag)| *flag == key));
         match flags::find(key) {
-            Some(flag) if !is_sectioned && !NOT_KEYS.contains(&key) => self.put(flag, key, value),
+            Some(flag) if !is_sectioned && !FLAGS_WITHOUT_KEY.contains(&key) => self.put(flag, key, value),
             _ if SAMPLE_KEYS.contains(&key) => Ok(()),
-            _ => self.earlier(key, value),
+            _ => self.legacy(key, value),
         }
     }
 
     /// Reads a legacy key of etcd 3.6 or older, or records an unknown key.
-    fn earlier(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
-        match earlier::successor(key) {
+    fn legacy(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+        match legacy::successor(key) {
             Some(Successor::Flag(flag)) if self.settings.is_set(flag.name) => Ok(()),
             Some(Successor::Flag(flag)) => self.put(flag, key, value),
             Some(Successor::Gate(gate)) if value.is_null() || self.gates.iter().any(|name| name == gate) => Ok(()),
             Some(Successor::Gate(gate)) => {
-                let on = value.boolean().ok_or_else(|| self.wrong(key, value, "true or false"))?;
-                earlier::set_gate(&mut self.settings, gate, &on.to_string())
+                let on = value.boolean().ok_or_else(|| self.type_error(key, value, "true or false"))?;
+                legacy::set_gate(&mut self.settings, gate, &on.to_string())
                     .map_err(|words| self.refuse(value.line, &format!("invalid {key}: {words}")))
             }
             None => {
@@ -165,11 +165,11 @@ impl Reader<'_> {
         }
     }
 
-    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: &Node) -> Result<(), ConfigError> {
+    fn section(&mut self, section: &str, flags: &[(&str, &str)], value: &YamlNode) -> Result<(), ConfigError> {
         if value.is_null() {
             return Ok(());
         }
-        for (key, value) in value.mapping().ok_or_else(|| self.wrong(section, value, "a section of keys"))? {
+        for (key, value) in value.mapping().ok_or_else(|| self.type_error(section, value, "a section of keys"))? {
             let key = key.to_lowercase();
             let inner = format!("{section}.{key}");
             if let Some((section, flags)) = SECTIONS.iter().find(|(section, _)| *section == inner) {
@@ -187,63 +187,63 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn put(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
+    fn put(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
         // In Go a null leaves the field unchanged.
         if value.is_null() {
             return Ok(());
         }
-        let wrong = |wanted: &str| self.wrong(key, value, wanted);
+        let type_error = |wanted: &str| self.type_error(key, value, wanted);
         let whole =
-            || value.integer().ok_or_else(|| wrong(if value.text().is_some() { "a number" } else { "a whole number" }));
+            || value.integer().ok_or_else(|| type_error(if value.text().is_some() { "a number" } else { "a whole number" }));
         let read = match flag.kind {
-            Kind::Bool => Value::Bool(value.boolean().ok_or_else(|| wrong("true or false"))?),
-            Kind::Unsigned | Kind::Unsigned32 => match u64::try_from(whole()?) {
-                Ok(number) if flag.kind == Kind::Unsigned || u32::try_from(number).is_ok() => Value::Unsigned(number),
-                Ok(_) => return Err(wrong("4294967295 at most")),
-                Err(_) => return Err(wrong("a whole number that is not negative")),
+            FlagKind::Bool => FlagValue::Bool(value.boolean().ok_or_else(|| type_error("true or false"))?),
+            FlagKind::Unsigned | FlagKind::Unsigned32 => match u64::try_from(whole()?) {
+                Ok(number) if flag.kind == FlagKind::Unsigned || u32::try_from(number).is_ok() => FlagValue::Unsigned(number),
+                Ok(_) => return Err(type_error("4294967295 at most")),
+                Err(_) => return Err(type_error("a whole number that is not negative")),
             },
-            Kind::Signed => Value::Signed(i64::try_from(whole()?).map_err(|_| wrong("a smaller number"))?),
-            Kind::Duration => Value::Duration(self.duration(flag, key, value)?),
-            Kind::List if flag.name != "host-whitelist" => Value::List(self.list(key, value)?),
+            FlagKind::Signed => FlagValue::Signed(i64::try_from(whole()?).map_err(|_| type_error("a smaller number"))?),
+            FlagKind::Duration => FlagValue::Duration(self.duration(flag, key, value)?),
+            FlagKind::List if flag.name != "host-whitelist" => FlagValue::List(self.list(key, value)?),
             _ => return self.put_text(flag, key, value),
         };
         self.settings.put(flag, read);
         Ok(())
     }
 
-    fn duration(&mut self, flag: &Flag, key: &str, value: &Node) -> Result<i64, ConfigError> {
-        let wrong = || self.wrong(key, value, "a duration such as 10m, or whole nanoseconds");
+    fn duration(&mut self, flag: &Flag, key: &str, value: &YamlNode) -> Result<i64, ConfigError> {
+        let type_error = || self.type_error(key, value, "a duration such as 10m, or whole nanoseconds");
         let Some(number) = value.integer() else {
-            return value.text().and_then(|text| clock::duration::parse(text).ok()).ok_or_else(wrong);
+            return value.text().and_then(|text| clock::duration::parse(text).ok()).ok_or_else(type_error);
         };
-        let nanoseconds = i64::try_from(number).map_err(|_| wrong())?;
+        let nanoseconds = i64::try_from(number).map_err(|_| type_error())?;
         let cause = format!("{key} is {nanoseconds} nanoseconds; give it a unit, as in {nanoseconds}s");
         if flag.name.starts_with("backup-") && (1..DURATION_NS_MIN).contains(&nanoseconds) {
             return Err(self.refuse(value.line, &cause));
         }
-        if (1..DURATION_OF_ETCD_NS_MIN).contains(&nanoseconds) {
+        if (1..ETCD_DURATION_NS_MIN).contains(&nanoseconds) {
             self.warn(&format!("in the config file, {cause}"), key, value.line);
         }
         Ok(nanoseconds)
     }
 
     /// Reads a string value. An empty one keeps the default, except for free-form text.
-    fn put_text(&mut self, flag: &'static Flag, key: &str, value: &Node) -> Result<(), ConfigError> {
-        let text = value.text().ok_or_else(|| self.wrong(key, value, "a string; put it in quotes"))?;
+    fn put_text(&mut self, flag: &'static Flag, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+        let text = value.text().ok_or_else(|| self.type_error(key, value, "a string; put it in quotes"))?;
         let refuse = |cause: String| self.refuse(value.line, &cause);
         let read = match flag.kind {
-            Kind::Text => Value::Text(text.to_owned()),
+            FlagKind::Text => FlagValue::Text(text.to_owned()),
             _ if text.is_empty() => return Ok(()),
             // etcd overrides whatever a file says here.
-            Kind::SomeOf(_) => Value::Text(text.to_owned()),
-            Kind::OneOf(words) if !words.contains(&text) => {
+            FlagKind::SomeOf(_) => FlagValue::Text(text.to_owned()),
+            FlagKind::OneOf(words) if !words.contains(&text) => {
                 return Err(refuse(match key {
                     "initial-cluster-state" => format!("unexpected clusterState {text:?}"),
                     _ => format!("{key} has the invalid value {text:?}"),
                 }));
             }
             _ => settings::read(flag, text).map_err(|words| {
-                let verb = if flag.kind == Kind::Urls { "unexpected error setting up" } else { "invalid" };
+                let verb = if flag.kind == FlagKind::Urls { "unexpected error setting up" } else { "invalid" };
                 refuse(format!("{verb} {key}: {words}"))
             })?,
         };
@@ -251,17 +251,17 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn list(&self, key: &str, value: &Node) -> Result<Vec<String>, ConfigError> {
+    fn list(&self, key: &str, value: &YamlNode) -> Result<Vec<String>, ConfigError> {
         let Yaml::List(items) = &*value.value else {
-            return Err(self.wrong(key, value, "a YAML list of strings, for example [stderr]"));
+            return Err(self.type_error(key, value, "a YAML list of strings, for example [stderr]"));
         };
-        let wrong = |item: &Node| self.wrong(&format!("an item of {key}"), item, "a string; put it in quotes");
-        items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| wrong(item))).collect()
+        let type_error = |item: &YamlNode| self.type_error(&format!("an item of {key}"), item, "a string; put it in quotes");
+        items.iter().map(|item| item.text().map(str::to_owned).ok_or_else(|| type_error(item))).collect()
     }
 
     /// Warns of an unknown key, or refuses it if it holds a security setting. A section with an anchor is only a merge source.
-    fn unknown_key(&mut self, key: &str, value: &Node) -> Result<(), ConfigError> {
-        let name = meant(key.rsplit('.').next().unwrap_or(key));
+    fn unknown_key(&mut self, key: &str, value: &YamlNode) -> Result<(), ConfigError> {
+        let name = normalize_key(key.rsplit('.').next().unwrap_or(key));
         let is_misspelt = ["client-", "peer-"].iter().any(|side| name.starts_with(side))
             && (name.contains("transport") || name.contains("security"));
         if (!value.has_anchor || is_misspelt)
@@ -275,7 +275,7 @@ impl Reader<'_> {
         if flag.is_some_and(|flag| is_on(value) && !self.settings.is_on(flag)) {
             return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
         }
-        if flag.is_none() && guards(&name) && is_on(value) && !self.settings.is_set(&name) {
+        if flag.is_none() && is_security_flag(&name) && is_on(value) && !self.settings.is_set(&name) {
             return Err(self.refuse(value.line, &format!("{key:?} has no effect; write {name} at the start of a line")));
         }
         self.warn("unknown key in the config file is ignored", key, value.line);
@@ -283,13 +283,13 @@ impl Reader<'_> {
     }
 
     /// Refuses a file in which a TLS setting is lost together with its section.
-    fn dropped(&mut self, Dropped { key, node, by }: &Dropped) -> Result<(), ConfigError> {
-        let why = match by {
-            Some(by) if by.is_same(node) => return Ok(()),
-            Some(by) => format!("line {} replaces it", by.line),
+    fn dropped(&mut self, DroppedKey { key, node, replaced_by }: &DroppedKey) -> Result<(), ConfigError> {
+        let why = match replaced_by {
+            Some(replaced_by) if replaced_by.is_same(node) => return Ok(()),
+            Some(replaced_by) => format!("line {} replaces it", replaced_by.line),
             None => "only the first YAML document counts, and --- begins another".to_owned(),
         };
-        let kept: Vec<String> = by.iter().flat_map(tls_keys).collect();
+        let kept: Vec<String> = replaced_by.iter().flat_map(tls_keys).collect();
         let is_tls = SECURITY_SECTIONS.contains(&key.to_lowercase().as_str());
         if let Some(lost) = tls_keys(node).find(|inner| is_tls && !kept.contains(inner)) {
             let cause = format!("{lost} of this {key} would have no effect: {why}; write the section once");
@@ -299,7 +299,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn wrong(&self, key: &str, value: &Node, wanted: &str) -> ConfigError {
+    fn type_error(&self, key: &str, value: &YamlNode, wanted: &str) -> ConfigError {
         self.refuse(value.line, &format!("{key} is {value}, must be {wanted}"))
     }
 
@@ -314,13 +314,13 @@ impl Reader<'_> {
 }
 
 /// Normalizes a key: removes the dashes, underscores and prefixes that people copy from flags, variables and web pages.
-fn meant(key: &str) -> String {
+fn normalize_key(key: &str) -> String {
     let name = key.to_lowercase().replace('_', "-");
     name.trim_start_matches(|letter: char| !letter.is_alphanumeric()).trim_start_matches("etcd-").to_owned()
 }
 
 /// Whether ignoring this flag would weaken security or auditing.
-fn guards(name: &str) -> bool {
+fn is_security_flag(name: &str) -> bool {
     let groups = flags::GROUPS.iter().filter(|group| matches!(group.title, "Security" | "Auth" | "Audit"));
     let is_in_group = groups.flat_map(|group| group.flags).any(|flag| flag.name == name && !name.contains("skip-"));
     is_in_group || matches!(name, "plugin-trusted-keys" | "backup-recipients")
@@ -333,19 +333,19 @@ fn tls_flag(name: &str) -> Option<&'static str> {
 }
 
 /// The TLS settings enabled in a section, or in a direct subsection without an anchor.
-fn tls_keys(section: &Node) -> impl Iterator<Item = String> {
+fn tls_keys(section: &YamlNode) -> impl Iterator<Item = String> {
     let own = section.mapping().into_iter().flatten();
     let below = own.clone().filter(|(_, inner)| !inner.has_anchor).filter_map(|(_, inner)| inner.mapping()).flatten();
-    own.chain(below).filter(|(_, value)| is_on(value)).map(|(key, _)| meant(key)).filter(|key| tls_flag(key).is_some())
+    own.chain(below).filter(|(_, value)| is_on(value)).map(|(key, _)| normalize_key(key)).filter(|key| tls_flag(key).is_some())
 }
 
-fn is_on(value: &Node) -> bool {
+fn is_on(value: &YamlNode) -> bool {
     let is_empty = matches!(&*value.value, Yaml::List(items) if items.is_empty()) || value.text() == Some("");
     !value.is_null() && !is_empty && value.boolean() != Some(false)
 }
 
 /// The OS's error message without Rust's error number.
-fn plain(error: &std::io::Error) -> String {
+fn os_message(error: &std::io::Error) -> String {
     let text = error.to_string();
     text.split_once(" (os error").map_or(text.clone(), |(words, _)| words.to_lowercase())
 }

@@ -10,16 +10,16 @@
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Flag {
     pub(super) name: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: FlagKind,
     /// In command-line syntax.
     pub(super) default: &'static str,
-    pub(super) tier: Tier,
+    pub(super) effect: FlagEffect,
     pub(super) about: &'static str,
 }
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FlagKind {
     Text,
     Bool,
     Unsigned,
@@ -39,20 +39,20 @@ pub(super) enum Kind {
 
 /// The effect of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Tier {
+pub(super) enum FlagEffect {
     Works,
     /// Accepted without effect, for this reason.
     NoEffect(&'static str),
 }
 
 /// The flags of one heading of the usage text.
-pub(super) struct Group {
+pub(super) struct FlagGroup {
     pub(super) title: &'static str,
     pub(super) flags: &'static [Flag],
 }
 
 /// Flags that etcd has removed but still ignores with a warning.
-pub(super) const HISTORIC: [&str; 15] = [
+pub(super) const REMOVED: [&str; 15] = [
     "cluster-active-size",
     "cluster-remove-delay",
     "cluster-sync-interval",
@@ -70,8 +70,8 @@ pub(super) const HISTORIC: [&str; 15] = [
     "test.outputdir",
 ];
 
-pub(super) fn is_historic(name: &str) -> bool {
-    HISTORIC.contains(&name)
+pub(super) fn is_removed(name: &str) -> bool {
+    REMOVED.contains(&name)
 }
 
 pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
@@ -84,20 +84,20 @@ pub(super) fn find(name: &str) -> Option<&'static Flag> {
 
 const NO_BBOLT: &str = "the storage engine has no bbolt backend";
 const NO_SNAPSHOT_FILES: &str = "old snapshot and WAL files are removed as soon as they are not needed";
-const NO_PEERS: &str = "a peer connection is closed after five seconds of silence";
+const FIXED_PEER_TIMEOUT: &str = "a peer connection is closed after five seconds of silence";
 const NO_TRACING: &str = "no traces are sent; --audit-log and --warning-unary-request-duration report single calls";
 const NO_SOCKET_OPTIONS: &str = "listeners always set SO_REUSEADDR and never SO_REUSEPORT";
 
-const fn works(name: &'static str, kind: Kind, default: &'static str, about: &'static str) -> Flag {
-    Flag { name, kind, default, tier: Tier::Works, about }
+const fn works(name: &'static str, kind: FlagKind, default: &'static str, about: &'static str) -> Flag {
+    Flag { name, kind, default, effect: FlagEffect::Works, about }
 }
 
 /// A flag of etcd that is accepted without effect. `about` says what it does in etcd.
-const fn idle(name: &'static str, kind: Kind, default: &'static str, about: &'static str, why: &'static str) -> Flag {
-    Flag { name, kind, default, tier: Tier::NoEffect(why), about }
+const fn no_effect(name: &'static str, kind: FlagKind, default: &'static str, about: &'static str, why: &'static str) -> Flag {
+    Flag { name, kind, default, effect: FlagEffect::NoEffect(why), about }
 }
 
-use Kind::{Bool, Duration, Gates, List, OneOf, Origins, Signed, SomeOf, Text, Unsigned, Unsigned32, Urls};
+use FlagKind::{Bool, Duration, Gates, List, OneOf, Origins, Signed, SomeOf, Text, Unsigned, Unsigned32, Urls};
 
 #[rustfmt::skip]
 const MEMBER: &[Flag] = &[
@@ -111,24 +111,24 @@ const MEMBER: &[Flag] = &[
     works("listen-peer-urls", Urls, "http://localhost:2380", "URLs to listen on for peers. They also serve /members and /version."),
     works("listen-client-urls", Urls, "http://localhost:2379", "URLs to listen on for clients: gRPC, and HTTP unless --listen-client-http-urls is set."),
     works("listen-client-http-urls", Urls, "", "URLs to listen on for HTTP clients only; --listen-client-urls then serve only gRPC."),
-    idle("max-snapshots", Unsigned, "5", "Snapshot files to keep.", NO_SNAPSHOT_FILES),
-    idle("max-wals", Unsigned, "5", "WAL files to keep.", NO_SNAPSHOT_FILES),
-    idle("memory-mlock", Bool, "false", "Lock the database in memory.", "memory is not locked"),
+    no_effect("max-snapshots", Unsigned, "5", "Snapshot files to keep.", NO_SNAPSHOT_FILES),
+    no_effect("max-wals", Unsigned, "5", "WAL files to keep.", NO_SNAPSHOT_FILES),
+    no_effect("memory-mlock", Bool, "false", "Lock the database in memory.", "memory is not locked"),
     works("quota-backend-bytes", Signed, "0", "Space quota: the size of the store at which writes are refused. 0 means 2 GiB, a negative number no quota."),
-    idle("backend-bbolt-freelist-type", Text, "map", "Type of bbolt's freelist.", NO_BBOLT),
-    idle("backend-batch-interval", Duration, "0s", "Maximum time between two bbolt commits.", NO_BBOLT),
-    idle("backend-batch-limit", Signed, "0", "Maximum operations between two bbolt commits.", NO_BBOLT),
+    no_effect("backend-bbolt-freelist-type", Text, "map", "Type of bbolt's freelist.", NO_BBOLT),
+    no_effect("backend-batch-interval", Duration, "0s", "Maximum time between two bbolt commits.", NO_BBOLT),
+    no_effect("backend-batch-limit", Signed, "0", "Maximum operations between two bbolt commits.", NO_BBOLT),
     works("max-txn-ops", Unsigned, "128", "Maximum number of operations in a transaction."),
     works("max-request-bytes", Unsigned, "1572864", "Maximum size of a request in bytes; at most 256 MiB."),
     works("max-concurrent-streams", Unsigned32, "4294967295", "Maximum number of concurrent HTTP/2 streams on a client connection."),
-    idle("grpc-keepalive-min-time", Duration, "5s", "Minimum interval of a client's keepalive pings.", "every ping is answered, however often it comes"),
+    no_effect("grpc-keepalive-min-time", Duration, "5s", "Minimum interval of a client's keepalive pings.", "every ping is answered, however often it comes"),
     works("grpc-keepalive-interval", Duration, "2h0m0s", "Interval of keepalive pings to clients; 0 disables them."),
     works("grpc-keepalive-timeout", Duration, "20s", "Timeout for a client's response to a keepalive ping; 0 disables the pings."),
-    idle("socket-reuse-port", Bool, "false", "Set SO_REUSEPORT on listeners.", NO_SOCKET_OPTIONS),
-    idle("socket-reuse-address", Bool, "false", "Set SO_REUSEADDR on listeners.", NO_SOCKET_OPTIONS),
+    no_effect("socket-reuse-port", Bool, "false", "Set SO_REUSEPORT on listeners.", NO_SOCKET_OPTIONS),
+    no_effect("socket-reuse-address", Bool, "false", "Set SO_REUSEADDR on listeners.", NO_SOCKET_OPTIONS),
     works("enable-grpc-gateway", Bool, "true", "Serve the JSON gateway to the gRPC API under /v3/."),
-    idle("raft-read-timeout", Duration, "5s", "Read timeout of peer connections.", NO_PEERS),
-    idle("raft-write-timeout", Duration, "5s", "Write timeout of peer connections.", NO_PEERS),
+    no_effect("raft-read-timeout", Duration, "5s", "Read timeout of peer connections.", FIXED_PEER_TIMEOUT),
+    no_effect("raft-write-timeout", Duration, "5s", "Write timeout of peer connections.", FIXED_PEER_TIMEOUT),
     works("feature-gates", Gates, "", "Feature gates for alpha and beta behaviour, as comma-separated Name=true|false."),
 ];
 
@@ -152,14 +152,14 @@ const CLUSTERING: &[Flag] = &[
     works("discovery-cacert", Text, "", "CA file to verify the discovery service's certificate with."),
     works("discovery-user", Text, "", "User, or user:password, at the discovery service."),
     works("discovery-password", Text, "", "Password at the discovery service."),
-    idle("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", "Action when v2 discovery fails; proxy is refused.", "there is no v2 proxy"),
+    no_effect("discovery-fallback", OneOf(&["exit", "proxy"]), "exit", "Action when v2 discovery fails; proxy is refused.", "there is no v2 proxy"),
     works("discovery-srv", Text, "", "DNS domain whose SRV records name the members of a new cluster, in place of --initial-cluster."),
     works("discovery-srv-name", Text, "", "Suffix of the SRV service name, after etcd-server- or etcd-server-ssl-."),
     works("strict-reconfig-check", Bool, "true", "Refuse membership changes that would lose the quorum."),
     works("pre-vote", Bool, "true", "Run Raft's pre-vote before an election, so that a rejoining member does not disrupt the leader."),
     works("auto-compaction-retention", Text, "0", "History that auto compaction keeps: a duration, hours without a unit, or a number of revisions; 0 disables it."),
     works("auto-compaction-mode", Text, "periodic", "Unit of --auto-compaction-retention: periodic for time, revision for revisions."),
-    idle("v2-deprecation", SomeOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", "Deprecation stage of the v2 store.", "there is no v2 store"),
+    no_effect("v2-deprecation", SomeOf(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", "Deprecation stage of the v2 store.", "there is no v2 store"),
 ];
 
 #[rustfmt::skip]
@@ -167,8 +167,8 @@ const SECURITY: &[Flag] = &[
     works("cert-file", Text, "", "Server certificate for client connections, followed by its intermediate CAs (PEM). All TLS files are reloaded when they change."),
     works("key-file", Text, "", "Private key for --cert-file."),
     works("client-cert-auth", Bool, "false", "Authenticate clients by their certificate's common name (mTLS). Needs --trusted-ca-file, which alone already requires a certificate."),
-    idle("client-cert-file", Text, "", "Certificate for the member's own connections to its client URLs.", "this member never connects to clients"),
-    idle("client-key-file", Text, "", "Private key for --client-cert-file.", "this member never connects to clients"),
+    no_effect("client-cert-file", Text, "", "Certificate for the member's own connections to its client URLs.", "this member never connects to clients"),
+    no_effect("client-key-file", Text, "", "Private key for --client-cert-file.", "this member never connects to clients"),
     works("client-crl-file", Text, "", "Certificate revocation list (CRL) for client certificates (DER or PEM)."),
     works("client-cert-allowed-cn", List, "", "Allowed common names of client certificates. etcd has this setting only in its config file."),
     works("client-cert-allowed-hostname", List, "", "Allowed host names and IP addresses; a client certificate needs one as a SAN."),
@@ -220,11 +220,11 @@ const LOGGING: &[Flag] = &[
 
 #[rustfmt::skip]
 const TRACING: &[Flag] = &[
-    idle("enable-distributed-tracing", Bool, "false", "Send OpenTelemetry traces.", NO_TRACING),
-    idle("distributed-tracing-address", Text, "localhost:4317", "Address of the trace collector.", NO_TRACING),
-    idle("distributed-tracing-service-name", Text, "etcd", "Service name in traces.", NO_TRACING),
-    idle("distributed-tracing-instance-id", Text, "", "Instance id in traces.", NO_TRACING),
-    idle("distributed-tracing-sampling-rate", Signed, "0", "Spans to sample per million.", NO_TRACING),
+    no_effect("enable-distributed-tracing", Bool, "false", "Send OpenTelemetry traces.", NO_TRACING),
+    no_effect("distributed-tracing-address", Text, "localhost:4317", "Address of the trace collector.", NO_TRACING),
+    no_effect("distributed-tracing-service-name", Text, "etcd", "Service name in traces.", NO_TRACING),
+    no_effect("distributed-tracing-instance-id", Text, "", "Instance id in traces.", NO_TRACING),
+    no_effect("distributed-tracing-sampling-rate", Signed, "0", "Spans to sample per million.", NO_TRACING),
 ];
 
 #[rustfmt::skip]
@@ -234,10 +234,10 @@ const FEATURES: &[Flag] = &[
     works("compaction-batch-limit", Signed, "1000", "Maximum number of revisions removed in one batch of a compaction."),
     works("watch-progress-notify-interval", Duration, "10m0s", "Interval of progress notifications on an idle watch."),
     works("warning-apply-duration", Duration, "100ms", "Entries that take longer to apply are logged as slow."),
-    idle("bootstrap-defrag-threshold-megabytes", Unsigned, "0", "Reclaimable MB from which the database is defragmented at the start.", NO_BBOLT),
+    no_effect("bootstrap-defrag-threshold-megabytes", Unsigned, "0", "Reclaimable MB from which the database is defragmented at the start.", NO_BBOLT),
     works("max-learners", Signed, "1", "Maximum number of learners in the cluster."),
     works("compaction-sleep-interval", Duration, "10ms", "Pause between two batches of a compaction."),
-    idle("downgrade-check-time", Duration, "5s", "Interval of the check whether a downgrade is complete.", "no member runs an older release, so a downgrade never ends by itself"),
+    no_effect("downgrade-check-time", Duration, "5s", "Interval of the check whether a downgrade is complete.", "no member runs an older release, so a downgrade never ends by itself"),
     works("snapshot-catchup-entries", Unsigned, "5000", "Entries kept in the Raft log for slow followers."),
 ];
 
@@ -261,7 +261,7 @@ const MEMORY: &[Flag] = &[
 
 /// Recovery from corruption, which etcd leaves to the operator.
 #[rustfmt::skip]
-const DAMAGE: &[Flag] = &[
+const CORRUPTION: &[Flag] = &[
     works("rebuild-if-damaged", Bool, "false", "If this member's data is corrupt at the start, rejoin under a new member id and fetch the data from the other members. Without this flag the start is refused; `kuorum member rebuild` does the same by hand."),
 ];
 
@@ -303,21 +303,21 @@ const PLUGINS: &[Flag] = &[
 ];
 
 /// etcd's groups in the order of its usage text, then Kuorum's own.
-pub(super) const GROUPS: [Group; 16] = [
-    Group { title: "General", flags: GENERAL },
-    Group { title: "Member", flags: MEMBER },
-    Group { title: "Clustering", flags: CLUSTERING },
-    Group { title: "Security", flags: SECURITY },
-    Group { title: "Auth", flags: AUTH },
-    Group { title: "Profiling and Monitoring", flags: MONITORING },
-    Group { title: "Logging", flags: LOGGING },
-    Group { title: "Distributed tracing", flags: TRACING },
-    Group { title: "Features", flags: FEATURES },
-    Group { title: "Unsafe feature", flags: UNSAFE },
-    Group { title: "Memory", flags: MEMORY },
-    Group { title: "Corruption", flags: DAMAGE },
-    Group { title: "Backup", flags: BACKUP },
-    Group { title: "Restore", flags: RESTORE },
-    Group { title: "Audit", flags: AUDIT },
-    Group { title: "Plugins", flags: PLUGINS },
+pub(super) const GROUPS: [FlagGroup; 16] = [
+    FlagGroup { title: "General", flags: GENERAL },
+    FlagGroup { title: "Member", flags: MEMBER },
+    FlagGroup { title: "Clustering", flags: CLUSTERING },
+    FlagGroup { title: "Security", flags: SECURITY },
+    FlagGroup { title: "Auth", flags: AUTH },
+    FlagGroup { title: "Profiling and Monitoring", flags: MONITORING },
+    FlagGroup { title: "Logging", flags: LOGGING },
+    FlagGroup { title: "Distributed tracing", flags: TRACING },
+    FlagGroup { title: "Features", flags: FEATURES },
+    FlagGroup { title: "Unsafe feature", flags: UNSAFE },
+    FlagGroup { title: "Memory", flags: MEMORY },
+    FlagGroup { title: "Corruption", flags: CORRUPTION },
+    FlagGroup { title: "Backup", flags: BACKUP },
+    FlagGroup { title: "Restore", flags: RESTORE },
+    FlagGroup { title: "Audit", flags: AUDIT },
+    FlagGroup { title: "Plugins", flags: PLUGINS },
 ];

@@ -34,7 +34,7 @@ impl Default for FeatureGates {
             txn_mode_write_with_shared_buffer: false,
         };
         for gate in &GATES {
-            *(gate.field)(&mut gates) = gate.stage == Stage::Beta;
+            *(gate.field)(&mut gates) = gate.stage == GateStage::Beta;
         }
         gates
     }
@@ -42,32 +42,32 @@ impl Default for FeatureGates {
 
 /// Beta gates are on by default, alpha gates off.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum GateStage {
     Alpha,
     Beta,
 }
 
-pub(super) struct Gate {
+pub(super) struct FeatureGate {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
-    stage: Stage,
+    stage: GateStage,
     field: fn(&mut FeatureGates) -> &mut bool,
 }
 
 const NO_EFFECT: &str = "No effect in Kuorum.";
 
 #[rustfmt::skip]
-pub(super) const GATES: [Gate; 9] = [
+pub(super) const GATES: [FeatureGate; 9] = [
     // Off in etcd. It costs only a few peer RPCs a minute.
-    Gate { name: "CompactHashCheck", stage: Stage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members' hashes after compactions to detect corruption. Off by default in etcd." },
-    Gate { name: "FastLeaseKeepAlive", stage: Stage::Beta, field: |g| &mut g.fast_lease_keep_alive, about: NO_EFFECT },
-    Gate { name: "InitialCorruptCheck", stage: Stage::Alpha, field: |g| &mut g.initial_corrupt_check, about: "Compare this member's hash with its peers' before it serves clients." },
-    Gate { name: "LeaseCheckpoint", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint, about: "Replicate the remaining TTL of leases, so that a new leader does not reset it." },
-    Gate { name: "LeaseCheckpointPersist", stage: Stage::Alpha, field: |g| &mut g.lease_checkpoint_persist, about: "No effect in Kuorum. Refused without LeaseCheckpoint, as in etcd." },
-    Gate { name: "PriorityRequest", stage: Stage::Alpha, field: |g| &mut g.priority_request, about: NO_EFFECT },
-    Gate { name: "SetMemberLocalAddr", stage: Stage::Alpha, field: |g| &mut g.set_member_local_addr, about: "Connect to peers from the first routable IP address of --initial-advertise-peer-urls." },
-    Gate { name: "StopGRPCServiceOnDefrag", stage: Stage::Alpha, field: |g| &mut g.stop_grpc_service_on_defrag, about: NO_EFFECT },
-    Gate { name: "TxnModeWriteWithSharedBuffer", stage: Stage::Beta, field: |g| &mut g.txn_mode_write_with_shared_buffer, about: NO_EFFECT },
+    FeatureGate { name: "CompactHashCheck", stage: GateStage::Beta, field: |g| &mut g.compact_hash_check, about: "Compare the members' hashes after compactions to detect corruption. Off by default in etcd." },
+    FeatureGate { name: "FastLeaseKeepAlive", stage: GateStage::Beta, field: |g| &mut g.fast_lease_keep_alive, about: NO_EFFECT },
+    FeatureGate { name: "InitialCorruptCheck", stage: GateStage::Alpha, field: |g| &mut g.initial_corrupt_check, about: "Compare this member's hash with its peers' before it serves clients." },
+    FeatureGate { name: "LeaseCheckpoint", stage: GateStage::Alpha, field: |g| &mut g.lease_checkpoint, about: "Replicate the remaining TTL of leases, so that a new leader does not reset it." },
+    FeatureGate { name: "LeaseCheckpointPersist", stage: GateStage::Alpha, field: |g| &mut g.lease_checkpoint_persist, about: "No effect in Kuorum. Refused without LeaseCheckpoint, as in etcd." },
+    FeatureGate { name: "PriorityRequest", stage: GateStage::Alpha, field: |g| &mut g.priority_request, about: NO_EFFECT },
+    FeatureGate { name: "SetMemberLocalAddr", stage: GateStage::Alpha, field: |g| &mut g.set_member_local_addr, about: "Connect to peers from the first routable IP address of --initial-advertise-peer-urls." },
+    FeatureGate { name: "StopGRPCServiceOnDefrag", stage: GateStage::Alpha, field: |g| &mut g.stop_grpc_service_on_defrag, about: NO_EFFECT },
+    FeatureGate { name: "TxnModeWriteWithSharedBuffer", stage: GateStage::Beta, field: |g| &mut g.txn_mode_write_with_shared_buffer, about: NO_EFFECT },
 ];
 
 impl FeatureGates {
@@ -86,8 +86,8 @@ impl FeatureGates {
                 ));
             };
             match name {
-                "AllAlpha" => gates.set_all(Stage::Alpha, on),
-                "AllBeta" => gates.set_all(Stage::Beta, on),
+                "AllAlpha" => gates.set_all(GateStage::Alpha, on),
+                "AllBeta" => gates.set_all(GateStage::Beta, on),
                 _ => match GATES.iter().find(|gate| gate.name == name) {
                     Some(gate) => named.push((gate, on)),
                     None => return Err(format!("unrecognized feature gate: {name}")),
@@ -103,7 +103,7 @@ impl FeatureGates {
     /// The name and stage of each gate, and whether it is on.
     pub fn list(mut self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
         GATES.iter().map(move |gate| {
-            let stage = if gate.stage == Stage::Alpha { "ALPHA" } else { "BETA" };
+            let stage = if gate.stage == GateStage::Alpha { "ALPHA" } else { "BETA" };
             (gate.name, stage, *(gate.field)(&mut self))
         })
     }
@@ -116,7 +116,7 @@ impl FeatureGates {
         self
     }
 
-    fn set_all(&mut self, stage: Stage, on: bool) {
+    fn set_all(&mut self, stage: GateStage, on: bool) {
         for gate in GATES.iter().filter(|gate| gate.stage == stage) {
             *(gate.field)(self) = on;
         }
@@ -126,8 +126,8 @@ impl FeatureGates {
 /// One line per gate for the usage text.
 pub(super) fn gate_lines() -> Vec<String> {
     let own = GATES.iter().map(|gate| match gate.stage {
-        Stage::Alpha => format!("{}=true|false (ALPHA - default=false) {}", gate.name, gate.about),
-        Stage::Beta => format!("{}=true|false (BETA - default=true) {}", gate.name, gate.about),
+        GateStage::Alpha => format!("{}=true|false (ALPHA - default=false) {}", gate.name, gate.about),
+        GateStage::Beta => format!("{}=true|false (BETA - default=true) {}", gate.name, gate.about),
     });
     let all = ["AllAlpha=true|false (ALPHA - default=false)", "AllBeta=true|false (BETA - default=false)"];
     all.into_iter().map(str::to_owned).chain(own).collect()
@@ -148,12 +148,12 @@ mod tests {
 
     /// The messages are etcd 3.7.3's, after its prefix `invalid value "..." for flag -feature-gates: `.
     #[test]
-    fn wrong_gates_are_refused_in_etcds_words() {
-        let words = |text| FeatureGates::parse(text).expect_err("refused");
-        assert_eq!(words("Foo=true"), "unrecognized feature gate: Foo");
-        assert_eq!(words("CompactHashCheck"), "missing bool value for CompactHashCheck");
+    fn invalid_gates_are_refused_with_etcds_messages() {
+        let error_of = |text| FeatureGates::parse(text).expect_err("refused");
+        assert_eq!(error_of("Foo=true"), "unrecognized feature gate: Foo");
+        assert_eq!(error_of("CompactHashCheck"), "missing bool value for CompactHashCheck");
         assert_eq!(
-            words("CompactHashCheck=x"),
+            error_of("CompactHashCheck=x"),
             "invalid value of CompactHashCheck=x, err: strconv.ParseBool: parsing \"x\": invalid syntax"
         );
     }

@@ -15,7 +15,7 @@ mod audit;
 mod auth;
 mod bootstrap;
 mod discovery;
-mod earlier;
+mod legacy;
 mod environment;
 mod error;
 mod file;
@@ -48,7 +48,7 @@ pub use number::switch;
 pub use security::{CertificateFiles, SecurityConfig, SelfSigned, TlsConfig};
 pub use url::{Scheme, Url};
 
-use kuorum_base::trace::{self, LogConfig};
+use kuorum_base::logging::{self, LogConfig};
 
 use crate::age::Recipient;
 
@@ -76,10 +76,10 @@ pub struct Warning {
 
 impl Warning {
     pub fn log(&self) {
-        if trace::is_enabled(trace::Level::Warn) {
-            let fields: Vec<_> = self.fields.iter().map(|(name, value)| trace::Field::new(name, value)).collect();
-            let caller = trace::Caller { file: file!(), line: line!() };
-            trace::write(trace::Level::Warn, caller, &self.message, &fields);
+        if logging::is_enabled(logging::Level::Warn) {
+            let fields: Vec<_> = self.fields.iter().map(|(name, value)| logging::Field::new(name, value)).collect();
+            let caller = logging::Caller { file: file!(), line: line!() };
+            logging::write(logging::Level::Warn, caller, &self.message, &fields);
         }
     }
 }
@@ -338,9 +338,9 @@ pub fn parse(
     environment: impl Iterator<Item = (String, String)>,
 ) -> Result<Command, ConfigError> {
     let mut settings = match arguments::read(arguments)? {
-        arguments::Read::Version => return Ok(Command::PrintVersion),
-        arguments::Read::Help => return Ok(Command::PrintHelp(usage::full())),
-        arguments::Read::Settings(settings) => settings,
+        arguments::ParsedArguments::Version => return Ok(Command::PrintVersion),
+        arguments::ParsedArguments::Help => return Ok(Command::PrintHelp(usage::full())),
+        arguments::ParsedArguments::Settings(settings) => settings,
     };
     let environment: BTreeMap<String, String> = environment.collect();
     let file = match settings.text("config-file") {
@@ -352,7 +352,7 @@ pub fn parse(
     } else {
         let flags = settings.set().map(|(flag, _)| flag.name).filter(|name| *name != "config-file");
         let ignored: Vec<String> =
-            flags.map(|name| format!("--{name}")).chain(environment::of_flags(&environment)).collect();
+            flags.map(|name| format!("--{name}")).chain(environment::flag_variables(&environment)).collect();
         settings = file::read(&file)?;
         if !ignored.is_empty() {
             settings.warn("flags and variables are ignored with a config file", vec![("ignored", ignored.join(" "))]);

@@ -12,7 +12,7 @@ pub(super) enum NumberError {
 
 impl NumberError {
     /// The message of Go's flag package.
-    pub(super) fn flag_words(self) -> &'static str {
+    pub(super) fn flag_message(self) -> &'static str {
         match self {
             NumberError::Syntax => "parse error",
             NumberError::Range => "value out of range",
@@ -20,7 +20,7 @@ impl NumberError {
     }
 
     /// The message of Go's `strconv`.
-    pub(super) fn strconv_words(self) -> &'static str {
+    pub(super) fn strconv_message(self) -> &'static str {
         match self {
             NumberError::Syntax => "invalid syntax",
             NumberError::Range => "value out of range",

@@ -1,6 +1,6 @@
 //! `--log-rotation-config-json`: when the log file is rotated, and which old files are kept.
 
-use kuorum_base::trace::Rotation;
+use kuorum_base::logging::Rotation;
 use serde::Deserialize;
 
 use super::ConfigError;
@@ -8,13 +8,13 @@ use super::settings::Settings;
 use super::validate::refused;
 
 /// etcd's default file size, used for 0.
-const MEBIBYTES: u64 = 100;
+const DEFAULT_MIB: u64 = 100;
 const DAY_MS: u64 = 86_400_000;
 
 /// The JSON object, with etcd's field names.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Written {
+struct RotationJson {
     maxsize: u64,
     maxage: u64,
     maxbackups: usize,
@@ -28,15 +28,15 @@ pub(super) fn rotation(settings: &mut Settings) -> Result<Option<Rotation>, Conf
         return Ok(None);
     }
     // etcd matches the field names case-insensitively.
-    let written: Written = serde_json::from_str(&settings.text("log-rotation-config-json").to_ascii_lowercase())
+    let json: RotationJson = serde_json::from_str(&settings.text("log-rotation-config-json").to_ascii_lowercase())
         .map_err(|error| refused(format!("invalid log rotation config in --log-rotation-config-json: {error}")))?;
-    if written.localtime {
+    if json.localtime {
         settings.warn("localtime is ignored: the names of rotated log files are always in UTC", Vec::new());
     }
     Ok(Some(Rotation {
-        bytes_max: if written.maxsize == 0 { MEBIBYTES } else { written.maxsize }.saturating_mul(1 << 20),
-        age_ms_max: (written.maxage > 0).then(|| written.maxage.saturating_mul(DAY_MS)),
-        files_max: (written.maxbackups > 0).then_some(written.maxbackups),
-        compresses: written.compress,
+        bytes_max: if json.maxsize == 0 { DEFAULT_MIB } else { json.maxsize }.saturating_mul(1 << 20),
+        age_ms_max: (json.maxage > 0).then(|| json.maxage.saturating_mul(DAY_MS)),
+        files_max: (json.maxbackups > 0).then_some(json.maxbackups),
+        compresses: json.compress,
     }))
 }

@@ -77,7 +77,7 @@ const SUITES: [(&str, u16); 8] = [
     ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", 0xcca8),
 ];
 /// The TLS 1.3 cipher suites. They are accepted in the list, but always enabled.
-const SUITES_OF_TLS13: [&str; 3] = ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
+const TLS13_SUITES: [&str; 3] = ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 /// Weak cipher suites that Go still knows. They are accepted in the list, but never offered.
 const WEAK_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
@@ -99,13 +99,13 @@ const WEAK_SUITES: [&str; 16] = [
 ];
 
 /// The flags of one kind of connection.
-struct Flags {
+struct TlsFlags {
     side: &'static str,
     own: [&'static str; 2],
     /// `None` for the client side, which makes no outgoing connections.
     when_calling: Option<[&'static str; 2]>,
     authorities: &'static str,
-    demands_certificate: &'static str,
+    cert_auth: &'static str,
     revoked: &'static str,
     names: &'static str,
     hosts: &'static str,
@@ -114,24 +114,24 @@ struct Flags {
     dir: &'static str,
 }
 
-const OF_CLIENTS: Flags = Flags {
+const CLIENT_FLAGS: TlsFlags = TlsFlags {
     side: "client",
     own: ["cert-file", "key-file"],
     when_calling: None,
     authorities: "trusted-ca-file",
-    demands_certificate: "client-cert-auth",
+    cert_auth: "client-cert-auth",
     revoked: "client-crl-file",
     names: "client-cert-allowed-cn",
     hosts: "client-cert-allowed-hostname",
     self_signed: "auto-tls",
     dir: "fixtures/client",
 };
-const OF_PEERS: Flags = Flags {
+const PEER_FLAGS: TlsFlags = TlsFlags {
     side: "peer",
     own: ["peer-cert-file", "peer-key-file"],
     when_calling: Some(["peer-client-cert-file", "peer-client-key-file"]),
     authorities: "peer-trusted-ca-file",
-    demands_certificate: "peer-client-cert-auth",
+    cert_auth: "peer-client-cert-auth",
     revoked: "peer-crl-file",
     names: "peer-cert-allowed-cn",
     hosts: "peer-cert-allowed-hostname",
@@ -147,11 +147,11 @@ pub(super) fn security(
     let (is_tls12_off, is_tls13_off) = versions_off(settings)?;
     let suites = suites(settings, is_tls12_off)?;
     let client_urls = || listen.client.iter().chain(&listen.client_http);
-    let mut clients = of_kind(settings, &OF_CLIENTS, data_dir, &mut client_urls())?;
-    let mut peers = of_kind(settings, &OF_PEERS, data_dir, &mut listen.peer.iter())?;
+    let mut clients = security_config(settings, &CLIENT_FLAGS, data_dir, &mut client_urls())?;
+    let mut peers = security_config(settings, &PEER_FLAGS, data_dir, &mut listen.peer.iter())?;
     if peers.self_signed.is_some() && peers.authorities.take().is_some() {
         let reason = "no CA signs self-signed certificates";
-        warn_of_no_effect(settings, OF_PEERS.authorities, reason);
+        warn_of_no_effect(settings, PEER_FLAGS.authorities, reason);
     }
     peers.checks_address = !settings.bool("peer-skip-client-san-verification");
     for security in [&mut clients, &mut peers] {
@@ -159,30 +159,30 @@ pub(super) fn security(
         security.suites.clone_from(&suites);
     }
     if settings.gates().set_member_local_addr {
-        peers.calls_from = own_address(settings);
+        peers.calls_from = local_address(settings);
     }
     // DNS records can be forged, and anyone can get a public certificate for their own host. So require the discovery domain.
     if peers.authorities.is_none() {
         peers.called_as = Some(settings.text("discovery-srv").to_owned()).filter(|domain| !domain.is_empty());
     }
-    check_secure_urls(&OF_CLIENTS, &clients, client_urls(), "client url")?;
-    check_secure_urls(&OF_CLIENTS, &clients, listen.metrics.iter(), "metrics secure url")?;
-    check_secure_urls(&OF_PEERS, &peers, listen.peer.iter(), "peer url")?;
-    check_authorities(settings, &OF_CLIENTS, &mut clients, client_urls().chain(&listen.metrics))?;
-    check_authorities(settings, &OF_PEERS, &mut peers, listen.peer.iter())?;
-    warn_of_open_urls(settings, &OF_CLIENTS, &clients, client_urls());
-    warn_of_open_urls(settings, &OF_PEERS, &peers, listen.peer.iter());
+    check_secure_urls(&CLIENT_FLAGS, &clients, client_urls(), "client url")?;
+    check_secure_urls(&CLIENT_FLAGS, &clients, listen.metrics.iter(), "metrics secure url")?;
+    check_secure_urls(&PEER_FLAGS, &peers, listen.peer.iter(), "peer url")?;
+    check_ca_file(settings, &CLIENT_FLAGS, &mut clients, client_urls().chain(&listen.metrics))?;
+    check_ca_file(settings, &PEER_FLAGS, &mut peers, listen.peer.iter())?;
+    warn_of_plain_urls(settings, &CLIENT_FLAGS, &clients, client_urls());
+    warn_of_plain_urls(settings, &PEER_FLAGS, &peers, listen.peer.iter());
     Ok(TlsConfig { clients, peers })
 }
 
 /// The first routable IP address among the advertised peer URLs, as in etcd.
-fn own_address(settings: &mut Settings) -> Option<IpAddr> {
+fn local_address(settings: &mut Settings) -> Option<IpAddr> {
     let urls = settings.urls("initial-advertise-peer-urls");
     let mut addresses = urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
     let address = addresses.find(|address| !address.is_loopback() && !address.is_unspecified());
     if address.is_none() {
-        let words = "unable to set a member local address due to lack of suitable local addresses";
-        settings.warn(words, vec![("advertise-peer-urls", url::join(&urls))]);
+        let message = "unable to set a member local address due to lack of suitable local addresses";
+        settings.warn(message, vec![("advertise-peer-urls", url::join(&urls))]);
     }
     address
 }
@@ -214,7 +214,7 @@ fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>, Confi
             suites.push(*number);
         } else if WEAK_SUITES.contains(&name.as_str()) {
             weak.push(name);
-        } else if !SUITES_OF_TLS13.contains(&name.as_str()) {
+        } else if !TLS13_SUITES.contains(&name.as_str()) {
             return Err(refused(format!("unexpected TLS cipher suite {name:?}")));
         }
     }
@@ -230,9 +230,9 @@ fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>, Confi
     Ok(suites)
 }
 
-fn of_kind(
+fn security_config(
     settings: &mut Settings,
-    flags: &Flags,
+    flags: &TlsFlags,
     data_dir: &Path,
     urls: &mut dyn Iterator<Item = &Url>,
 ) -> Result<SecurityConfig, ConfigError> {
@@ -285,8 +285,8 @@ fn files(settings: &Settings, flags: [&str; 2]) -> Result<Option<CertificateFile
         [None, None] => Ok(None),
         [Some(certificate), Some(key)] => Ok(Some(CertificateFiles { certificate, key })),
         [certificate, _] => {
-            let [there, missing] = if certificate.is_some() { flags } else { [flags[1], flags[0]] };
-            Err(refused(format!("--{there} is set without --{missing}: a certificate and its key go together")))
+            let [present, missing] = if certificate.is_some() { flags } else { [flags[1], flags[0]] };
+            Err(refused(format!("--{present} is set without --{missing}: a certificate and its key go together")))
         }
     }
 }
@@ -297,7 +297,7 @@ fn is_secure(url: &Url) -> bool {
 
 /// Checks that there is a certificate if any URL uses TLS. `kind` names the URLs in the error.
 fn check_secure_urls<'a>(
-    flags: &Flags,
+    flags: &TlsFlags,
     security: &SecurityConfig,
     mut urls: impl Iterator<Item = &'a Url>,
     kind: &str,
@@ -314,9 +314,9 @@ fn check_secure_urls<'a>(
 }
 
 /// Refuses certificate rules without a CA file. As in etcd, they only get a warning if no listener asks for a certificate.
-fn check_authorities<'a>(
+fn check_ca_file<'a>(
     settings: &mut Settings,
-    flags: &Flags,
+    flags: &TlsFlags,
     security: &mut SecurityConfig,
     mut urls: impl Iterator<Item = &'a Url>,
 ) -> Result<(), ConfigError> {
@@ -324,15 +324,15 @@ fn check_authorities<'a>(
         return Ok(());
     }
     let SecurityConfig { revoked, names, hosts, self_signed, .. } = security;
-    let needs_them = [
-        (settings.bool(flags.demands_certificate), flags.demands_certificate),
+    let needs_ca = [
+        (settings.bool(flags.cert_auth), flags.cert_auth),
         (!std::mem::take(names).is_empty(), flags.names),
         (!std::mem::take(hosts).is_empty(), flags.hosts),
         (revoked.take().is_some(), flags.revoked),
     ];
-    let is_asked_for = self_signed.is_none() && urls.any(is_secure);
-    for (_, flag) in needs_them.into_iter().filter(|(is_set, _)| *is_set) {
-        if is_asked_for {
+    let requests_certificate = self_signed.is_none() && urls.any(is_secure);
+    for (_, flag) in needs_ca.into_iter().filter(|(is_set, _)| *is_set) {
+        if requests_certificate {
             return Err(refused(format!(
                 "--{flag} is set without a CA to verify certificates with: name the CA file with --{}",
                 flags.authorities
@@ -348,23 +348,23 @@ fn warn_of_no_effect(settings: &mut Settings, flag: &str, reason: &str) {
 }
 
 /// Warns of plain-text URLs for which TLS settings are ignored. The messages are etcd's.
-fn warn_of_open_urls<'a>(
+fn warn_of_plain_urls<'a>(
     settings: &mut Settings,
-    flags: &Flags,
+    flags: &TlsFlags,
     security: &SecurityConfig,
     urls: impl Iterator<Item = &'a Url>,
 ) {
-    let demanded = flags.demands_certificate;
-    let demands = settings.bool(demanded);
+    let cert_auth_flag = flags.cert_auth;
+    let has_cert_auth = settings.bool(cert_auth_flag);
     for url in urls.filter(|url| !is_secure(url)) {
         if security.own.is_some() {
-            let words = "scheme is http or unix while key and cert files are present; ignoring key and cert files";
-            settings.warn(words, vec![("url", url.text().to_owned())]);
+            let message = "scheme is http or unix while key and cert files are present; ignoring key and cert files";
+            settings.warn(message, vec![("url", url.text().to_owned())]);
         }
-        if demands {
-            let words =
-                format!("scheme is http or unix while --{demanded} is enabled; ignoring client cert auth for this URL");
-            settings.warn(words, vec![("url", url.text().to_owned())]);
+        if has_cert_auth {
+            let message =
+                format!("scheme is http or unix while --{cert_auth_flag} is enabled; ignoring client cert auth for this URL");
+            settings.warn(message, vec![("url", url.text().to_owned())]);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::time::Duration;
 
-use super::flags::{self, Tier};
+use super::flags::{self, FlagEffect};
 use super::*;
 
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Command, ConfigError> {
@@ -76,7 +76,7 @@ fn no_flag_at_all_is_etcds_defaults() {
     assert_eq!(config.upkeep.watch_progress_interval, Duration::from_mins(10));
     assert_eq!(config.upkeep.corrupt_check_interval, None);
     assert_eq!(config.gates, FeatureGates::default());
-    assert_eq!(config.log.level, kuorum_base::trace::Level::Info);
+    assert_eq!(config.log.level, kuorum_base::logging::Level::Info);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn flags_are_written_as_in_go() {
 }
 
 #[test]
-fn files_of_earlier_releases_are_read() {
+fn legacy_yaml_keys_are_read() {
     let (config, warnings) = served_from_file(
         "experimental-initial-corrupt-check: on\nexperimental-snapshot-catch-up-entries: 77\nexperimental-txn-mode-write-with-shared-buffer:\n\
          feature-gates: CompactHashCheck=false\npre-vote: no\n",
@@ -115,7 +115,7 @@ fn files_of_earlier_releases_are_read() {
 }
 
 #[test]
-fn flags_of_earlier_releases_are_known() {
+fn legacy_flags_are_accepted() {
     // As kubeadm writes them for etcd 3.5.
     let config = config(&[
         "--experimental-initial-corrupt-check=true",
@@ -127,7 +127,7 @@ fn flags_of_earlier_releases_are_known() {
 }
 
 /// The messages are etcd's; it exits with 2 after each.
-const MISTAKES: &[(&[&str], &str)] = &[
+const SYNTAX_ERRORS: &[(&[&str], &str)] = &[
     (&["--foo"], "flag provided but not defined: -foo"),
     (&["-foo=3"], "flag provided but not defined: -foo"),
     (&["--cluster-active-size=3", "--foo"], "flag provided but not defined: -foo"),
@@ -171,9 +171,9 @@ const MISTAKES: &[(&[&str], &str)] = &[
 ];
 
 #[test]
-fn mistakes_on_the_command_line_are_told_in_gos_words() {
-    for (arguments, words) in MISTAKES {
-        assert_eq!(refused(arguments, &[]), (2, (*words).to_owned()), "{arguments:?}");
+fn syntax_errors_have_gos_messages() {
+    for (arguments, expected) in SYNTAX_ERRORS {
+        assert_eq!(refused(arguments, &[]), (2, (*expected).to_owned()), "{arguments:?}");
     }
     let lines = run(&["--foo"], &[]).expect_err("a refusal").lines();
     assert_eq!(lines[1], "Usage:");
@@ -182,7 +182,7 @@ fn mistakes_on_the_command_line_are_told_in_gos_words() {
 const PEERS: &str = "--initial-advertise-peer-urls=http://127.0.0.1:2398";
 
 /// The messages are etcd's; it exits with 1 after each.
-const NONSENSE: &[(&[&str], &str)] = &[
+const INVALID_VALUES: &[(&[&str], &str)] = &[
     (&["extra"], "\"extra\" is not a valid flag"),
     (&["--", "foo"], "\"foo\" is not a valid flag"),
     (&["--pre-vote", "false"], "\"false\" is not a valid flag"),
@@ -247,7 +247,7 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
         cluster.elsewhere.or(cluster.unfit)
     };
     assert_eq!(unfit("--initial-cluster=default=http://127.0.0.1:2398"), None);
-    for (initial, words) in [
+    for (initial, expected) in [
         (
             "--initial-cluster=default=http://127.0.0.1:2397",
             "--initial-cluster has default=http://127.0.0.1:2397 but missing from \
@@ -266,12 +266,12 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
             "initial cluster b=http://127.0.0.1:2398,default=http://127.0.0.1:2398 has duplicate url",
         ),
     ] {
-        assert_eq!(unfit(initial).as_deref(), Some(words));
+        assert_eq!(unfit(initial).as_deref(), Some(expected));
     }
     for name in ["abc", ""] {
         let flags = [&format!("--name={name}"), "--initial-cluster=default=http://127.0.0.1:2398", PEERS];
-        let words = format!("couldn't find local name {name:?} in the initial cluster configuration");
-        assert_eq!(config(&flags).cluster.unfit, Some(words));
+        let expected = format!("couldn't find local name {name:?} in the initial cluster configuration");
+        assert_eq!(config(&flags).cluster.unfit, Some(expected));
     }
     // A joining member's URLs are already known to the cluster.
     let joins = ["--initial-cluster=default=http://127.0.0.1:2397", "--initial-cluster-state=existing", PEERS];
@@ -280,28 +280,28 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
 }
 
 #[test]
-fn values_that_make_no_sense_are_refused_in_etcds_words() {
-    for (arguments, words) in NONSENSE {
-        assert_eq!(refused(arguments, &[]), (1, (*words).to_owned()), "{arguments:?}");
+fn invalid_values_are_refused_with_etcds_messages() {
+    for (arguments, expected) in INVALID_VALUES {
+        assert_eq!(refused(arguments, &[]), (1, (*expected).to_owned()), "{arguments:?}");
     }
 }
 
 #[test]
-fn single_values_this_release_lacks_are_refused() {
-    for (arguments, words) in [
+fn unsupported_values_are_refused() {
+    for (arguments, expected) in [
         (
             &["--auto-compaction-mode=revision", "--auto-compaction-retention=1h"][..],
             "error parsing CompactionRetention: \"1h\" is not a number of revisions",
         ),
         (&["gateway"], "etcd's gateway is not available in this release; run the one that comes with etcd"),
     ] {
-        assert_eq!(refused(arguments, &[]), (1, words.to_owned()), "{arguments:?}");
+        assert_eq!(refused(arguments, &[]), (1, expected.to_owned()), "{arguments:?}");
     }
 }
 
 #[test]
 fn flags_without_effect_are_accepted_with_a_warning() {
-    for flag in flags::all().filter(|flag| matches!(flag.tier, Tier::NoEffect(_))) {
+    for flag in flags::all().filter(|flag| matches!(flag.effect, FlagEffect::NoEffect(_))) {
         let (_, warnings) = served(&[&format!("--{}={}", flag.name, flag.default)], &[]);
         assert_eq!(warnings.len(), 1, "--{}: {warnings:?}", flag.name);
     }
@@ -319,12 +319,12 @@ fn flags_without_effect_are_accepted_with_a_warning() {
 fn certificates_that_no_url_asks_for_are_warned_of() {
     let (_, warnings) = served(&["--client-cert-auth", "--trusted-ca-file=ca.pem"], &[]);
     // The message is etcd's.
-    let words = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
-    assert_eq!(warnings, [words]);
+    let expected = "scheme is http or unix while --client-cert-auth is enabled; ignoring client cert auth for this URL";
+    assert_eq!(warnings, [expected]);
 }
 
 #[test]
-fn rules_for_certificates_that_nobody_is_asked_for_have_no_effect() {
+fn certificate_rules_without_a_tls_listener_have_no_effect() {
     let (_, warnings) = served(&["--client-crl-file=a", "--peer-cert-allowed-cn=a"], &[]);
     assert_eq!(warnings, ["flag has no effect"; 2]);
     let made = ["--peer-auto-tls", "--peer-client-cert-auth", "--listen-peer-urls=https://127.0.0.1:1"];
@@ -334,7 +334,7 @@ fn rules_for_certificates_that_nobody_is_asked_for_have_no_effect() {
 }
 
 #[test]
-fn variables_fill_what_the_command_line_leaves_open() {
+fn variables_set_flags_that_the_command_line_does_not() {
     let (config, warnings) = served(
         &["--snapshot-count=7"],
         &[("ETCD_NAME", "n1"), ("ETCD_PRE_VOTE", "false"), ("ETCD_WAL_DIR", ""), ("PATH", "/bin")],
@@ -367,7 +367,7 @@ fn unknown_variables_only_warn() {
 
 /// The messages are etcd's; it exits with 1, not 2, when a variable is at fault.
 #[test]
-fn wrong_variables_are_refused_in_etcds_words() {
+fn invalid_variables_are_refused_with_etcds_messages() {
     assert_eq!(
         refused(&[], &[("ETCD_SNAPSHOT_COUNT", "x")]),
         (1, "invalid value \"x\" for ETCD_SNAPSHOT_COUNT: parse error".to_owned())
@@ -421,7 +421,7 @@ fn a_file_is_read_as_etcd_reads_it() {
 
 #[test]
 fn a_wrong_file_is_refused_with_its_key() {
-    for (yaml, words) in [
+    for (yaml, expected) in [
         ("snapshot-count: abc", "snapshot-count is the string \"abc\", must be a number"),
         ("snapshot-count: -1", "snapshot-count is -1, must be a whole number that is not negative"),
         ("name: 5", "name is 5, must be a string; put it in quotes"),
@@ -446,12 +446,12 @@ fn a_wrong_file_is_refused_with_its_key() {
     ] {
         let error = in_file(yaml).expect_err(yaml);
         assert_eq!(error.exit_code(), 1);
-        assert!(error.to_string().contains(words), "{yaml:?} gave {error}");
+        assert!(error.to_string().contains(expected), "{yaml:?} gave {error}");
         assert_eq!(error.lines().len(), 1, "{error}");
     }
-    let (code, words) = refused(&["--config-file=/nonexistent"], &[]);
+    let (code, expected) = refused(&["--config-file=/nonexistent"], &[]);
     assert_eq!(code, 1);
-    assert_eq!(words, "config file /nonexistent cannot be read: no such file or directory; name a readable YAML file");
+    assert_eq!(expected, "config file /nonexistent cannot be read: no such file or directory; name a readable YAML file");
 }
 
 #[test]
@@ -507,7 +507,7 @@ fn a_name_alone_describes_its_own_cluster() {
 }
 
 #[test]
-fn version_and_help_leave_with_their_texts() {
+fn version_and_help_print_their_texts() {
     assert!(matches!(run(&["--version"], &[]), Ok(Command::PrintVersion)));
     assert!(matches!(run(&["--version", "--listen-peer-urls=ftp://a:1"], &[]), Err(ConfigError::Usage(_))));
     assert!(version_text().starts_with("etcd Version: 3.7.3\nKuorum Version: "));
@@ -517,7 +517,7 @@ fn version_and_help_leave_with_their_texts() {
 }
 
 #[test]
-fn what_waits_for_clients_goes_by_the_memory_unless_it_is_said() {
+fn the_client_buffer_limit_is_unset_by_default() {
     let bytes = |config: Config| config.limits.client_buffer_bytes_max;
     assert_eq!(bytes(config(&[])), None);
     assert_eq!(bytes(config(&["--max-client-buffer-bytes=1000000"])), Some(1_000_000));
@@ -562,7 +562,7 @@ fn a_snapshot_is_restored_with_or_without_a_bump() {
 }
 
 #[test]
-fn a_moment_is_named_by_revision_or_by_time() {
+fn a_restore_point_is_a_revision_or_a_time() {
     let moment = |flags: &[&str]| config(&[&["--restore-from=dir"], flags].concat()).restore.unwrap().moment;
     assert_eq!(moment(&[]), RestoreMoment::Newest);
     assert_eq!(moment(&["--restore-revision=7"]), RestoreMoment::Revision(7));
@@ -592,9 +592,9 @@ fn every_flag_is_once_in_the_table_and_in_the_usage() {
     for flag in flags::all() {
         assert!(usage.contains(&format!("\n  --{} '{}'\n    ", flag.name, flag.default)), "--{}", flag.name);
         settings::default(flag);
-        let reason = match flag.tier {
-            Tier::Works => flag.about,
-            Tier::NoEffect(reason) => reason,
+        let reason = match flag.effect {
+            FlagEffect::Works => flag.about,
+            FlagEffect::NoEffect(reason) => reason,
         };
         assert!(!reason.is_empty(), "--{}", flag.name);
     }
@@ -603,7 +603,7 @@ fn every_flag_is_once_in_the_table_and_in_the_usage() {
 
 #[test]
 fn the_log_goes_to_the_journal_and_to_files_that_are_rotated() {
-    use kuorum_base::trace::{LogOutput, Rotation};
+    use kuorum_base::logging::{LogOutput, Rotation};
     let flags =
         |rules| ["--log-outputs=systemd/journal,a.log", "--enable-log-rotation", "--log-rotation-config-json", rules];
     let rotation = Rotation { bytes_max: 100 << 20, age_ms_max: Some(172_800_000), files_max: None, compresses: true };
@@ -644,8 +644,8 @@ fn certificates_are_named_by_file() {
 }
 
 #[test]
-fn half_a_security_is_refused() {
-    for (flags, words) in [
+fn incomplete_tls_settings_are_refused() {
+    for (flags, expected) in [
         (
             &SECURE[2..],
             "client TLS key/cert (--cert-file, --key-file) must be provided for client url https://127.0.0.1:2379",
@@ -670,7 +670,7 @@ fn half_a_security_is_refused() {
         (&["--cipher-suites=a"], "unexpected TLS cipher suite \"a\""),
         (&["--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"], "names none that is offered: name one of TLS_ECDHE_"),
     ] {
-        let (code, said) = refused(flags, &[]);
-        assert!(code == 1 && said.contains(words), "{flags:?}: {said}");
+        let (code, actual) = refused(flags, &[]);
+        assert!(code == 1 && actual.contains(expected), "{flags:?}: {actual}");
     }
 }

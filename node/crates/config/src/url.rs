@@ -6,7 +6,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use kuorum_base::trace::FieldValue;
+use kuorum_base::logging::FieldValue;
 
 /// The URL schemes that etcd accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,8 +148,8 @@ mod tests {
 
     /// The messages are etcd 3.7.3's, after its prefix `invalid value "..." for flag -listen-client-urls: `.
     #[test]
-    fn wrong_urls_are_refused_in_etcds_words() {
-        for (text, words) in [
+    fn invalid_urls_are_refused_with_etcds_messages() {
+        for (text, expected) in [
             ("foo", "URL scheme must be http, https, unix, or unixs: foo"),
             ("http://1.2.3.4", "URL address does not have the form \"host:port\": http://1.2.3.4"),
             ("http://1.2.3.4:2379/x", "URL must not contain a path: http://1.2.3.4:2379/x"),
@@ -157,7 +157,7 @@ mod tests {
             ("http://1.2.3.4:abc", "parse \"http://1.2.3.4:abc\": invalid port \":abc\" after host"),
             ("", "URL scheme must be http, https, unix, or unixs: "),
         ] {
-            assert_eq!(Url::parse(text).expect_err(text), words);
+            assert_eq!(Url::parse(text).expect_err(text), expected);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::flags::{self, Flag, Kind, Tier};
+use super::flags::{self, Flag, FlagKind, FlagEffect};
 use super::gates;
 
 /// The text that follows a syntax error on the command line.
@@ -59,11 +59,11 @@ pub(super) fn full() -> String {
 
 fn push_flag(text: &mut String, flag: &Flag) {
     push_line(text, format_args!("  --{} '{}'", flag.name, flag.default));
-    match flag.tier {
-        Tier::Works => push_line(text, format_args!("    {}", flag.about)),
-        Tier::NoEffect(why) => push_line(text, format_args!("    {} No effect in Kuorum: {why}.", flag.about)),
+    match flag.effect {
+        FlagEffect::Works => push_line(text, format_args!("    {}", flag.about)),
+        FlagEffect::NoEffect(why) => push_line(text, format_args!("    {} No effect in Kuorum: {why}.", flag.about)),
     }
-    if flag.kind == Kind::Gates {
+    if flag.kind == FlagKind::Gates {
         for line in gates::gate_lines() {
             push_line(text, format_args!("    {line}"));
         }

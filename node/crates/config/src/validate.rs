@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kuorum_base::clock::{self, date, duration};
-use kuorum_base::trace::{Level, LogConfig, LogFormat, LogOutput, Rotation};
+use kuorum_base::logging::{Level, LogConfig, LogFormat, LogOutput, Rotation};
 
-use super::bootstrap::Initial;
-use super::flags::Tier;
+use super::bootstrap::InitialCluster;
+use super::flags::FlagEffect;
 use super::gates::FeatureGates;
 use super::security;
 use super::settings::Settings;
@@ -103,8 +103,8 @@ fn check_has_key(flag: &str, list: &str) -> Result<(), ConfigError> {
     Ok(())
 }
 
-pub(super) fn refused(words: impl Into<String>) -> ConfigError {
-    ConfigError::Refused(words.into())
+pub(super) fn refused(reason: impl Into<String>) -> ConfigError {
+    ConfigError::Refused(reason.into())
 }
 
 fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
@@ -118,17 +118,17 @@ fn refuse_proxy(settings: &Settings) -> Result<(), ConfigError> {
 fn warn_of_no_effect(settings: &mut Settings) {
     let mut warnings = Vec::new();
     for (flag, _) in settings.set() {
-        let message = match (flag.name, flag.tier) {
+        let message = match (flag.name, flag.effect) {
             ("max-snapshots", _) => "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
             ("v2-deprecation", _) => {
                 "--v2-deprecation is deprecated and scheduled for removal in v3.8. \
                  The default value is enforced, ignoring user input."
             }
-            (_, Tier::NoEffect(_)) => "flag has no effect",
-            (_, Tier::Works) => continue,
+            (_, FlagEffect::NoEffect(_)) => "flag has no effect",
+            (_, FlagEffect::Works) => continue,
         };
         let mut fields = vec![("flag-name", flag.name.to_owned())];
-        if let Tier::NoEffect(why) = flag.tier {
+        if let FlagEffect::NoEffect(why) = flag.effect {
             fields.push(("reason", why.to_owned()));
         }
         warnings.push((message, fields));
@@ -212,8 +212,8 @@ fn listen(settings: &Settings) -> Result<ListenConfig, ConfigError> {
 
 fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
     // The peer URLs must match --initial-cluster, so they are derived only if that flag is derived from the name.
-    let follows = !settings.is_set("initial-cluster") && settings.text("name") != "default";
-    let advertise_peer_urls = match follows {
+    let is_derived = !settings.is_set("initial-cluster") && settings.text("name") != "default";
+    let advertise_peer_urls = match is_derived {
         true => advertised(settings, "initial-advertise-peer-urls", "listen-peer-urls"),
         false => settings.urls("initial-advertise-peer-urls"),
     };
@@ -232,11 +232,11 @@ fn cluster(settings: &Settings) -> Result<ClusterConfig, ConfigError> {
         )));
     }
     let discovery = discovery::discovery(settings)?;
-    let Initial { members: initial, elsewhere, unfit } = match &discovery {
+    let InitialCluster { members: initial, elsewhere, unfit } = match &discovery {
         None => bootstrap::initial_cluster(settings, &advertise_peer_urls)?,
         Some(_) => {
             let members = [(settings.text("name").to_owned(), advertise_peer_urls.clone())].into();
-            Initial { members, elsewhere: None, unfit: None }
+            InitialCluster { members, elsewhere: None, unfit: None }
         }
     };
     let token = match &discovery {
@@ -263,12 +263,12 @@ const DEFAULT_URLS: [&str; 2] = [DEFAULT_PEER_URL, "http://localhost:2379"];
 
 /// The URLs to advertise. If the member listens on 0.0.0.0 and the flag has its default, the machine's own address is
 /// advertised, as in etcd.
-fn advertised(settings: &Settings, flag: &str, listening: &str) -> Vec<Url> {
+fn advertised(settings: &Settings, flag: &str, listen_flag: &str) -> Vec<Url> {
     let urls = settings.urls(flag);
-    let first = settings.urls(listening).into_iter().next();
+    let first = settings.urls(listen_flag).into_iter().next();
     match (&urls[..], first) {
-        ([url], Some(listens)) if DEFAULT_URLS.contains(&url.text()) && listens.host() == "0.0.0.0" => {
-            let own = own_address().and_then(|ip| Url::parse(&format!("http://{ip}:{}", listens.port())).ok());
+        ([url], Some(listen_url)) if DEFAULT_URLS.contains(&url.text()) && listen_url.host() == "0.0.0.0" => {
+            let own = default_route_address().and_then(|ip| Url::parse(&format!("http://{ip}:{}", listen_url.port())).ok());
             own.map_or(urls, |own| vec![own])
         }
         _ => urls,
@@ -276,7 +276,7 @@ fn advertised(settings: &Settings, flag: &str, listening: &str) -> Vec<Url> {
 }
 
 /// The source address of this machine's default route.
-fn own_address() -> Option<Ipv4Addr> {
+fn default_route_address() -> Option<Ipv4Addr> {
     // Nothing is sent. Connecting only makes the OS look up the route to a documentation address.
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
@@ -293,7 +293,7 @@ fn without_host(urls: &[Url]) -> Option<&Url> {
 fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
     let heartbeat = settings.unsigned("heartbeat-interval");
     let election = settings.unsigned("election-timeout");
-    let words = if heartbeat == 0 {
+    let reason = if heartbeat == 0 {
         format!("--heartbeat-interval must be >0 (set to {heartbeat}ms)")
     } else if election == 0 {
         format!("--election-timeout must be >0 (set to {election}ms)")
@@ -304,8 +304,8 @@ fn raft(settings: &Settings) -> Result<RaftConfig, ConfigError> {
     } else {
         String::new()
     };
-    if !words.is_empty() {
-        return Err(refused(words));
+    if !reason.is_empty() {
+        return Err(refused(reason));
     }
     let or_default = |name: &str, default: u64| match settings.unsigned(name) {
         0 => default,
@@ -345,7 +345,7 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Config
     };
     let retention = if retention.is_empty() { "0" } else { retention };
     let count = retention.parse::<i64>().ok().filter(|count| *count >= 0);
-    let wrong = |words: String| refused(format!("error parsing CompactionRetention: {words}"));
+    let wrong = |reason: String| refused(format!("error parsing CompactionRetention: {reason}"));
     match (count, is_periodic) {
         (Some(0), _) => Ok(AutoCompaction::Off),
         (Some(count), false) => Ok(AutoCompaction::Revision(count)),
@@ -354,7 +354,7 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<AutoCompaction, Config
             None => Err(wrong(format!("{hours} hours are too many"))),
         },
         (None, _) => {
-            let nanoseconds = duration::parse(retention).map_err(|words| wrong(format!("time: {words}")))?;
+            let nanoseconds = duration::parse(retention).map_err(|reason| wrong(format!("time: {reason}")))?;
             match (u64::try_from(nanoseconds), is_periodic) {
                 (_, false) => Err(wrong(format!("{retention:?} is not a number of revisions"))),
                 (Err(_), true) => Err(wrong(format!("{retention:?} is negative"))),
@@ -435,7 +435,7 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
     }
     let file = settings.text("restore-from");
     if file.is_empty() {
-        let alone = [
+        let dependent = [
             "restore-revision",
             "restore-time",
             "restore-cluster",
@@ -443,8 +443,8 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>, ConfigError> {
             "bump-revision",
             "skip-hash-check",
         ];
-        let alone = alone.into_iter().find(|name| settings.is_set(name));
-        return alone.map_or(Ok(None), |name| Err(refused(format!("--{name} goes with --restore-from"))));
+        let dependent = dependent.into_iter().find(|name| settings.is_set(name));
+        return dependent.map_or(Ok(None), |name| Err(refused(format!("--{name} goes with --restore-from"))));
     }
     if settings.text("initial-cluster-state") == "existing" {
         return Err(refused(
@@ -487,10 +487,10 @@ fn member(settings: &Settings, name: String) -> MemberConfig {
 }
 
 fn limits(settings: &mut Settings) -> LimitConfig {
-    let asked_bytes = settings.unsigned("max-request-bytes");
-    let request_bytes = asked_bytes.min(REQUEST_BYTES_MAX);
-    if request_bytes < asked_bytes {
-        let fields = [("asked", asked_bytes), ("max-request-bytes", request_bytes)];
+    let requested_bytes = settings.unsigned("max-request-bytes");
+    let request_bytes = requested_bytes.min(REQUEST_BYTES_MAX);
+    if request_bytes < requested_bytes {
+        let fields = [("asked", requested_bytes), ("max-request-bytes", request_bytes)];
         let fields = fields.map(|(name, bytes)| (name, bytes.to_string())).to_vec();
         settings.warn("--max-request-bytes is more than the peer protocol allows", fields);
     }
@@ -524,7 +524,7 @@ fn grpc(settings: &Settings) -> GrpcConfig {
         // As in etcd, 0 means unlimited.
         concurrent_streams_max: match settings.unsigned("max-concurrent-streams") {
             0 => u32::MAX,
-            most => u32::try_from(most).expect("the flag and the file take 32-bit numbers only"),
+            limit => u32::try_from(limit).expect("the flag and the file take 32-bit numbers only"),
         },
         keepalive_time_min: positive(settings, "grpc-keepalive-min-time").unwrap_or(KEEPALIVE_TIME_MIN_UNSET),
         // As in etcd, pings need both an interval and a timeout.

@@ -2,7 +2,7 @@
 //!
 //! etcd's parser is a port of libyaml, as ours is, and gives scalars the meanings of YAML 1.1: `yes` is true, `010` is eight,
 //! `1_000` is a thousand. It reads the first document only. Of two equal keys the later one wins, and a merge key (`<<`)
-//! acts as if its keys were written in its position. Whatever these rules drop is reported as [`Dropped`].
+//! acts as if its keys were written in its position. Whatever these rules drop is reported as [`DroppedKey`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +20,7 @@ const TAG_PREFIX: &str = "tag:yaml.org,2002:";
 
 /// A value. Aliases share it, so no file takes much more memory than its size.
 #[derive(Clone, Debug)]
-pub(super) struct Node {
+pub(super) struct YamlNode {
     /// The line of its key, if it has one.
     pub(super) line: u64,
     pub(super) value: Rc<Yaml>,
@@ -33,35 +33,35 @@ pub(super) enum Yaml {
     /// A scalar without quotes, whose type follows from its text.
     Plain(String),
     Quoted(String),
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     /// Sorted by key, which is the order in which etcd picks among keys that differ only in case.
-    Mapping(BTreeMap<String, Node>),
+    Mapping(BTreeMap<String, YamlNode>),
 }
 
 /// A key and value of the file that have no effect.
 #[derive(Debug)]
-pub(super) struct Dropped {
+pub(super) struct DroppedKey {
     pub(super) key: String,
-    pub(super) node: Node,
+    pub(super) node: YamlNode,
     /// The value that replaces it. `None` if the key is in a later document.
-    pub(super) by: Option<Node>,
+    pub(super) replaced_by: Option<YamlNode>,
 }
 
 /// The first document of a file.
 pub(super) struct Document {
     /// `None` if the file has only comments.
-    pub(super) root: Option<Node>,
-    pub(super) dropped: Vec<Dropped>,
+    pub(super) root: Option<YamlNode>,
+    pub(super) dropped: Vec<DroppedKey>,
 }
 
 /// The reason why a file is not YAML.
 #[derive(Debug)]
-pub(super) struct Error {
+pub(super) struct YamlError {
     pub(super) line: u64,
     pub(super) cause: String,
 }
 
-pub(super) fn parse(text: &str) -> Result<Document, Error> {
+pub(super) fn parse(text: &str) -> Result<Document, YamlError> {
     // The parser needs a final newline.
     let text = format!("{text}\n");
     refuse_lone_tags(&text)?;
@@ -72,10 +72,10 @@ pub(super) fn parse(text: &str) -> Result<Document, Error> {
         && let Some(later) = composer.document()?
     {
         if let Yaml::Mapping(entries) = &*later.value {
-            dropped.extend(entries.iter().map(|(key, node)| Dropped {
+            dropped.extend(entries.iter().map(|(key, node)| DroppedKey {
                 key: key.clone(),
                 node: node.clone(),
-                by: None,
+                replaced_by: None,
             }));
         }
     }
@@ -89,10 +89,10 @@ fn parser(text: &str) -> Parser<&[u8]> {
 }
 
 /// Refuses a tag without a value. The parser panics on `[!, a]`, but reports the tag if a space precedes the comma.
-fn refuse_lone_tags(text: &str) -> Result<(), Error> {
+fn refuse_lone_tags(text: &str) -> Result<(), YamlError> {
     let is_lone = |event: &Event| matches!(&event.data, EventData::Scalar { tag: Some(_), value, style: ScalarStyle::Plain, .. } if value.is_empty());
     match parser(&text.replace(',', " ,")).map_while(Result::ok).find(is_lone) {
-        Some(event) => Err(Error { line: event.start_mark.line + 1, cause: "a tag (!) has no value".to_owned() }),
+        Some(event) => Err(YamlError { line: event.start_mark.line + 1, cause: "a tag (!) has no value".to_owned() }),
         None => Ok(()),
     }
 }
@@ -100,12 +100,12 @@ fn refuse_lone_tags(text: &str) -> Result<(), Error> {
 struct Composer<'a> {
     text: &'a str,
     parser: Parser<&'a [u8]>,
-    anchors: BTreeMap<String, Node>,
-    dropped: Vec<Dropped>,
+    anchors: BTreeMap<String, YamlNode>,
+    dropped: Vec<DroppedKey>,
 }
 
 impl Composer<'_> {
-    fn document(&mut self) -> Result<Option<Node>, Error> {
+    fn document(&mut self) -> Result<Option<YamlNode>, YamlError> {
         loop {
             let event = self.next()?;
             match event.data {
@@ -116,7 +116,7 @@ impl Composer<'_> {
         }
     }
 
-    fn next(&mut self) -> Result<Event, Error> {
+    fn next(&mut self) -> Result<Event, YamlError> {
         self.parser.parse().map_err(|error| {
             let control = || self.text.lines().take_while(|line| !line.contains(is_forbidden)).count() as u64;
             let index = error.problem_mark().map_or_else(control, |mark| mark.line);
@@ -131,69 +131,69 @@ impl Composer<'_> {
                 }
                 _ => String::new(),
             };
-            Error { line: index + 1, cause: format!("{}{hint}", error.problem()) }
+            YamlError { line: index + 1, cause: format!("{}{hint}", error.problem()) }
         })
     }
 
-    fn node(&mut self, event: Event, above: usize) -> Result<Node, Error> {
+    fn node(&mut self, event: Event, nesting: usize) -> Result<YamlNode, YamlError> {
         let line = event.start_mark.line + 1;
-        let too_deep = || Error { line, cause: format!("values nest more than {DEPTH_MAX} deep") };
-        if above > DEPTH_MAX {
+        let too_deep = || YamlError { line, cause: format!("values nest more than {DEPTH_MAX} deep") };
+        if nesting > DEPTH_MAX {
             return Err(too_deep());
         }
         let (anchor, value) = match event.data {
             EventData::Alias { anchor } => {
-                let unknown = || Error { line, cause: format!("no anchor &{anchor} stands before *{anchor}") };
-                return Ok(Node { line, ..self.anchors.get(&anchor).ok_or_else(unknown)?.clone() });
+                let unknown = || YamlError { line, cause: format!("no anchor &{anchor} stands before *{anchor}") };
+                return Ok(YamlNode { line, ..self.anchors.get(&anchor).ok_or_else(unknown)?.clone() });
             }
             EventData::Scalar { anchor, tag, value, style, .. } => {
-                (anchor, scalar(value, tag.as_deref(), style).map_err(|cause| Error { line, cause })?)
+                (anchor, scalar(value, tag.as_deref(), style).map_err(|cause| YamlError { line, cause })?)
             }
-            EventData::SequenceStart { anchor, .. } => (anchor, self.list(above + 1)?),
-            EventData::MappingStart { anchor, .. } => (anchor, self.mapping(above + 1)?),
-            _ => return Err(Error { line, cause: "a value is missing".to_owned() }),
+            EventData::SequenceStart { anchor, .. } => (anchor, self.list(nesting + 1)?),
+            EventData::MappingStart { anchor, .. } => (anchor, self.mapping(nesting + 1)?),
+            _ => return Err(YamlError { line, cause: "a value is missing".to_owned() }),
         };
         let depth = match &value {
             Yaml::Plain(_) | Yaml::Quoted(_) => None,
             Yaml::List(items) => items.iter().map(|item| item.depth + 1).max(),
             Yaml::Mapping(entries) => entries.values().map(|entry| entry.depth + 1).max(),
         };
-        let node = Node { line, value: Rc::new(value), has_anchor: anchor.is_some(), depth: depth.unwrap_or(0) };
+        let node = YamlNode { line, value: Rc::new(value), has_anchor: anchor.is_some(), depth: depth.unwrap_or(0) };
         self.anchors.extend(anchor.map(|anchor| (anchor, node.clone())));
         if node.depth > DEPTH_MAX { Err(too_deep()) } else { Ok(node) }
     }
 
-    fn list(&mut self, above: usize) -> Result<Yaml, Error> {
+    fn list(&mut self, nesting: usize) -> Result<Yaml, YamlError> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
                 Event { data: EventData::SequenceEnd, .. } => return Ok(Yaml::List(items)),
-                event => items.push(self.node(event, above)?),
+                event => items.push(self.node(event, nesting)?),
             }
         }
     }
 
-    fn mapping(&mut self, above: usize) -> Result<Yaml, Error> {
+    fn mapping(&mut self, nesting: usize) -> Result<Yaml, YamlError> {
         let (mut entries, mut written) = (BTreeMap::new(), BTreeMap::new());
         loop {
             let key = match self.next()? {
                 Event { data: EventData::MappingEnd, .. } => return Ok(Yaml::Mapping(entries)),
-                event => self.node(event, above)?,
+                event => self.node(event, nesting)?,
             };
             let event = self.next()?;
-            let value = Node { line: key.line, ..self.node(event, above)? };
+            let value = YamlNode { line: key.line, ..self.node(event, nesting)? };
             let (new, is_merged) = match &*key.value {
                 Yaml::Plain(name) if name == "<<" => (merged(&value)?, true),
                 Yaml::Plain(name) | Yaml::Quoted(name) => (BTreeMap::from([(name.clone(), value)]), false),
                 Yaml::List(_) | Yaml::Mapping(_) => {
                     let cause = format!("a key is {key}; was a template left unfilled?");
-                    return Err(Error { line: key.line, cause });
+                    return Err(YamlError { line: key.line, cause });
                 }
             };
             for (key, node) in new {
                 // Overriding a merged key is intended, so only written keys are reported.
                 if let Some(earlier) = written.remove(&key) {
-                    self.dropped.push(Dropped { key: key.clone(), node: earlier, by: Some(node.clone()) });
+                    self.dropped.push(DroppedKey { key: key.clone(), node: earlier, replaced_by: Some(node.clone()) });
                 }
                 written.extend((!is_merged).then(|| (key.clone(), node.clone())));
                 entries.insert(key, node);
@@ -216,7 +216,7 @@ fn scalar(text: String, tag: Option<&str>, style: ScalarStyle) -> Result<Yaml, S
 }
 
 /// The keys that `<<` merges. In a list of mappings, the first one that has a key wins.
-fn merged(node: &Node) -> Result<BTreeMap<String, Node>, Error> {
+fn merged(node: &YamlNode) -> Result<BTreeMap<String, YamlNode>, YamlError> {
     let sources = match &*node.value {
         Yaml::List(sources) => sources.as_slice(),
         _ => std::slice::from_ref(node),
@@ -224,17 +224,17 @@ fn merged(node: &Node) -> Result<BTreeMap<String, Node>, Error> {
     let mut all = BTreeMap::new();
     for source in sources.iter().rev() {
         let cause = || format!("<< merges a section or a list of sections, not {source}");
-        all.extend(source.mapping().ok_or_else(|| Error { line: node.line, cause: cause() })?.clone());
+        all.extend(source.mapping().ok_or_else(|| YamlError { line: node.line, cause: cause() })?.clone());
     }
     Ok(all)
 }
 
-impl Node {
+impl YamlNode {
     fn plain(&self) -> Option<&str> {
         if let Yaml::Plain(text) = &*self.value { Some(text) } else { None }
     }
 
-    pub(super) fn mapping(&self) -> Option<&BTreeMap<String, Node>> {
+    pub(super) fn mapping(&self) -> Option<&BTreeMap<String, YamlNode>> {
         if let Yaml::Mapping(entries) = &*self.value { Some(entries) } else { None }
     }
 
@@ -282,7 +282,7 @@ impl Node {
     }
 
     /// Whether both are the same scalar, or one is an alias of the other.
-    pub(super) fn is_same(&self, other: &Node) -> bool {
+    pub(super) fn is_same(&self, other: &YamlNode) -> bool {
         match (&*self.value, &*other.value) {
             (Yaml::Plain(one) | Yaml::Quoted(one), Yaml::Plain(other) | Yaml::Quoted(other)) => one == other,
             _ => Rc::ptr_eq(&self.value, &other.value),
@@ -291,7 +291,7 @@ impl Node {
 }
 
 /// The value as messages name it.
-impl fmt::Display for Node {
+impl fmt::Display for YamlNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.value {
             Yaml::List(_) => f.write_str("a list"),

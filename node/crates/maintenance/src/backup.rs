@@ -21,25 +21,25 @@
 //! [`origin`], which tells clusters with the same id apart.
 
 mod block;
-mod collecting;
+mod collector;
 mod directory;
 mod gap;
-mod history;
-mod host;
+mod restore;
+mod runner;
 mod increment;
 mod inventory;
-mod name;
-mod notes;
+mod id;
+mod state;
 mod origin;
-mod place;
+mod selection;
 mod planning;
 mod plugin_target;
-mod proving;
-mod sealed;
+mod verification;
+mod encrypted;
 mod spool;
-mod standing;
+mod status;
 mod stream;
-mod taking;
+mod writer;
 mod target;
 mod turn;
 
@@ -50,64 +50,64 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kuorum_base::warn;
-use kuorum_state::admission::Gate;
-use kuorum_state::apply::tap::Tap;
+use kuorum_state::admission::Admitter;
+use kuorum_state::apply::tap::BackupTap;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_wal::{Opening, Reader, Refused};
+use kuorum_wal::{RefusedOptions, Reader, RefusedEntries};
 use parking_lot::Mutex;
 
-use self::collecting::Collector;
-use self::host::Host;
+use self::collector::Collector;
+use self::runner::BackupRunner;
 use self::spool::Spool;
 
-pub use gap::Gap;
-pub use history::{Moment, Wanted, check, fetch, inventory, listed, open, open_one};
-pub use host::Parts;
-pub use inventory::{Inventory, Item};
-pub use name::Name;
-pub use place::Places;
+pub use gap::BackupGap;
+pub use restore::{RestorePoint, RestoreRequest, check, fetch, inventory, inventory_of, open, open_one};
+pub use runner::BackupDeps;
+pub use inventory::{Inventory, InventoryItem};
+pub use id::BackupId;
+pub use selection::BackupTargets;
 pub use plugin_target::PluginTarget;
-pub use proving::{CHILD_FLAG, prepare_child};
-pub use standing::{Handle, Request, Taken};
+pub use verification::{CHILD_FLAG, prepare_child};
+pub use status::{BackupHandle, BackupRequest, TakenBackup};
 pub use target::Target;
 
 /// The spool's directory, below this member's backup state directory.
-const SPOOL: &str = "spool";
+const SPOOL_DIR: &str = "spool";
 
 /// The running `backup` and `collect` threads.
-pub struct Running(Collector);
+pub struct BackupThreads(Collector);
 
 /// Makes the tap for a store at this revision. Call it before anything is applied. The tap starts open, and the WAL retains
 /// all entries, until the threads know whether this member takes backups.
-pub fn tap(dir: &Path, wal: &Reader, opening: Opening, revision: Revision) -> Tap {
-    let refused = Refused::open(dir.join(SPOOL).join(spool::REFUSED), opening);
-    wal.keep_behind(Some(refused.after()));
-    Tap::new(refused, opening.applied, revision)
+pub fn tap(dir: &Path, wal: &Reader, opening: RefusedOptions, revision: Revision) -> BackupTap {
+    let refused = RefusedEntries::open(dir.join(SPOOL_DIR).join(spool::REFUSED_FILE), opening);
+    wal.retain_after(Some(refused.after()));
+    BackupTap::new(refused, opening.applied, revision)
 }
 
 /// Starts both threads. They end when the stop channel closes. `dir` holds this member's spool and backup state.
 ///
 /// # Errors
 /// When the OS cannot spawn a thread.
-pub fn start(parts: Parts, dir: PathBuf, (tap, wal): (Tap, Reader), gate: Gate) -> io::Result<Running> {
-    let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL))));
-    let collector = Collector { tap, wal, gate, spool };
-    let (running, stop) = (Running(collector.clone()), parts.stop.clone());
+pub fn start(deps: BackupDeps, dir: PathBuf, (tap, wal): (BackupTap, Reader), admitter: Admitter) -> io::Result<BackupThreads> {
+    let spool = Arc::new(Mutex::new(Spool::new(&dir.join(SPOOL_DIR))));
+    let collector = Collector { tap, wal, admitter, spool };
+    let (threads, stop) = (BackupThreads(collector.clone()), deps.stop.clone());
     std::thread::Builder::new().name("backup".into()).spawn(move || {
         let loaded = collector.spool.lock().load();
         if let Err(error) = loaded {
             warn!("the changes that were collected for backups can't be read", error = error.to_string());
         }
         if let Err(error) = collector.start(stop) {
-            collector.wal.keep_behind(None);
+            collector.wal.retain_after(None);
             warn!("changes are collected only when backups are listed or taken", error = error.to_string());
         }
-        Host::new(parts, dir, collector).run();
+        BackupRunner::new(deps, dir, collector).run();
     })?;
-    Ok(running)
+    Ok(threads)
 }
 
-impl Running {
+impl BackupThreads {
     /// Spools the last applied entries for the next start. Call it after apply has stopped.
     pub fn finish(self) {
         self.0.collect();

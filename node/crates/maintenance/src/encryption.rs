@@ -45,7 +45,7 @@ impl FileKey {
     }
 }
 
-/// The line that [`Keys::parse`] reads.
+/// The line that [`DecryptionKeys::parse`] reads.
 impl fmt::Display for FileKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{FILE_KEY_PREFIX}{} {:032x}", self.share, u128::from_be_bytes(*self.key.expose_secret()))
@@ -54,23 +54,23 @@ impl fmt::Display for FileKey {
 
 /// The keys that may open a file.
 #[derive(Default)]
-pub struct Keys {
+pub struct DecryptionKeys {
     identities: Vec<x25519::Identity>,
     /// By [`FileKey::share`].
     file_keys: BTreeMap<String, format::FileKey>,
 }
 
-impl Keys {
+impl DecryptionKeys {
     /// Reads an identity file, if one is given. The error is a message that names the file.
-    pub fn read(path: Option<&Path>) -> Result<Keys, String> {
-        let Some(path) = path else { return Ok(Keys::default()) };
+    pub fn read(path: Option<&Path>) -> Result<DecryptionKeys, String> {
+        let Some(path) = path else { return Ok(DecryptionKeys::default()) };
         let text = files::named::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        Keys::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
+        DecryptionKeys::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
     }
 
     /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a key.
-    pub fn parse(text: &str) -> Result<Keys, String> {
-        let mut keys = Keys::default();
+    pub fn parse(text: &str) -> Result<DecryptionKeys, String> {
+        let mut keys = DecryptionKeys::default();
         let lines = (1_usize..).zip(text.lines().map(str::trim));
         for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
             if let Ok(identity) = line.to_ascii_uppercase().parse() {
@@ -91,7 +91,7 @@ impl Keys {
     }
 }
 
-impl age::Identity for Keys {
+impl age::Identity for DecryptionKeys {
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<format::FileKey, DecryptError>> {
         match stanza.args.first().and_then(|share| self.file_keys.get(share)) {
             Some(key) => Some(Ok(copy(key))),
@@ -175,7 +175,7 @@ impl Plaintext {
     ///
     /// # Errors
     /// `InvalidData` with a message if no key opens the file, or if it is truncated or its header is corrupt.
-    pub(crate) fn open(mut file: File, keys: &Keys) -> io::Result<Plaintext> {
+    pub(crate) fn open(mut file: File, keys: &DecryptionKeys) -> io::Result<Plaintext> {
         let mut head = Vec::new();
         file.rewind()?;
         (&file).take(HEADER_BYTES_MAX).read_to_end(&mut head)?;

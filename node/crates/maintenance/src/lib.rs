@@ -7,6 +7,6 @@
 
 pub mod backup;
 pub mod encryption;
-pub mod maintenance;
-pub mod roster;
+pub mod background;
+pub mod loaded_plugins;
 pub mod snapshot;

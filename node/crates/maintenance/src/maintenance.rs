@@ -1,19 +1,19 @@
 //! Background jobs: the work that a member does on its own, in parallel with requests.
 //!
 //! - Threads: [`clock`] (lease expiry, scheduled compactions, free disk space, stuck commits), [`disk`] (physical compaction and
-//!   defragmentation), `keeping` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
+//!   defragmentation), `checkpoint` (syncs the store, and checkpoints the key index), [`preparation`] (compiles and starts loaded
 //!   plugins) and [`scrub`] (verifies this member's tables).
-//! - Jobs on the [`scheduler`]: [`planning`] (executes the plans of compaction plugins), [`quota`] (proposes the decisions of
+//! - Jobs on the [`scheduler`]: [`compaction_plan`] (executes the plans of compaction plugins), [`quota`] (proposes the decisions of
 //!   quota plugins) and [`corruption`] (compares the members' hashes).
 //!
 //! No job changes replicated state directly. Each proposes a Raft entry instead.
 
-mod asking;
+mod periodic_plugins;
 pub mod clock;
 pub mod corruption;
 pub mod disk;
-mod keeping;
-pub mod planning;
+mod checkpoint;
+pub mod compaction_plan;
 pub mod preparation;
 pub mod quota;
 pub mod scheduler;
@@ -31,22 +31,22 @@ use tokio::sync::{oneshot, watch};
 const JOBS_MAX: usize = 16;
 
 /// Work of the disk thread for which a client waits.
-pub enum Job {
+pub enum DiskJob {
     /// Rewrites the store without its dead rows. The sender gets the outcome.
-    Defragment(oneshot::Sender<Result<(), Refusal>>, Defragmenting),
+    Defragment(oneshot::Sender<Result<(), Refusal>>, DefragGuard),
 }
 
 /// Counts a queued or running defragmentation, even after its client has disconnected.
-pub struct Defragmenting(Arc<AtomicUsize>);
+pub struct DefragGuard(Arc<AtomicUsize>);
 
-impl Defragmenting {
-    fn begin(count: &Arc<AtomicUsize>) -> Defragmenting {
+impl DefragGuard {
+    fn begin(count: &Arc<AtomicUsize>) -> DefragGuard {
         count.fetch_add(1, Ordering::Relaxed);
-        Defragmenting(Arc::clone(count))
+        DefragGuard(Arc::clone(count))
     }
 }
 
-impl Drop for Defragmenting {
+impl Drop for DefragGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -54,20 +54,20 @@ impl Drop for Defragmenting {
 
 /// The handle through which request handlers reach the disk thread. Cheap to clone.
 #[derive(Clone)]
-pub struct Upkeep {
-    jobs: Sender<Job>,
+pub struct DiskHandle {
+    jobs: Sender<DiskJob>,
     /// The revision up to which the store is physically compacted.
     compacted: watch::Receiver<i64>,
     /// The number of queued or running defragmentations.
     defragmenting: Arc<AtomicUsize>,
 }
 
-impl Upkeep {
+impl DiskHandle {
     /// Returns the handle and the disk thread's ends: its job queue, and the sender that reports finished compactions.
-    pub fn with_queue() -> (Upkeep, Receiver<Job>, watch::Sender<i64>) {
+    pub fn with_queue() -> (DiskHandle, Receiver<DiskJob>, watch::Sender<i64>) {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
-        let (tell, compacted) = watch::channel(0);
-        (Upkeep { jobs, compacted, defragmenting: Arc::default() }, queue, tell)
+        let (compacted_sender, compacted) = watch::channel(0);
+        (DiskHandle { jobs, compacted, defragmenting: Arc::default() }, queue, compacted_sender)
     }
 
     /// Defragments the store while it serves.
@@ -76,7 +76,7 @@ impl Upkeep {
     /// `TooManyRequests` if [`JOBS_MAX`] jobs are queued, `Stopped` during shutdown, and storage errors.
     pub async fn defragment(&self) -> Result<(), Refusal> {
         let (done, answer) = oneshot::channel();
-        let job = Job::Defragment(done, Defragmenting::begin(&self.defragmenting));
+        let job = DiskJob::Defragment(done, DefragGuard::begin(&self.defragmenting));
         self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests)?;
         answer.await.map_err(|_| Refusal::Stopped)?
     }
@@ -92,7 +92,7 @@ impl Upkeep {
     }
 
     /// Resolves once the store is physically compacted to this revision or a later one.
-    pub async fn compaction_done(&self, revision: Revision) -> Result<(), Refusal> {
+    pub async fn wait_for_compaction(&self, revision: Revision) -> Result<(), Refusal> {
         let mut compacted = self.compacted.clone();
         match compacted.wait_for(|done| *done >= revision.0).await {
             Ok(_) => Ok(()),

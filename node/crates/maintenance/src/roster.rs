@@ -10,11 +10,11 @@
 //! and the table second applies the policies of that epoch or of a later one. Apply refuses a write that later policies have
 //! to check. An active plugin is in the table even if it is not ready here, so that no request bypasses it.
 
-pub mod judge;
+pub mod admission;
 pub mod reader;
 pub mod recorded;
 pub mod recorder;
-mod standing;
+mod status;
 pub mod tail;
 
 use std::collections::BTreeMap;
@@ -24,11 +24,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::{self, Stopwatch};
-use kuorum_plugin_host::{Ctx, Kind, Op, Prepared, Scope};
+use kuorum_plugin_host::{Ctx, PolicyKind, Op, PreparedPlugin, PluginScope};
 use kuorum_proto::kuorum::v1::PluginMode;
 use kuorum_raft::consensus::handle::RaftStatus;
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::plugins::{InForce, Registry};
+use kuorum_state::policy::plugins::{ActiveRevision, PluginRegistry};
 use kuorum_store::mvcc::Store;
 use parking_lot::{Mutex, RwLock};
 
@@ -37,7 +37,7 @@ use tail::Broadcaster;
 
 /// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be unpredictable. The
 /// host sets the deadline.
-pub fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Registry, seed: u64) -> Ctx {
+pub fn call_context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &PluginRegistry, seed: u64) -> Ctx {
     Ctx {
         now_ms: clock::unix_ms(),
         seed,
@@ -54,19 +54,19 @@ pub fn context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &Re
 
 /// How far this member has prepared a revision.
 #[derive(Clone, Default)]
-struct Made {
+struct RevisionState {
     /// The requests that the plugin matches. `None` until its manifest is read; until then every request counts as matching.
-    scope: Option<Arc<Scope>>,
-    outcome: Option<Result<Prepared, String>>,
+    scope: Option<Arc<PluginScope>>,
+    outcome: Option<Result<PreparedPlugin, String>>,
     /// Why there is no outcome yet, if the cause is local to this member, such as a lack of memory.
-    hindrance: Option<Arc<str>>,
+    local_failure: Option<Arc<str>>,
     /// Started when a request first finds the revision not ready.
-    missed: Arc<OnceLock<Stopwatch>>,
+    unready_since: Arc<OnceLock<Stopwatch>>,
 }
 
 /// Whether a plugin's answer counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Weight {
+pub enum Enforcement {
     Enforced,
     /// The answer is counted and logged, but has no effect.
     Shadow,
@@ -74,35 +74,35 @@ pub enum Weight {
 
 /// How far an active plugin is prepared on this member.
 pub enum Readiness<'a> {
-    Ready(&'a Prepared),
+    Ready(&'a PreparedPlugin),
     /// It could not be prepared. The text says why.
     Failed(&'a str),
     /// A local problem, which the text names, prevented the preparation. The member will retry.
-    Hindered(&'a str),
+    Retrying(&'a str),
     Preparing,
 }
 
 /// An active plugin, with its local state.
-pub struct Asked {
+pub struct ActivePlugin {
     pub name: String,
     pub revision: u64,
-    pub(crate) weight: Weight,
-    made: Made,
+    pub(crate) enforcement: Enforcement,
+    state: RevisionState,
 }
 
-impl Asked {
+impl ActivePlugin {
     pub fn readiness(&self) -> Readiness<'_> {
-        match &self.made.outcome {
+        match &self.state.outcome {
             Some(Ok(prepared)) => Readiness::Ready(prepared),
             Some(Err(failure)) => Readiness::Failed(failure),
-            None => self.made.hindrance.as_deref().map_or(Readiness::Preparing, Readiness::Hindered),
+            None => self.state.local_failure.as_deref().map_or(Readiness::Preparing, Readiness::Retrying),
         }
     }
 
     /// Whether the plugin must check a request with this operation.
     #[inline]
-    pub(crate) fn concerns(&self, op: &Op<'_>) -> bool {
-        match (&self.made.outcome, &self.made.scope) {
+    pub(crate) fn matches(&self, op: &Op<'_>) -> bool {
+        match (&self.state.outcome, &self.state.scope) {
             (Some(Ok(prepared)), _) => prepared.matches(op),
             (_, Some(scope)) => scope.matches(op),
             (_, None) => true,
@@ -111,24 +111,24 @@ impl Asked {
 
     /// Whether requests pass when the plugin can't check them. They do not while its manifest is unknown.
     pub fn fails_open(&self) -> bool {
-        self.made.scope.as_ref().is_some_and(|scope| scope.fails_open())
+        self.state.scope.as_ref().is_some_and(|scope| scope.fails_open())
     }
 
     /// The time since a request first found the plugin not ready, even if that client has given up since.
-    fn missed_for(&self) -> Duration {
-        self.made.missed.get_or_init(Stopwatch::start).elapsed()
+    fn unready_for(&self) -> Duration {
+        self.state.unready_since.get_or_init(Stopwatch::start).elapsed()
     }
 
-    fn may_take_long(&self) -> bool {
+    fn may_be_slow(&self) -> bool {
         matches!(self.readiness(), Readiness::Ready(prepared) if prepared.may_take_long())
     }
 
-    fn may_answer(&self, kind: Kind) -> bool {
-        match (&self.made.outcome, &self.made.scope) {
+    fn may_implement(&self, kind: PolicyKind) -> bool {
+        match (&self.state.outcome, &self.state.scope) {
             (Some(Ok(prepared)), _) => prepared.kinds().contains(&kind),
-            (_, Some(scope)) => scope.may_answer(kind),
+            (_, Some(scope)) => scope.declares(kind),
             // An unreadable plugin must not keep other plugins from deciding. But it may be needed for admission.
-            (Some(Err(_)), None) => kind == Kind::Admission,
+            (Some(Err(_)), None) => kind == PolicyKind::Admission,
             (None, None) => true,
         }
     }
@@ -136,45 +136,45 @@ impl Asked {
 
 /// The active plugins by kind. Enforced ones come first, then those in shadow mode, each sorted by name.
 #[derive(Default)]
-pub struct Table([Vec<Arc<Asked>>; Kind::ALL.len()]);
+pub struct PluginTable([Vec<Arc<ActivePlugin>>; PolicyKind::ALL.len()]);
 
-impl Table {
-    pub fn of(&self, kind: Kind) -> &[Arc<Asked>] {
+impl PluginTable {
+    pub fn of(&self, kind: PolicyKind) -> &[Arc<ActivePlugin>] {
         &self.0[kind as usize]
     }
 
     /// The enforced plugin that alone decides for its kind: the first by name.
-    pub(crate) fn decider(&self, kind: Kind) -> Option<&Arc<Asked>> {
-        self.of(kind).first().filter(|asked| asked.weight == Weight::Enforced)
+    pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&Arc<ActivePlugin>> {
+        self.of(kind).first().filter(|plugin| plugin.enforcement == Enforcement::Enforced)
     }
 
     /// Every plugin, once for each kind that it implements.
-    fn all(&self) -> impl Iterator<Item = &Arc<Asked>> {
+    fn all(&self) -> impl Iterator<Item = &Arc<ActivePlugin>> {
         self.0.iter().flatten()
     }
 }
 
 /// The plugins that this member calls. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Roster(Arc<Inner>);
+pub struct LoadedPlugins(Arc<LoadedState>);
 
 #[derive(Default)]
-struct Inner {
+struct LoadedState {
     /// How far each revision is prepared, by identity. A lock, since both apply and the prepare thread rebuild the table.
-    made: Mutex<BTreeMap<Bytes, Made>>,
+    state: Mutex<BTreeMap<Bytes, RevisionState>>,
     /// Replaced as a whole. The lock is held only to copy the pointer.
-    table: RwLock<Arc<Table>>,
+    table: RwLock<Arc<PluginTable>>,
     /// Whether the table has an admission plugin. Every request reads this, without a lock.
     has_admission: AtomicBool,
     broadcaster: Broadcaster,
     recorders: Recorders,
 }
 
-impl Roster {
+impl LoadedPlugins {
     /// Keeps the table up to date with a registry from now on.
-    pub fn follow(&self, registry: &Registry) {
-        let roster = self.clone();
-        registry.observe(move |in_force| roster.make_table(in_force));
+    pub fn follow(&self, registry: &PluginRegistry) {
+        let loaded = self.clone();
+        registry.observe(move |active| loaded.rebuild_table(active));
     }
 
     /// Whether an admission plugin is active.
@@ -185,11 +185,11 @@ impl Roster {
 
     /// The table, or `None` if no admission plugin is active.
     #[inline]
-    pub fn admission(&self) -> Option<Arc<Table>> {
+    pub fn admission(&self) -> Option<Arc<PluginTable>> {
         self.has_admission().then(|| self.table())
     }
 
-    pub fn table(&self) -> Arc<Table> {
+    pub fn table(&self) -> Arc<PluginTable> {
         Arc::clone(&self.0.table.read())
     }
 
@@ -206,80 +206,80 @@ impl Roster {
     // ---- the prepare thread
 
     /// Records which requests a revision matches.
-    pub(crate) fn set_scope(&self, registry: &Registry, identity: &Bytes, scope: Scope) {
-        self.0.made.lock().entry(identity.clone()).or_default().scope = Some(Arc::new(scope));
+    pub(crate) fn set_scope(&self, registry: &PluginRegistry, identity: &Bytes, scope: PluginScope) {
+        self.0.state.lock().entry(identity.clone()).or_default().scope = Some(Arc::new(scope));
         registry.notify_observer();
     }
 
     /// Records that a revision is ready, or why it failed.
-    pub(crate) fn set_outcome(&self, registry: &Registry, identity: &Bytes, outcome: Result<Prepared, String>) {
-        let mut made = self.0.made.lock();
-        let entry = made.entry(identity.clone()).or_default();
-        (entry.outcome, entry.hindrance) = (Some(outcome), None);
-        drop(made);
+    pub(crate) fn set_outcome(&self, registry: &PluginRegistry, identity: &Bytes, outcome: Result<PreparedPlugin, String>) {
+        let mut state = self.0.state.lock();
+        let entry = state.entry(identity.clone()).or_default();
+        (entry.outcome, entry.local_failure) = (Some(outcome), None);
+        drop(state);
         registry.notify_observer();
     }
 
     /// Records why a revision can't be prepared for now.
-    pub(crate) fn set_hindrance(&self, registry: &Registry, identity: &Bytes, hindrance: &str) {
-        self.0.made.lock().entry(identity.clone()).or_default().hindrance = Some(hindrance.into());
+    pub(crate) fn set_local_failure(&self, registry: &PluginRegistry, identity: &Bytes, local_failure: &str) {
+        self.0.state.lock().entry(identity.clone()).or_default().local_failure = Some(local_failure.into());
         registry.notify_observer();
     }
 
     pub(crate) fn has_scope(&self, identity: &[u8]) -> bool {
-        self.0.made.lock().get(identity).is_some_and(|made| made.scope.is_some())
+        self.0.state.lock().get(identity).is_some_and(|state| state.scope.is_some())
     }
 
-    /// Forgets all revisions but those for which `is_kept` returns true.
+    /// Forgets all revisions but those for which `is_saved` returns true.
     pub fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
-        let mut gone = Vec::new();
+        let mut removed = Vec::new();
         {
-            let mut made = self.0.made.lock();
-            made.retain(|identity, made| {
+            let mut state = self.0.state.lock();
+            state.retain(|identity, state| {
                 let stays = is_kept(identity);
                 if !stays {
-                    gone.push(std::mem::take(made));
+                    removed.push(std::mem::take(state));
                 }
                 stays
             });
         }
-        for prepared in gone.iter().filter_map(|made| made.outcome.as_ref()?.as_ref().ok()) {
+        for prepared in removed.iter().filter_map(|state| state.outcome.as_ref()?.as_ref().ok()) {
             // Another revision of the plugin may share this gauge. It is set again whenever the metrics are read.
             prepared.counts().quarantined.set(0.0);
         }
         // Instances are freed without the lock, which apply may be waiting for.
-        drop(gone);
+        drop(removed);
     }
 
     /// Frees the spare instances of plugins that are off.
     pub(crate) fn free_spares<'a>(&self, off: impl Iterator<Item = &'a Bytes>) {
         for identity in off {
-            let prepared = match self.0.made.lock().get(identity).and_then(|made| made.outcome.clone()) {
+            let prepared = match self.0.state.lock().get(identity).and_then(|state| state.outcome.clone()) {
                 Some(Ok(prepared)) => prepared,
                 Some(Err(_)) | None => continue,
             };
-            prepared.free_spares();
+            prepared.free_instances();
         }
     }
 
-    fn make_table(&self, in_force: &[InForce]) {
-        let made = self.0.made.lock();
-        let asked = |InForce { name, revision }: &InForce| {
-            let weight = match revision.mode() {
-                PluginMode::Enforce => Weight::Enforced,
-                PluginMode::Shadow | PluginMode::Off => Weight::Shadow,
+    fn rebuild_table(&self, active: &[ActiveRevision]) {
+        let state = self.0.state.lock();
+        let plugin = |ActiveRevision { name, revision }: &ActiveRevision| {
+            let enforcement = match revision.mode() {
+                PluginMode::Enforce => Enforcement::Enforced,
+                PluginMode::Shadow | PluginMode::Off => Enforcement::Shadow,
             };
-            let made = made.get(&revision.identity).cloned().unwrap_or_default();
-            Arc::new(Asked { name: name.clone(), revision: revision.number, weight, made })
+            let state = state.get(&revision.identity).cloned().unwrap_or_default();
+            Arc::new(ActivePlugin { name: name.clone(), revision: revision.number, enforcement, state })
         };
-        let mut all: Vec<Arc<Asked>> = in_force.iter().map(asked).collect();
-        all.sort_by_key(|asked| asked.weight == Weight::Shadow);
-        let of = |kind| all.iter().filter(|asked| asked.may_answer(kind)).cloned().collect();
-        let table = Table(Kind::ALL.map(of));
-        let has_admission = !table.of(Kind::Admission).is_empty();
+        let mut all: Vec<Arc<ActivePlugin>> = active.iter().map(plugin).collect();
+        all.sort_by_key(|plugin| plugin.enforcement == Enforcement::Shadow);
+        let of = |kind| all.iter().filter(|plugin| plugin.may_implement(kind)).cloned().collect();
+        let table = PluginTable(PolicyKind::ALL.map(of));
+        let has_admission = !table.of(PolicyKind::Admission).is_empty();
         let before = std::mem::replace(&mut *self.0.table.write(), Arc::new(table));
         self.0.has_admission.store(has_admission, Ordering::Release);
-        drop(made);
+        drop(state);
         drop(before);
     }
 }

@@ -13,26 +13,26 @@
 //! Raft entries can be replayed on the new store, see [`Replay`]. A snapshot omits plugins, because etcd has no bucket for them.
 
 mod bolt;
-mod contents;
+mod status;
 mod etcd;
-mod incoming;
-mod outgoing;
+mod restore;
+mod save;
 mod replay;
-mod stopped;
+mod etcd_dir;
 #[cfg(test)]
 mod tests;
-mod unfit;
+mod error;
 mod v2;
 
-pub use bolt::Hashed;
+pub use bolt::HashingWriter;
 #[cfg(any(test, feature = "fuzz"))]
 pub use bolt::fuzz;
-pub use contents::Contents;
-pub use incoming::{Incoming, Owner, Restored};
-pub use outgoing::{Failure, Outgoing};
+pub use status::SnapshotStatus;
+pub use restore::{RestoreSource, RestoreTarget, RestoreSummary};
+pub use save::{SnapshotError, PreparedSnapshot};
 pub use replay::Replay;
-pub use stopped::{DATABASE, Stopped};
-pub use unfit::Unfit;
+pub use etcd_dir::{DATABASE_FILE, EtcdDataDir};
+pub use error::RestoreError;
 
 use std::path::Path;
 
@@ -40,16 +40,16 @@ use kuorum_base::files;
 
 /// Fingerprints an etcd database by its last transaction id and a checksum. Every start of etcd raises the id, but databases
 /// restored from snapshots may share one. The checksum is omitted if a page can't be read.
-pub fn state(path: &Path) -> Result<String, Unfit> {
-    let reader = bolt::Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
+pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
+    let reader = bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
     let sum = sum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
     Ok(format!("{}{sum}", reader.transaction()))
 }
 
 /// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take minutes.
-fn sum(reader: &bolt::Reader) -> Result<u32, bolt::ReadError> {
+fn sum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
     let (root, mut sum) = (reader.root()?, 0);
-    let mut add = |row: &bolt::Row| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &row.key), &row.value);
+    let mut add = |record: &bolt::BoltRecord| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &record.key), &record.value);
     for name in root.buckets() {
         let name = name?;
         let Some(bucket) = root.bucket(&name)? else { continue };
@@ -57,8 +57,8 @@ fn sum(reader: &bolt::Reader) -> Result<u32, bolt::ReadError> {
             bucket.last()?.iter().for_each(&mut add);
             continue;
         }
-        for row in bucket.rows() {
-            add(&row?);
+        for record in bucket.records() {
+            add(&record?);
         }
     }
     Ok(sum)

@@ -16,7 +16,7 @@ pub use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tower::service_fn;
 
-use crate::tls::{self, Credentials};
+use crate::tls::{self, TlsCredentials};
 
 /// Connects to the server at a URL, with TLS if the URL begins with `https://`.
 ///
@@ -24,15 +24,15 @@ use crate::tls::{self, Credentials};
 /// When the connection fails, or a certificate can't be used.
 pub async fn connect(
     url: &str,
-    rules: &SecurityConfig,
-    settings: impl Fn(Endpoint) -> Endpoint,
+    tls_config: &SecurityConfig,
+    configure: impl Fn(Endpoint) -> Endpoint,
 ) -> anyhow::Result<Channel> {
-    let endpoint = settings(Endpoint::from_shared(url.to_owned()).with_context(|| format!("endpoint {url}"))?);
+    let endpoint = configure(Endpoint::from_shared(url.to_owned()).with_context(|| format!("endpoint {url}"))?);
     let channel = match endpoint.uri().scheme_str() {
         Some("https") => {
-            let credentials = Credentials::load(rules).map_err(anyhow::Error::msg)?;
-            let connector = TlsConnector::from(credentials.for_called(&[b"h2"]));
-            endpoint.connect_with_connector(service_fn(move |uri| secured(uri, connector.clone()))).await
+            let credentials = TlsCredentials::load(tls_config).map_err(anyhow::Error::msg)?;
+            let connector = TlsConnector::from(credentials.for_outgoing(&[b"h2"]));
+            endpoint.connect_with_connector(service_fn(move |uri| connect_tls(uri, connector.clone()))).await
         }
         _ => endpoint.connect().await,
     };
@@ -40,7 +40,7 @@ pub async fn connect(
     channel.map_err(|error| anyhow!("{url} takes no connection: {}", anyhow::Error::new(error).root_cause()))
 }
 
-async fn secured(
+async fn connect_tls(
     uri: Uri,
     connector: TlsConnector,
 ) -> std::io::Result<TokioIo<tokio_rustls::client::TlsStream<TcpStream>>> {
@@ -52,21 +52,21 @@ async fn secured(
 }
 
 /// A channel that adds an auth token to every call.
-pub type LoggedIn = InterceptedService<Channel, Login>;
+pub type AuthChannel = InterceptedService<Channel, TokenInterceptor>;
 
 /// An interceptor that adds the user's auth token, if there is one, to every call.
 #[derive(Clone, Default)]
-pub struct Login(Option<AsciiMetadataValue>);
+pub struct TokenInterceptor(Option<AsciiMetadataValue>);
 
-impl Login {
+impl TokenInterceptor {
     /// # Errors
     /// When the server refuses the user.
-    pub async fn of_user(channel: &Channel, name: &str, password: &str) -> anyhow::Result<Login> {
+    pub async fn authenticate(channel: &Channel, name: &str, password: &str) -> anyhow::Result<TokenInterceptor> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match AuthClient::new(channel.clone()).authenticate(request).await {
-            Ok(answer) => Ok(Login(Some(answer.into_inner().token.parse().context("the token is not ASCII")?))),
+            Ok(response) => Ok(TokenInterceptor(Some(response.into_inner().token.parse().context("the token is not ASCII")?))),
             // Authentication is disabled.
-            Err(status) if status.code() == Code::FailedPrecondition => Ok(Login::default()),
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(TokenInterceptor::default()),
             Err(status) => Err(anyhow!("user {name} can't log in: {}", status.message())),
         }
     }
@@ -76,7 +76,7 @@ impl Login {
     }
 }
 
-impl Interceptor for Login {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());

@@ -27,7 +27,7 @@ const RESERVED_FLAG: u8 = 0x40;
 ///
 /// # Errors
 /// When no name server responds, or there is no such record.
-pub fn places(name: &str) -> io::Result<Vec<(String, u16)>> {
+pub fn lookup_srv(name: &str) -> io::Result<Vec<(String, u16)>> {
     let resolv_conf = files::named::read_text(Path::new(RESOLV_CONF)).unwrap_or_default();
     let mut last_error = ErrorKind::NotFound.into();
     for name in search_list(name, &resolv_conf) {

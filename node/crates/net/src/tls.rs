@@ -1,6 +1,6 @@
 //! TLS: the certificates that this member presents, and those that it trusts.
 //!
-//! [`Credentials`] serve one kind of connection: client or peer. They are loaded from files, which [`Security::keep`] polls
+//! [`TlsCredentials`] serve one kind of connection: client or peer. They are loaded from files, which [`MemberTls::keep`] polls
 //! every second. A new connection uses the latest files, including new CAs. Established connections are not affected.
 //! Unusable files are logged and change nothing.
 //!
@@ -8,7 +8,7 @@
 //!
 //! Certificates are verified by Go's rules, not by those of the Web PKI, so that etcd and Kuorum accept the same ones.
 //!
-//! - [`files`]: the files that the flags name, read by [`pem`], [`keys`] and [`revoked`]
+//! - [`files`]: the files that the flags name, read by [`pem`], [`keys`] and [`crl`]
 //! - [`trust`]: verification of the other side of a handshake, and [`refusal`]: its errors
 //! - [`chain`]: path building and validation, with [`names`], [`policies`] and [`signature`]
 //! - [`certificate`]: the parser, with [`extensions`] and [`asn1`]
@@ -28,7 +28,7 @@ mod names;
 mod pem;
 mod policies;
 mod refusal;
-mod revoked;
+mod crl;
 mod self_signed;
 mod signature;
 mod trust;
@@ -38,13 +38,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use certificate::Certificate;
-use files::{Contents, Identity, Warnings};
+use files::{TlsFiles, TlsIdentity, TlsWarnings};
 pub use keys::{PrivateKey, public_key};
 use kuorum_base::{info, warn};
 use kuorum_config::{Scheme, SecurityConfig, TlsConfig, Url};
 use parking_lot::RwLock;
-use refusal::Refusal;
-pub use refusal::{explain, told};
+use refusal::TlsRefusal;
+pub use refusal::{explain, alert_message};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
@@ -52,51 +52,51 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
-use self_signed::Made;
-use trust::{Called, Caller, Trust};
+use self_signed::GeneratedCertificate;
+use trust::{ServerVerifier, ClientVerifier, TrustPolicy};
 
 /// The interval at which the files are polled for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The credentials for all connections of this member.
-pub struct Security {
+pub struct MemberTls {
     /// Also used by the HTTP and metrics endpoints.
-    pub clients: Credentials,
-    pub peers: Credentials,
+    pub clients: TlsCredentials,
+    pub peers: TlsCredentials,
 }
 
 /// The certificates and CAs for one kind of connection. Cheap to clone.
 #[derive(Clone)]
-pub struct Credentials(Arc<Inner>);
+pub struct TlsCredentials(Arc<CredentialsState>);
 
-struct Inner {
-    rules: SecurityConfig,
+struct CredentialsState {
+    settings: SecurityConfig,
     provider: Arc<CryptoProvider>,
     /// The self-signed certificate, with auto TLS.
-    made: Option<Made>,
+    generated: Option<GeneratedCertificate>,
     // A lock: connections begin on many threads while another reloads the files. Held only to clone the pointer.
-    loaded: RwLock<Arc<Loaded>>,
+    loaded: RwLock<Arc<LoadedTls>>,
 }
 
 /// The contents of the files, ready for use.
-struct Loaded {
-    contents: Contents,
-    own: Option<Identity>,
-    when_calling: Option<Identity>,
-    trust: Arc<Trust>,
+struct LoadedTls {
+    contents: TlsFiles,
+    own: Option<TlsIdentity>,
+    client_identity: Option<TlsIdentity>,
+    trust: Arc<TrustPolicy>,
 }
 
 /// The certificate that a client presented in its handshake, and why it was refused. Each is set at most once.
 #[derive(Clone, Default, Debug)]
-pub struct Shown(Arc<(OnceLock<Certificate>, OnceLock<Refusal>)>);
+pub struct ClientCertificate(Arc<(OnceLock<Certificate>, OnceLock<TlsRefusal>)>);
 
-impl Shown {
-    fn note(&self, certificate: Certificate) -> &Certificate {
+impl ClientCertificate {
+    fn record(&self, certificate: Certificate) -> &Certificate {
         self.0.0.get_or_init(|| certificate)
     }
 
     /// Records a refusal, and returns the error that ends the handshake.
-    fn refuse(&self, refusal: Refusal) -> rustls::Error {
+    fn refuse(&self, refusal: TlsRefusal) -> rustls::Error {
         self.0.1.get_or_init(|| refusal).as_alert()
     }
 
@@ -111,13 +111,13 @@ impl Shown {
     }
 }
 
-impl Security {
+impl MemberTls {
     /// Reads the files.
     ///
     /// # Errors
     /// A message that names the file, what is wrong with it, and what to do.
-    pub fn load(config: &TlsConfig) -> Result<Security, String> {
-        Ok(Security { clients: Credentials::load(&config.clients)?, peers: Credentials::load(&config.peers)? })
+    pub fn load(config: &TlsConfig) -> Result<MemberTls, String> {
+        Ok(MemberTls { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
     /// Saves self-signed certificates in the data directory, so that they survive a restart. Then polls all files until the
@@ -125,62 +125,62 @@ impl Security {
     ///
     /// # Errors
     /// When a file can't be written, or the thread can't be started.
-    pub fn keep(self) -> Result<(), String> {
+    pub fn start_reloading(self) -> Result<(), String> {
         let mut all = [(self.clients, None), (self.peers, None)];
         for (credentials, _) in &all {
-            credentials.keep()?;
+            credentials.save_self_signed()?;
         }
-        let look = move || {
+        let reload = move || {
             loop {
-                std::thread::sleep(LOOK_EVERY);
-                for (credentials, refused) in &mut all {
-                    credentials.look(refused);
+                std::thread::sleep(RELOAD_INTERVAL);
+                for (credentials, last_error) in &mut all {
+                    credentials.reload(last_error);
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("certificates".into()).spawn(look);
+        let thread = std::thread::Builder::new().name("certificates".into()).spawn(reload);
         thread.map(drop).map_err(|error| format!("cannot start the thread that reloads certificates: {error}"))
     }
 }
 
-impl Credentials {
+impl TlsCredentials {
     /// Reads the files.
     ///
     /// # Errors
     /// A message that names the file, what is wrong with it, and what to do.
-    pub fn load(rules: &SecurityConfig) -> Result<Credentials, String> {
-        let provider = Arc::new(provider(&rules.suites));
-        let made = rules.self_signed.as_ref().map(Made::find_or_make).transpose()?;
-        let contents = Contents::read(rules)?;
-        let loaded = RwLock::new(Arc::new(Loaded::new(contents, rules, made.as_ref())?));
-        Ok(Credentials(Arc::new(Inner { rules: rules.clone(), provider, made, loaded })))
+    pub fn load(settings: &SecurityConfig) -> Result<TlsCredentials, String> {
+        let provider = Arc::new(provider(&settings.suites));
+        let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
+        let contents = TlsFiles::read(settings)?;
+        let loaded = RwLock::new(Arc::new(LoadedTls::new(contents, settings, generated.as_ref())?));
+        Ok(TlsCredentials(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
     }
 
     /// # Errors
     /// A message that names the file that can't be written.
-    fn keep(&self) -> Result<(), String> {
-        match (&self.0.made, &self.0.rules.self_signed) {
-            (Some(made), Some(rules)) => made.keep(&rules.dir),
+    fn save_self_signed(&self) -> Result<(), String> {
+        match (&self.0.generated, &self.0.settings.self_signed) {
+            (Some(generated), Some(settings)) => generated.save(&settings.dir),
             _ => Ok(()),
         }
     }
 
     /// Whether the source address of an incoming connection must match the SANs of its certificate.
     pub fn checks_address(&self) -> bool {
-        self.0.rules.checks_address
+        self.0.settings.checks_address
     }
 
     /// The TLS configuration for one incoming connection, and a handle to the certificate that its client will present.
     /// `None` if this member has no server certificate.
-    pub fn for_caller(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, Shown)> {
+    pub fn for_incoming(&self, protocols: &[&[u8]]) -> Option<(Arc<ServerConfig>, ClientCertificate)> {
         let loaded = Arc::clone(&self.0.loaded.read());
         let own = Arc::clone(&loaded.own.as_ref()?.certified);
-        let shown = Shown::default();
+        let presented = ClientCertificate::default();
         let builder = ServerConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite");
         let verifier: Arc<dyn ClientCertVerifier> = match loaded.trust.has_ca_file() {
-            true => Arc::new(Caller { trust: Arc::clone(&loaded.trust), shown: shown.clone() }),
+            true => Arc::new(ClientVerifier { trust: Arc::clone(&loaded.trust), presented: presented.clone() }),
             false => WebPkiClientVerifier::no_client_auth(),
         };
         let mut config =
@@ -188,28 +188,28 @@ impl Credentials {
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Some((Arc::new(config), shown))
+        Some((Arc::new(config), presented))
     }
 
     /// The TLS configuration for one outgoing connection.
-    pub fn for_called(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
+    pub fn for_outgoing(&self, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: false }, protocols)
+        self.client_config(&loaded, ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: false }, protocols)
     }
 
-    /// Like [`Self::for_called`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
-    pub fn for_called_with_system_cas(&self) -> Arc<ClientConfig> {
+    /// Like [`Self::for_outgoing`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
+    pub fn for_outgoing_with_system_cas(&self) -> Arc<ClientConfig> {
         let loaded = Arc::clone(&self.0.loaded.read());
-        self.client_config(&loaded, Called { trust: Arc::clone(&loaded.trust), keeps_system_cas: true }, &[])
+        self.client_config(&loaded, ServerVerifier { trust: Arc::clone(&loaded.trust), trusts_system_cas: true }, &[])
     }
 
-    fn client_config(&self, loaded: &Loaded, verifier: Called, protocols: &[&[u8]]) -> Arc<ClientConfig> {
+    fn client_config(&self, loaded: &LoadedTls, verifier: ServerVerifier, protocols: &[&[u8]]) -> Arc<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&self.0.provider))
             .with_protocol_versions(&self.versions())
             .expect("the flags leave a version, and each version a suite")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match &loaded.when_calling {
+        let mut config = match &loaded.client_identity {
             Some(identity) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.certified))))
             }
@@ -221,16 +221,16 @@ impl Credentials {
     }
 
     /// The source address of outgoing connections. `None` lets the OS choose.
-    pub fn calls_from(&self) -> Option<IpAddr> {
-        self.0.rules.calls_from
+    pub fn local_address(&self) -> Option<IpAddr> {
+        self.0.settings.calls_from
     }
 
     /// The name that the certificate of the server at this URL must have.
     ///
     /// # Errors
     /// When the URL's host is not a valid server name.
-    pub fn name_at(&self, url: &Url) -> Result<ServerName<'static>, String> {
-        let host = match (&self.0.rules.called_as, url.scheme()) {
+    pub fn server_name(&self, url: &Url) -> Result<ServerName<'static>, String> {
+        let host = match (&self.0.settings.called_as, url.scheme()) {
             (Some(name), _) => name,
             // A unix socket is always local.
             (None, Scheme::Unix | Scheme::Unixs) => "localhost",
@@ -240,73 +240,73 @@ impl Credentials {
     }
 
     fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
-        let rules = &self.0.rules;
-        let all = [(rules.is_tls13_off, &version::TLS13), (rules.is_tls12_off, &version::TLS12)];
+        let settings = &self.0.settings;
+        let all = [(settings.is_tls13_off, &version::TLS13), (settings.is_tls12_off, &version::TLS12)];
         all.into_iter().filter(|(is_off, _)| !is_off).map(|(_, version)| version).collect()
     }
 
-    /// Reloads the files if they have changed. `refused` carries the error of the previous poll.
-    fn look(&self, refused: &mut Option<Refused>) {
-        let contents = Contents::read(&self.0.rules);
+    /// Reloads the files if they have changed. `last_error` carries the error of the previous poll.
+    fn reload(&self, last_error: &mut Option<ReloadError>) {
+        let contents = TlsFiles::read(&self.0.settings);
         let before = Arc::clone(&self.0.loaded.read());
         if contents.as_ref().is_ok_and(|contents| *contents == before.contents) {
-            *refused = None;
+            *last_error = None;
             return;
         }
         let loaded = contents.and_then(|contents| {
-            contents.check_whole(&before.contents)?;
-            Loaded::new(contents, &self.0.rules, self.0.made.as_ref())
+            contents.check_not_truncated(&before.contents)?;
+            LoadedTls::new(contents, &self.0.settings, self.0.generated.as_ref())
         });
         match loaded {
             Ok(loaded) => {
-                *refused = None;
+                *last_error = None;
                 info!(
                     "certificates have changed; new connections use them",
                     certificate = loaded.own.as_ref().map_or_else(String::new, |own| own.leaf.to_string())
                 );
                 *self.0.loaded.write() = Arc::new(loaded);
             }
-            Err(words) => match refused {
+            Err(message) => match last_error {
                 // Warn only at the second failure: a certificate and its key are rarely replaced at the same moment.
-                Some(before) if before.words == words => before.tell(),
-                _ => *refused = Some(Refused { words, is_told: false }),
+                Some(before) if before.message == message => before.warn_once(),
+                _ => *last_error = Some(ReloadError { message, is_logged: false }),
             },
         }
     }
 }
 
 /// The error of the last reload, and whether it was logged.
-struct Refused {
-    words: String,
-    is_told: bool,
+struct ReloadError {
+    message: String,
+    is_logged: bool,
 }
 
-impl Refused {
-    fn tell(&mut self) {
-        if !std::mem::replace(&mut self.is_told, true) {
-            warn!("new certificates can't be used; the previous ones stay in use", error = self.words);
+impl ReloadError {
+    fn warn_once(&mut self) {
+        if !std::mem::replace(&mut self.is_logged, true) {
+            warn!("new certificates can't be used; the previous ones stay in use", error = self.message);
         }
     }
 }
 
-impl Loaded {
+impl LoadedTls {
     /// Parses the files. If they can be used, it logs each part of them that is skipped.
-    fn new(contents: Contents, rules: &SecurityConfig, made: Option<&Made>) -> Result<Loaded, String> {
-        let mut warnings = Warnings::new();
-        let own = match (&rules.own, made) {
+    fn new(contents: TlsFiles, settings: &SecurityConfig, generated: Option<&GeneratedCertificate>) -> Result<LoadedTls, String> {
+        let mut warnings = TlsWarnings::new();
+        let own = match (&settings.own, generated) {
             (Some(files), _) => Some(contents.identity(files, &mut warnings)?),
-            (None, Some(made)) => Some(made.identity()?),
+            (None, Some(generated)) => Some(generated.identity()?),
             (None, None) => None,
         };
-        let when_calling = match &rules.when_calling {
+        let client_identity = match &settings.when_calling {
             Some(files) => Some(contents.identity(files, &mut warnings)?),
             None => own.clone(),
         };
-        let trust = Arc::new(Trust::new(&contents, rules, &mut warnings)?);
+        let trust = Arc::new(TrustPolicy::new(&contents, settings, &mut warnings)?);
         for warning in warnings {
             warn!("a part of a TLS file is not used", error = warning);
         }
-        Ok(Loaded { contents, own, when_calling, trust })
+        Ok(LoadedTls { contents, own, client_identity, trust })
     }
 }
 

@@ -16,10 +16,10 @@ use wasmtime::Store;
 use super::bindings::exports::kuorum::policy::admission::{self as wit, Guest};
 use super::compile::one_line;
 use super::engine;
-use super::instance::{self, CallKind, Failure, Spent, Started, State, Template};
+use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance, HostState, InstanceTemplate};
 use super::limits::SETUP;
-use super::manifest::ValueShown;
-use super::{Inner, Kind, Prepared};
+use super::manifest::InlineValue;
+use super::{PreparedInner, PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::admission::{Code, Space};
 pub use super::bindings::kuorum::policy::types::Ctx;
@@ -27,16 +27,16 @@ pub use super::bindings::kuorum::policy::types::Ctx;
 /// Warm instances per plugin. A node has one I/O worker per core, and each makes one call at a time.
 const WARM_MAX: usize = 16;
 /// The limit on the memory of one plugin's warm instances, assuming that each uses its whole limit. On small machines the limit
-/// is 1/[`WARM_PART`] of their memory.
+/// is 1/[`WARM_DIVISOR`] of their memory.
 const WARM_BYTES_MAX: u64 = 1 << 30;
-const WARM_PART: u64 = 16;
+const WARM_DIVISOR: u64 = 16;
 
 /// A request with more operations, or more bytes of keys and values, counts as large.
 const LARGE_OPERATIONS: usize = 128;
 const LARGE_BYTES: usize = 64 << 10;
 
 /// The input of an admission call.
-pub struct Question<'a> {
+pub struct AdmissionInput<'a> {
     /// The host sets its deadline.
     pub ctx: Ctx,
     pub user: Option<&'a str>,
@@ -88,7 +88,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    pub fn count(&self, verdicts: &metrics::Verdicts) {
+    pub fn count(&self, verdicts: &metrics::VerdictCounters) {
         match self {
             Verdict::Allow => verdicts.allow.increment(1),
             Verdict::Warn(_) => verdicts.warn.increment(1),
@@ -117,89 +117,89 @@ impl Code {
 
 /// A plugin's verdict on a request, the keys that it depends on, and the cost.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Judged {
+pub struct AdmissionResult {
     pub verdict: Verdict,
     pub read_set: Vec<ReadKey>,
-    pub spent: Spent,
+    pub spent: CallCost,
 }
 
 /// An instance that is ready for the next call.
-pub(super) struct Warm {
-    store: Store<State>,
+pub(super) struct WarmInstance {
+    store: Store<HostState>,
     guest: Guest,
-    has_answered: bool,
+    is_used: bool,
 }
 
 /// The warm instances of one plugin.
-pub(super) struct Pool(Box<[Mutex<Option<Warm>>]>);
+pub(super) struct InstancePool(Box<[Mutex<Option<WarmInstance>>]>);
 
-impl Pool {
+impl InstancePool {
     /// Makes a pool for instances of up to `bytes` each.
-    pub(super) fn new(bytes: u64) -> Pool {
-        let bytes_max = WARM_BYTES_MAX.min(memory_bytes() / WARM_PART);
-        let places = usize::try_from(bytes_max / bytes.max(1)).unwrap_or(WARM_MAX).clamp(1, WARM_MAX);
-        Pool((0..places).map(|_| Mutex::default()).collect())
+    pub(super) fn new(bytes: u64) -> InstancePool {
+        let bytes_max = WARM_BYTES_MAX.min(memory_bytes() / WARM_DIVISOR);
+        let slots = usize::try_from(bytes_max / bytes.max(1)).unwrap_or(WARM_MAX).clamp(1, WARM_MAX);
+        InstancePool((0..slots).map(|_| Mutex::default()).collect())
     }
 
     /// Drops all instances.
     fn clear(&self) {
-        for place in &self.0 {
-            let resting = place.lock().take();
-            drop(resting);
+        for slot in &self.0 {
+            let idle = slot.lock().take();
+            drop(idle);
         }
     }
 
-    pub(super) fn take(&self) -> Option<Warm> {
-        self.places().find_map(|place| place.try_lock().and_then(|mut place| place.take()))
+    pub(super) fn take(&self) -> Option<WarmInstance> {
+        self.slots().find_map(|slot| slot.try_lock().and_then(|mut slot| slot.take()))
     }
 
     /// Returns an instance to the pool. Drops it if all slots are taken, or if memory is scarce and the pool has another.
-    fn give_back(&self, warm: Warm) {
-        let is_free = |place: &Mutex<Option<Warm>>| place.try_lock().is_some_and(|place| place.is_none());
-        if warm.store.data().ceiling.is_memory_scarce() && !self.0.iter().all(is_free) {
+    fn put(&self, warm: WarmInstance) {
+        let is_free = |slot: &Mutex<Option<WarmInstance>>| slot.try_lock().is_some_and(|slot| slot.is_none());
+        if warm.store.data().limiter.is_memory_scarce() && !self.0.iter().all(is_free) {
             return;
         }
-        for place in self.places() {
-            if let Some(mut place) = place.try_lock()
-                && place.is_none()
+        for slot in self.slots() {
+            if let Some(mut slot) = slot.try_lock()
+                && slot.is_none()
             {
-                *place = Some(warm);
+                *slot = Some(warm);
                 return;
             }
         }
     }
 
     /// All slots, beginning with that of the calling thread.
-    fn places(&self) -> impl Iterator<Item = &Mutex<Option<Warm>>> {
+    fn slots(&self) -> impl Iterator<Item = &Mutex<Option<WarmInstance>>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
-            static OWN_PLACE: usize = THREADS.fetch_add(1, Ordering::Relaxed);
+            static OWN_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed);
         }
-        let (before, from) = self.0.split_at(OWN_PLACE.with(|place| *place) % self.0.len());
+        let (before, from) = self.0.split_at(OWN_SLOT.with(|slot| *slot) % self.0.len());
         from.iter().chain(before)
     }
 
     /// Adds a configured instance.
-    pub(super) fn add(&self, template: &Template, started: Started) -> Result<(), Failure> {
-        self.give_back(warm(template, started)?);
+    pub(super) fn add(&self, template: &InstanceTemplate, started: LiveInstance) -> Result<(), PluginFailure> {
+        self.put(warm(template, started)?);
         Ok(())
     }
 }
 
 /// Looks up the admission functions of an instance.
-pub(super) fn guest_of(template: &Template, Started { store, instance, .. }: &mut Started) -> Result<Guest, Failure> {
-    let indices = template.admission.as_ref().ok_or(Failure::NotAsked)?;
+pub(super) fn guest_of(template: &InstanceTemplate, LiveInstance { store, instance, .. }: &mut LiveInstance) -> Result<Guest, PluginFailure> {
+    let indices = template.admission.as_ref().ok_or(PluginFailure::NotImplemented)?;
     indices
         .load(store, instance)
-        .map_err(|error| Failure::Trapped { cause: one_line(&format!("{error:#}")), place: String::new() })
+        .map_err(|error| PluginFailure::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() })
 }
 
-fn warm(template: &Template, mut started: Started) -> Result<Warm, Failure> {
+fn warm(template: &InstanceTemplate, mut started: LiveInstance) -> Result<WarmInstance, PluginFailure> {
     let guest = guest_of(template, &mut started)?;
-    Ok(Warm { store: started.store, guest, has_answered: false })
+    Ok(WarmInstance { store: started.store, guest, is_used: false })
 }
 
-impl Prepared {
+impl PreparedPlugin {
     /// Whether the plugin must be called for a request with this operation. Costs two comparisons.
     #[inline]
     pub fn matches(&self, op: &Op<'_>) -> bool {
@@ -210,151 +210,151 @@ impl Prepared {
     /// instance after a trap. Based on the plugin's limits and its recent call times.
     #[inline]
     pub fn may_take_long(&self) -> bool {
-        self.0.may_take_long || self.0.template.plugin.pace.is_slow()
+        self.0.may_take_long || self.0.template.plugin.slowness.is_slow()
     }
 
     /// Whether the plugin can see more of a value than its first `bytes` bytes.
     pub fn sees_more_of_values_than(&self, bytes: usize) -> bool {
-        let shown = self.0.value_shown.bytes_max().unwrap_or(0);
+        let shown = self.0.inline_value.bytes_max().unwrap_or(0);
         self.0.reads_values || shown as usize > bytes
     }
 
     /// Frees the warm instances of an inactive plugin, which may hold much memory.
-    pub fn free_spares(&self) {
+    pub fn free_instances(&self) {
         self.0.pool.clear();
     }
 
     /// Calls the plugin on a thread that may block. At least one operation should match.
-    pub fn admission(&self, question: &Question<'_>) -> Result<Judged, Failure> {
-        self.admission_after(question, |template| template.start(SETUP))
+    pub fn admission(&self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+        self.admission_with(input, |template| template.start(SETUP))
     }
 
     /// Calls the plugin on an I/O worker.
     ///
     /// # Errors
     /// `StartsSlowly` if the call has to move to a thread pool.
-    pub fn admission_on_shard(&self, question: &Question<'_>) -> Result<Judged, Failure> {
-        self.admission_after(question, Template::start_on_shard)
+    pub fn admission_inline(&self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+        self.admission_with(input, InstanceTemplate::start_inline)
     }
 
     /// Calls the plugin through its circuit breaker. `start` makes a new instance if none is warm.
-    fn admission_after(
+    fn admission_with(
         &self,
-        question: &Question<'_>,
-        start: impl FnOnce(&Template) -> Result<Started, Failure>,
-    ) -> Result<Judged, Failure> {
+        input: &AdmissionInput<'_>,
+        start: impl FnOnce(&InstanceTemplate) -> Result<LiveInstance, PluginFailure>,
+    ) -> Result<AdmissionResult, PluginFailure> {
         let inner = &*self.0;
         if inner.template.admission.is_none() {
-            return Err(Failure::NotAsked);
+            return Err(PluginFailure::NotImplemented);
         }
-        let breaker = self.breaker(Kind::Admission);
+        let breaker = self.breaker(PolicyKind::Admission);
         if !breaker.permits(engine::now) {
-            return Err(Failure::Quarantined);
+            return Err(PluginFailure::Quarantined);
         }
-        let outcome = self.judge(question, start);
-        if outcome == Err(Failure::StartsSlowly) {
-            breaker.put_off();
+        let outcome = self.check(input, start);
+        if outcome == Err(PluginFailure::StartsSlowly) {
+            breaker.withdraw();
             return outcome;
         }
-        let lacks_memory = matches!(outcome, Err(Failure::OutOfMemory { .. }));
+        let lacks_memory = matches!(outcome, Err(PluginFailure::OutOfMemory { .. }));
         // Written only on change, since all I/O workers read it.
         if inner.lacks_memory.load(Ordering::Relaxed) != lacks_memory {
             inner.lacks_memory.store(lacks_memory, Ordering::Relaxed);
         }
         match &outcome {
             // Any client can send a request that is too large for a plugin. That must not open the circuit breaker.
-            Err(failure @ (Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } | Failure::Trapped { .. }))
-                if is_large(question.ops) =>
+            Err(failure @ (PluginFailure::OutOfFuel { .. } | PluginFailure::OutOfTime { .. } | PluginFailure::Trapped { .. }))
+                if is_large(input.ops) =>
             {
-                breaker.put_off();
+                breaker.withdraw();
                 failure.count(&inner.template.plugin.counts);
             }
-            outcome => self.settle(Kind::Admission, outcome.as_ref().err()),
+            outcome => self.record_outcome(PolicyKind::Admission, outcome.as_ref().err()),
         }
         inner.template.plugin.counts.admissions.increment(1);
         outcome
     }
 
-    fn judge(
+    fn check(
         &self,
-        question: &Question<'_>,
-        start: impl FnOnce(&Template) -> Result<Started, Failure>,
-    ) -> Result<Judged, Failure> {
-        let Inner { template, lacks_memory, .. } = &*self.0;
-        if let Some(judged) = self.judge_warm(question) {
-            return judged;
+        input: &AdmissionInput<'_>,
+        start: impl FnOnce(&InstanceTemplate) -> Result<LiveInstance, PluginFailure>,
+    ) -> Result<AdmissionResult, PluginFailure> {
+        let PreparedInner { template, lacks_memory, .. } = &*self.0;
+        if let Some(checked) = self.check_warm(input) {
+            return checked;
         }
         let mut started = start(template);
         // If other plugins keep the memory, waiting calls would occupy every thread of the pool. So only the first waits.
         let waits = !lacks_memory.load(Ordering::Relaxed);
-        let patience_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
-        let (began, patience) = (engine::now(), Duration::from_millis(patience_ms.into()));
+        let timeout_ms = if waits { template.plugin.limits.deadline_ms } else { 0 };
+        let (began, timeout) = (engine::now(), Duration::from_millis(timeout_ms.into()));
         // Other calls may release memory soon. This polls, since a notification would slow down every call. An I/O worker never
-        // waits here, because `start_on_shard` does not return `OutOfMemory`.
-        while matches!(started, Err(Failure::OutOfMemory { .. })) && began.elapsed() < patience {
+        // waits here, because `start_inline` does not return `OutOfMemory`.
+        while matches!(started, Err(PluginFailure::OutOfMemory { .. })) && began.elapsed() < timeout {
             std::thread::sleep(engine::TICK);
-            if let Some(judged) = self.judge_warm(question) {
-                return judged;
+            if let Some(checked) = self.check_warm(input) {
+                return checked;
             }
             started = template.start(SETUP);
         }
-        self.judge_with(warm(template, started?)?, question)
+        self.check_with(warm(template, started?)?, input)
     }
 
-    /// Calls a warm instance. `None` if there is none, or if it was worn out ([`is_worn_out`]).
-    fn judge_warm(&self, question: &Question<'_>) -> Option<Result<Judged, Failure>> {
+    /// Calls a warm instance. `None` if there is none, or if it was worn out ([`is_exhausted`]).
+    fn check_warm(&self, input: &AdmissionInput<'_>) -> Option<Result<AdmissionResult, PluginFailure>> {
         let warm = self.0.pool.take()?;
-        let has_answered = warm.has_answered;
-        let judged = self.judge_with(warm, question);
-        (!is_worn_out(has_answered, &judged)).then_some(judged)
+        let is_used = warm.is_used;
+        let checked = self.check_with(warm, input);
+        (!is_exhausted(is_used, &checked)).then_some(checked)
     }
 
     /// Calls this instance, and returns it to the pool unless the call faulted.
-    fn judge_with(&self, mut warm: Warm, question: &Question<'_>) -> Result<Judged, Failure> {
-        let judged = self.judge_in(&mut warm.store, &warm.guest, question);
-        if judged.as_ref().err().is_none_or(|failure| !failure.is_breakage()) {
+    fn check_with(&self, mut warm: WarmInstance, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+        let checked = self.check_in(&mut warm.store, &warm.guest, input);
+        if checked.as_ref().err().is_none_or(|failure| !failure.is_fault()) {
             warm.store.data_mut().call.values.clear();
-            warm.has_answered = true;
-            self.0.pool.give_back(warm);
+            warm.is_used = true;
+            self.0.pool.put(warm);
         }
-        judged
+        checked
     }
 
     /// Calls the instance in `store`.
-    pub(super) fn judge_in(
+    pub(super) fn check_in(
         &self,
-        store: &mut Store<State>,
+        store: &mut Store<HostState>,
         guest: &Guest,
-        question: &Question<'_>,
-    ) -> Result<Judged, Failure> {
+        input: &AdmissionInput<'_>,
+    ) -> Result<AdmissionResult, PluginFailure> {
         let inner = &*self.0;
         let template = &inner.template;
-        let call = instance::begin(store, CallKind::Admission, question.ctx.revision);
-        let mut ops = Vec::with_capacity(question.ops.len());
-        for op in question.ops.iter().filter(|op| inner.rules.match_op(op)) {
+        let call = instance::begin(store, CallKind::Admission, input.ctx.revision);
+        let mut ops = Vec::with_capacity(input.ops.len());
+        for op in input.ops.iter().filter(|op| inner.rules.match_op(op)) {
             call.values.push(match op {
                 Op::Put { value, .. } if inner.reads_values => Bytes::clone(value),
                 _ => Bytes::new(),
             });
-            ops.push(shown(op, inner.value_shown));
+            ops.push(shown(op, inner.inline_value));
         }
-        let mut ctx = question.ctx;
+        let mut ctx = input.ctx;
         ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let request = wit::Request {
             ctx,
-            user: question.user,
-            roles: question.roles,
-            cert_cn: question.cert_cn,
-            peer: question.peer,
-            conditional: question.conditional,
-            space: question.space,
+            user: input.user,
+            roles: input.roles,
+            cert_cn: input.cert_cn,
+            peer: input.peer,
+            conditional: input.conditional,
+            space: input.space,
             ops: &ops,
         };
         let seconds = &template.plugin.counts.admission_seconds;
-        let outcome = template.ask(store, seconds, |store| guest.call_check(store, request));
+        let outcome = template.invoke(store, seconds, |store| guest.call_check(store, request));
         outcome.map(|(verdict, spent)| {
             let read_set = std::mem::take(&mut store.data_mut().call.reads);
-            Judged { verdict: Verdict::of_plugin(verdict), read_set, spent }
+            AdmissionResult { verdict: Verdict::of_plugin(verdict), read_set, spent }
         })
     }
 }
@@ -372,8 +372,8 @@ impl Verdict {
 
 /// Whether to retry a failed call on a new instance. Some languages never free memory, so earlier calls can exhaust an instance
 /// through no fault of this request.
-pub(super) fn is_worn_out(has_answered: bool, judged: &Result<Judged, Failure>) -> bool {
-    has_answered && matches!(judged, Err(Failure::Trapped { .. } | Failure::OutOfMemory { .. }))
+pub(super) fn is_exhausted(is_used: bool, checked: &Result<AdmissionResult, PluginFailure>) -> bool {
+    is_used && matches!(checked, Err(PluginFailure::Trapped { .. } | PluginFailure::OutOfMemory { .. }))
 }
 
 fn is_large(ops: &[Op<'_>]) -> bool {
@@ -386,14 +386,14 @@ fn is_large(ops: &[Op<'_>]) -> bool {
 }
 
 /// The operation as the plugin sees it.
-fn shown<'a>(op: &Op<'a>, value_shown: ValueShown) -> wit::Op<'a> {
+fn shown<'a>(op: &Op<'a>, inline_value: InlineValue) -> wit::Op<'a> {
     match *op {
         Op::Put { key, value, lease, prev_kv } => {
             wit::Op::Put(wit::PutOp {
                 key,
                 // A request is far smaller than 4 GiB.
                 value_bytes: u32::try_from(value.len()).unwrap_or(u32::MAX),
-                value: value_shown.bytes_max().map(|bytes| &value[..value.len().min(bytes as usize)]),
+                value: inline_value.bytes_max().map(|bytes| &value[..value.len().min(bytes as usize)]),
                 lease,
                 prev_kv,
             })

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use wasmparser::Parser;
 
-use super::admission::{Judged, Question, guest_of, is_worn_out};
+use super::admission::{AdmissionResult, AdmissionInput, guest_of, is_exhausted};
 use super::backup_schedule;
-use super::compaction::{Input, Planned};
-use super::instance::{Failure, Spent, Started};
-use super::kv::{KvError, KvReader, KvRow};
+use super::compaction::{Input, CompactionResult};
+use super::instance::{PluginFailure, CallCost, LiveInstance};
+use super::kv::{KvError, KvReader, KvPair};
 use super::limits::SETUP;
 use super::manifest::{self, Manifest};
-use super::quota::{self, Decided};
-use super::{Kind, Prepared, check_interfaces, compile, inspect};
+use super::quota::{self, QuotaResult};
+use super::{PolicyKind, PreparedPlugin, check_interfaces, compile, inspect};
 
 /// The id of a custom section.
 const CUSTOM: u8 = 0;
@@ -58,10 +58,10 @@ fn write_leb128(bytes: &mut Vec<u8>, mut number: usize) {
 
 /// Reads the manifest and the kinds of a component without compiling it, and checks that they fit each other. The error
 /// is one sentence.
-pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind>), String> {
+pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<PolicyKind>), String> {
     let inspected = inspect::inspect(component)?;
     let manifest = Manifest::parse(&inspected.manifest)?;
-    if inspected.form == inspect::Form::CoreModule {
+    if inspected.format == inspect::WasmFormat::CoreModule {
         return Err("the file is a core module, not a component: build it with `kuorum plugin build`".to_owned());
     }
     let kinds = check_interfaces(component, &manifest)?;
@@ -69,51 +69,51 @@ pub fn describe_component(component: &[u8]) -> Result<(Manifest, Vec<Kind>), Str
 }
 
 /// An instance for testing a plugin. Its calls bypass the circuit breaker.
-pub struct Trial<'a> {
-    prepared: &'a Prepared,
-    started: Started,
-    has_answered: bool,
+pub struct TestInstance<'a> {
+    prepared: &'a PreparedPlugin,
+    started: LiveInstance,
+    is_used: bool,
 }
 
-impl Prepared {
+impl PreparedPlugin {
     /// Starts a configured instance.
-    pub fn trial(&self) -> Result<Trial<'_>, Failure> {
-        Ok(Trial { prepared: self, started: self.0.template.start(SETUP)?, has_answered: false })
+    pub fn test_instance(&self) -> Result<TestInstance<'_>, PluginFailure> {
+        Ok(TestInstance { prepared: self, started: self.0.template.start(SETUP)?, is_used: false })
     }
 }
 
-impl Trial<'_> {
-    pub fn prepared(&self) -> &Prepared {
+impl TestInstance<'_> {
+    pub fn prepared(&self) -> &PreparedPlugin {
         self.prepared
     }
 
     /// The cost of starting the instance.
-    pub fn start_cost(&self) -> Spent {
+    pub fn start_cost(&self) -> CallCost {
         self.started.spent
     }
 
     /// The memory that the instance has now.
     pub fn memory_bytes(&self) -> usize {
-        self.started.store.data().ceiling.memory_bytes()
+        self.started.store.data().limiter.memory_bytes()
     }
 
-    pub fn admission(&mut self, question: &Question<'_>) -> Result<Judged, Failure> {
-        let mut judged = self.admission_once(question);
-        if is_worn_out(self.has_answered, &judged) {
+    pub fn admission(&mut self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
+        let mut checked = self.admission_once(input);
+        if is_exhausted(self.is_used, &checked) {
             self.started = self.prepared.0.template.start(SETUP)?;
-            judged = self.admission_once(question);
+            checked = self.admission_once(input);
         }
-        self.has_answered = judged.is_ok();
-        judged
+        self.is_used = checked.is_ok();
+        checked
     }
 
-    fn admission_once(&mut self, question: &Question<'_>) -> Result<Judged, Failure> {
+    fn admission_once(&mut self, input: &AdmissionInput<'_>) -> Result<AdmissionResult, PluginFailure> {
         let guest = guest_of(&self.prepared.0.template, &mut self.started)?;
-        self.prepared.judge_in(&mut self.started.store, &guest, question)
+        self.prepared.check_in(&mut self.started.store, &guest, input)
     }
 
     /// Calls the plugin for a compaction plan. A node would use a new instance each time.
-    pub fn compaction(&mut self, input: &Input<'_>) -> Result<Planned, Failure> {
+    pub fn compaction(&mut self, input: &Input<'_>) -> Result<CompactionResult, PluginFailure> {
         self.prepared.plan_in(&mut self.started, input)
     }
 
@@ -121,25 +121,25 @@ impl Trial<'_> {
     pub fn backup_schedule(
         &mut self,
         input: &backup_schedule::Input<'_>,
-    ) -> Result<(backup_schedule::Plan, Spent), Failure> {
+    ) -> Result<(backup_schedule::Plan, CallCost), PluginFailure> {
         self.prepared.plan_backup_in(&mut self.started, input)
     }
 
     /// Calls the plugin for a quota decision. A node would use a new instance each time.
-    pub fn quota(&mut self, input: &quota::Input<'_>) -> Result<Decided, Failure> {
+    pub fn quota(&mut self, input: &quota::Input<'_>) -> Result<QuotaResult, PluginFailure> {
         self.prepared.decide_in(&mut self.started, input)
     }
 }
 
 /// An in-memory store that is the same at every revision.
 #[derive(Default)]
-pub struct Keys(BTreeMap<Vec<u8>, KvRow>);
+pub struct MemoryKv(BTreeMap<Vec<u8>, KvPair>);
 
-impl Keys {
+impl MemoryKv {
     /// Makes a store of these keys and values, each with its mod revision.
-    pub fn of<'a>(rows: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> Keys {
-        let row = |(key, value, mod_revision): (&[u8], &[u8], i64)| {
-            let row = KvRow {
+    pub fn of<'a>(pairs: impl IntoIterator<Item = (&'a [u8], &'a [u8], i64)>) -> MemoryKv {
+        let pair = |(key, value, mod_revision): (&[u8], &[u8], i64)| {
+            let pair = KvPair {
                 key: Bytes::copy_from_slice(key),
                 value: Bytes::copy_from_slice(value),
                 create_revision: mod_revision,
@@ -147,14 +147,14 @@ impl Keys {
                 version: 1,
                 lease: 0,
             };
-            (key.to_vec(), row)
+            (key.to_vec(), pair)
         };
-        Keys(rows.into_iter().map(row).collect())
+        MemoryKv(pairs.into_iter().map(pair).collect())
     }
 }
 
-impl KvReader for Keys {
-    fn get(&self, key: &[u8], _revision: i64) -> Result<Option<KvRow>, KvError> {
+impl KvReader for MemoryKv {
+    fn get(&self, key: &[u8], _revision: i64) -> Result<Option<KvPair>, KvError> {
         Ok(self.0.get(key).cloned())
     }
 
@@ -165,11 +165,11 @@ impl KvReader for Keys {
         limit: usize,
         keys_only: bool,
         _revision: i64,
-    ) -> Result<Vec<KvRow>, KvError> {
-        let rows = self.0.values().filter(|row| row.key.starts_with(prefix));
-        let rows = rows.filter(|row| after.is_none_or(|after| row.key[..] > *after)).take(limit).cloned();
-        let cut = |row: KvRow| if keys_only { KvRow { value: Bytes::new(), ..row } } else { row };
-        Ok(rows.map(cut).collect())
+    ) -> Result<Vec<KvPair>, KvError> {
+        let pairs = self.0.values().filter(|pair| pair.key.starts_with(prefix));
+        let pairs = pairs.filter(|pair| after.is_none_or(|after| pair.key[..] > *after)).take(limit).cloned();
+        let cut = |pair: KvPair| if keys_only { KvPair { value: Bytes::new(), ..pair } } else { pair };
+        Ok(pairs.map(cut).collect())
     }
 }
 
@@ -177,12 +177,12 @@ impl KvReader for Keys {
 mod tests {
     use super::*;
     use crate::Verdict;
-    use crate::tests::guest::{self, Guest};
-    use crate::tests::{TestHost, put, question};
+    use crate::tests::guest::{self, TestPlugin};
+    use crate::tests::{TestHost, put, admission_input};
 
     /// The module of a guest as a compiler leaves it, without a manifest.
     fn module() -> Vec<u8> {
-        let mut file = Guest::new("built").file();
+        let mut file = TestPlugin::new("built").file();
         let name = manifest::SECTION.as_bytes();
         let at = file.windows(name.len()).position(|part| part == name).unwrap();
         file[at..at + name.len()].fill(b'x');
@@ -195,12 +195,12 @@ mod tests {
     fn a_module_and_a_manifest_become_a_component() {
         let component = make_component(&module(), MANIFEST).unwrap();
         let (manifest, kinds) = describe_component(&component).unwrap();
-        assert_eq!((manifest.version.as_str(), kinds.as_slice()), ("2", &[Kind::Admission][..]));
+        assert_eq!((manifest.version.as_str(), kinds.as_slice()), ("2", &[PolicyKind::Admission][..]));
         assert!(make_component(b"#!/bin/sh", MANIFEST).unwrap_err().contains("is no wasm module"));
         assert!(make_component(&component, MANIFEST).unwrap_err().contains("has a manifest already"));
         let bare = compile::encode_component(&module()).unwrap();
         assert_eq!(make_component(&bare, MANIFEST).unwrap(), component);
-        assert!(describe_component(&Guest::new("built").file()).unwrap_err().contains("is a core module"));
+        assert!(describe_component(&TestPlugin::new("built").file()).unwrap_err().contains("is a core module"));
         let without_rules = r#"{"name":"built","version":"2"}"#;
         let component = make_component(&module(), without_rules).unwrap();
         assert!(describe_component(&component).unwrap_err().contains("has no [admission]"));
@@ -217,31 +217,31 @@ mod tests {
 
     /// This plugin denies from the second call on.
     #[test]
-    fn a_plugin_that_remembers_is_seen_through_by_new_instances() {
+    fn new_instances_expose_a_stateful_plugin() {
         let test = TestHost::new();
         let answer = format!(
             "(if (i32.load (i32.const 1024)) (then {})) (i32.store (i32.const 1024) (i32.const 1))",
             guest::deny("again")
         );
-        let prepared = test.prepare(&Guest::new("remembers").check(&answer)).unwrap();
+        let prepared = test.prepare(&TestPlugin::new("remembers").check(&answer)).unwrap();
         let value = Bytes::from_static(b"v");
         let ops = [put("/a/key", &value)];
-        let verdict = |trial: &mut Trial<'_>| trial.admission(&question(&ops)).unwrap().verdict;
-        let mut first = prepared.trial().unwrap();
+        let verdict = |test_instance: &mut TestInstance<'_>| test_instance.admission(&admission_input(&ops)).unwrap().verdict;
+        let mut first = prepared.test_instance().unwrap();
         assert_eq!(verdict(&mut first), Verdict::Allow);
-        assert_eq!(verdict(&mut prepared.trial().unwrap()), Verdict::Allow);
+        assert_eq!(verdict(&mut prepared.test_instance().unwrap()), Verdict::Allow);
         assert!(matches!(verdict(&mut first), Verdict::Deny { .. }));
     }
 
     #[test]
-    fn a_trial_that_traps_quarantines_nothing() {
+    fn a_test_instance_bypasses_the_breaker() {
         let test = TestHost::new();
-        let prepared = test.prepare(&Guest::new("traps").check("unreachable")).unwrap();
+        let prepared = test.prepare(&TestPlugin::new("traps").check("unreachable")).unwrap();
         let value = Bytes::from_static(b"v");
         let ops = [put("/a/key", &value)];
         for _ in 0..20 {
-            let failure = prepared.trial().unwrap().admission(&question(&ops)).unwrap_err();
-            assert!(matches!(failure, Failure::Trapped { .. }), "{failure}");
+            let failure = prepared.test_instance().unwrap().admission(&admission_input(&ops)).unwrap_err();
+            assert!(matches!(failure, PluginFailure::Trapped { .. }), "{failure}");
         }
     }
 }

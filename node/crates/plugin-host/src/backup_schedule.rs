@@ -1,9 +1,9 @@
 //! Calls backup schedule plugins, which decide when to back up and what to delete. Each call gets a new instance.
 
 use super::engine;
-use super::instance::{self, CallKind, Failure, Spent, Started};
+use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance};
 use super::limits::SETUP;
-use super::{Kind, Prepared};
+use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
 
@@ -12,34 +12,34 @@ const DELETE_MAX: usize = 1_024;
 /// The size limit of a plan, which may name every existing backup.
 const PLAN_BYTES_MAX: usize = 8 << 20;
 
-impl Prepared {
+impl PreparedPlugin {
     /// Calls the plugin for a plan. The caller applies the guard rails.
-    pub fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
+    pub fn backup_schedule(&self, input: &Input<'_>) -> Result<(Plan, CallCost), PluginFailure> {
         let inner = &*self.0;
         if inner.template.backup_schedule.is_none() {
-            return Err(Failure::NotAsked);
+            return Err(PluginFailure::NotImplemented);
         }
-        if !self.breaker(Kind::BackupSchedule).permits(engine::now) {
-            return Err(Failure::Quarantined);
+        if !self.breaker(PolicyKind::BackupSchedule).permits(engine::now) {
+            return Err(PluginFailure::Quarantined);
         }
         let started = inner.template.start(SETUP);
         let outcome = started.and_then(|mut started| self.plan_backup_in(&mut started, input));
-        self.settle(Kind::BackupSchedule, outcome.as_ref().err());
+        self.record_outcome(PolicyKind::BackupSchedule, outcome.as_ref().err());
         inner.template.plugin.counts.backup_schedules.increment(1);
         outcome
     }
 
     /// Calls this instance.
-    pub(super) fn plan_backup_in(&self, started: &mut Started, input: &Input<'_>) -> Result<(Plan, Spent), Failure> {
+    pub(super) fn plan_backup_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> Result<(Plan, CallCost), PluginFailure> {
         let template = &self.0.template;
-        let indices = template.backup_schedule.as_ref().ok_or(Failure::NotAsked)?;
-        let Started { store, instance, .. } = started;
-        instance::begin(store, CallKind::Rare, input.ctx.revision);
+        let indices = template.backup_schedule.as_ref().ok_or(PluginFailure::NotImplemented)?;
+        let LiveInstance { store, instance, .. } = started;
+        instance::begin(store, CallKind::Periodic, input.ctx.revision);
         store.set_hostcall_fuel(PLAN_BYTES_MAX);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let seconds = &template.plugin.counts.backup_schedule_seconds;
-        let (mut plan, spent) = template.ask(store, seconds, |store| {
+        let (mut plan, spent) = template.invoke(store, seconds, |store| {
             let guest = indices.load(&mut *store, instance)?;
             guest.call_plan_backup(store, input)
         })?;

@@ -15,10 +15,10 @@ use super::bindings::exports::kuorum::policy::backup_target::{Guest, Object, Sto
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine;
-use super::instance::{self, CallKind, Failure, Started, State};
+use super::instance::{self, CallKind, PluginFailure, LiveInstance, HostState};
 use super::limits::SETUP;
-use super::outside::Trouble;
-use super::{Kind, Prepared};
+use super::external::HttpFailure;
+use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::backup_target::MetaParam as BackupMeta;
 
@@ -31,18 +31,18 @@ const PIECE_BYTES_MAX: usize = 1 << 20;
 const RETRY_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(8)];
 
 /// A backup in a plugin's listing.
-pub type KeptBackup = Object;
+pub type ListedBackup = Object;
 
 /// An instance of a backup target plugin.
-struct Keeper {
-    prepared: Prepared,
-    started: Started,
+struct TargetInstance {
+    prepared: PreparedPlugin,
+    started: LiveInstance,
     guest: Guest,
 }
 
 /// A backup upload through a plugin. Dropping it unfinished aborts the upload.
 pub struct PluginUpload {
-    keeper: Keeper,
+    target: TargetInstance,
     id: String,
     upload: ResourceAny,
     is_finished: bool,
@@ -51,70 +51,70 @@ pub struct PluginUpload {
 
 /// A backup download through a plugin.
 pub struct PluginDownload {
-    keeper: Keeper,
+    target: TargetInstance,
     download: ResourceAny,
     bytes: u64,
 }
 
-impl Prepared {
+impl PreparedPlugin {
     /// Lists the backups at the target.
-    pub fn list_backups(&self) -> Result<Vec<KeptBackup>, Failure> {
-        self.keeper()?.ask_with_retries(|store, guest| guest.call_list_objects(store))
+    pub fn list_backups(&self) -> Result<Vec<ListedBackup>, PluginFailure> {
+        self.target()?.invoke_with_retries(|store, guest| guest.call_list_objects(store))
     }
 
     /// Deletes a backup at the target.
-    pub fn remove_backup(&self, id: &str) -> Result<(), Failure> {
-        self.keeper()?.ask_with_retries(|store, guest| guest.call_remove(store, id))
+    pub fn remove_backup(&self, id: &str) -> Result<(), PluginFailure> {
+        self.target()?.invoke_with_retries(|store, guest| guest.call_remove(store, id))
     }
 
-    pub fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, Failure> {
-        let mut keeper = self.keeper()?;
+    pub fn begin_backup(&self, meta: BackupMeta<'_>) -> Result<PluginUpload, PluginFailure> {
+        let mut target = self.target()?;
         let id = meta.id.to_owned();
-        let upload = keeper.ask(|store, guest| guest.call_begin(store, meta))?;
-        Ok(PluginUpload { keeper, id, upload, is_finished: false, bytes: 0 })
+        let upload = target.invoke(|store, guest| guest.call_begin(store, meta))?;
+        Ok(PluginUpload { target, id, upload, is_finished: false, bytes: 0 })
     }
 
-    pub fn open_backup(&self, id: &str) -> Result<PluginDownload, Failure> {
-        let mut keeper = self.keeper()?;
-        let download = keeper.ask_with_retries(|store, guest| guest.call_open(store, id))?;
-        Ok(PluginDownload { keeper, download, bytes: 0 })
+    pub fn open_backup(&self, id: &str) -> Result<PluginDownload, PluginFailure> {
+        let mut target = self.target()?;
+        let download = target.invoke_with_retries(|store, guest| guest.call_open(store, id))?;
+        Ok(PluginDownload { target, download, bytes: 0 })
     }
 
-    fn keeper(&self) -> Result<Keeper, Failure> {
+    fn target(&self) -> Result<TargetInstance, PluginFailure> {
         let inner = &*self.0;
-        let indices = inner.template.backup_target.as_ref().ok_or(Failure::NotAsked)?;
-        if !self.breaker(Kind::BackupTarget).permits(engine::now) {
-            return Err(Failure::Quarantined);
+        let indices = inner.template.backup_target.as_ref().ok_or(PluginFailure::NotImplemented)?;
+        if !self.breaker(PolicyKind::BackupTarget).permits(engine::now) {
+            return Err(PluginFailure::Quarantined);
         }
         let started = inner.template.start(SETUP).and_then(|mut started| {
             let guest = indices.load(&mut started.store, &started.instance);
             let guest = guest
-                .map_err(|error| Failure::Trapped { cause: one_line(&format!("{error:#}")), place: String::new() })?;
+                .map_err(|error| PluginFailure::Trapped { cause: one_line(&format!("{error:#}")), backtrace: String::new() })?;
             started.store.set_hostcall_fuel(CALL_BYTES_MAX);
             Ok((started, guest))
         });
         match started {
-            Ok((started, guest)) => Ok(Keeper { prepared: self.clone(), started, guest }),
+            Ok((started, guest)) => Ok(TargetInstance { prepared: self.clone(), started, guest }),
             Err(failure) => {
-                self.settle(Kind::BackupTarget, Some(&failure));
+                self.record_outcome(PolicyKind::BackupTarget, Some(&failure));
                 Err(failure)
             }
         }
     }
 }
 
-impl Keeper {
+impl TargetInstance {
     /// Makes an idempotent call, and retries after a transient failure. If the plugin has already retried, the host does not, so
     /// that retries do not multiply.
-    fn ask_with_retries<R>(
+    fn invoke_with_retries<R>(
         &mut self,
-        call: impl Fn(&mut Store<State>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<R, Failure> {
+        call: impl Fn(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
+    ) -> Result<R, PluginFailure> {
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
-            let outcome = self.ask(&call);
+            let outcome = self.invoke(&call);
             match (&outcome, pauses.next()) {
-                (Err(Failure::Transient { .. }), Some(pause))
+                (Err(PluginFailure::Transient { .. }), Some(pause))
                     if !self.started.store.data().call.backoff.has_retried() =>
                 {
                     std::thread::sleep(pause);
@@ -125,57 +125,57 @@ impl Keeper {
     }
 
     /// Makes one call, and reports the outcome to the circuit breaker.
-    fn ask<R>(
+    fn invoke<R>(
         &mut self,
-        call: impl FnOnce(&mut Store<State>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<R, Failure> {
-        let Keeper { prepared, started, guest } = self;
+        call: impl FnOnce(&mut Store<HostState>, &Guest) -> wasmtime::Result<Result<R, types::Failure>>,
+    ) -> Result<R, PluginFailure> {
+        let TargetInstance { prepared, started, guest } = self;
         let template = &prepared.0.template;
         instance::begin(&mut started.store, CallKind::BackupTarget, 0);
         let (outcome, _) =
             template.run(&mut started.store, template.plugin.limits.budget(), |store| call(store, guest));
-        let trouble = started.store.data().call.trouble.as_ref();
-        let outcome = outcome.and_then(|answer| answer.map_err(|failure| explained(failure, trouble)));
-        prepared.settle(Kind::BackupTarget, outcome.as_ref().err());
+        let http_failure = started.store.data().call.http_failure.as_ref();
+        let outcome = outcome.and_then(|answer| answer.map_err(|failure| with_http_cause(failure, http_failure)));
+        prepared.record_outcome(PolicyKind::BackupTarget, outcome.as_ref().err());
         template.plugin.counts.backup_calls.increment(1);
         outcome
     }
 }
 
 /// Adds the cause of the last failed HTTP request to a plugin's failure. The plugin itself learns only the error kind.
-fn explained(mut failure: types::Failure, trouble: Option<&Trouble>) -> Failure {
-    if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(trouble)) =
-        (&mut failure, trouble)
+fn with_http_cause(mut failure: types::Failure, http_failure: Option<&HttpFailure>) -> PluginFailure {
+    if let (types::Failure::Transient((text, _)) | types::Failure::Permanent(text), Some(http_failure)) =
+        (&mut failure, http_failure)
     {
-        *text = if trouble.lacks_credentials { trouble.text.clone() } else { format!("{text} ({})", trouble.text) };
+        *text = if http_failure.lacks_credentials { http_failure.text.clone() } else { format!("{text} ({})", http_failure.text) };
     }
-    Failure::of_plugin(failure)
+    PluginFailure::of_plugin(failure)
 }
 
 impl PluginUpload {
     /// Writes the next bytes.
-    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), PluginFailure> {
         for piece in bytes.chunks(PIECE_BYTES_MAX) {
             let (upload, offset) = (self.upload, self.bytes);
-            self.keeper.ask(|store, guest| guest.upload().call_write(store, upload, offset, piece))?;
+            self.target.invoke(|store, guest| guest.upload().call_write(store, upload, offset, piece))?;
             self.bytes += piece.len() as u64;
         }
         Ok(())
     }
 
     /// Completes the upload, which the plugin then reports as durable. Returns the backup's location, for display.
-    pub fn finish(mut self, sha256: &[u8; 32]) -> Result<String, Failure> {
+    pub fn finish(mut self, sha256: &[u8; 32]) -> Result<String, PluginFailure> {
         let upload = self.upload;
-        let Stored { id, bytes, sha256: kept, location } =
-            self.keeper.ask(|store, guest| guest.upload().call_finish(store, upload, sha256))?;
+        let Stored { id, bytes, sha256: stored_sha256, location } =
+            self.target.invoke(|store, guest| guest.upload().call_finish(store, upload, sha256))?;
         self.is_finished = true;
-        match id == self.id && bytes == self.bytes && kept == sha256 {
+        match id == self.id && bytes == self.bytes && stored_sha256 == sha256 {
             true => Ok(one_line(&location)),
             false => {
                 // No increment may build on it. If the removal fails, verification finds the backup unusable.
                 let id = self.id.clone();
-                self.keeper.ask(|store, guest| guest.call_remove(store, &id)).ok();
-                Err(Failure::Permanent("it says that it keeps something else than it was handed".to_owned()))
+                self.target.invoke(|store, guest| guest.call_remove(store, &id)).ok();
+                Err(PluginFailure::Permanent("it says that it keeps something else than it was handed".to_owned()))
             }
         }
     }
@@ -186,20 +186,20 @@ impl Drop for PluginUpload {
         if !self.is_finished {
             let upload = self.upload;
             // If the abort fails, the plugin has to clean up the partial upload itself.
-            self.keeper.ask(|store, guest| guest.upload().call_abort(store, upload).map(Ok)).ok();
+            self.target.invoke(|store, guest| guest.upload().call_abort(store, upload).map(Ok)).ok();
         }
     }
 }
 
 impl PluginDownload {
     /// Returns up to `max` of the next bytes, and none at the end.
-    pub fn read(&mut self, max: usize) -> Result<Vec<u8>, Failure> {
+    pub fn read(&mut self, max: usize) -> Result<Vec<u8>, PluginFailure> {
         let max = u32::try_from(max.min(PIECE_BYTES_MAX)).expect("a piece is small");
         let (download, offset) = (self.download, self.bytes);
         let bytes =
-            self.keeper.ask_with_retries(|store, guest| guest.download().call_read(store, download, offset, max))?;
+            self.target.invoke_with_retries(|store, guest| guest.download().call_read(store, download, offset, max))?;
         if bytes.len() > max as usize {
-            return Err(Failure::Internal(format!("it returned {} bytes, and {max} were wanted", bytes.len())));
+            return Err(PluginFailure::Internal(format!("it returned {} bytes, and {max} were wanted", bytes.len())));
         }
         self.bytes += bytes.len() as u64;
         Ok(bytes)

@@ -14,23 +14,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use kuorum_base::files::room;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
 use rustix::event::Timespec;
 use rustix::fs::{AtFlags, CWD, Timestamps, UTIME_NOW, utimensat};
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 8] = b"KUOCODE1";
-const SUM_BYTES: usize = 32;
-const ENDING: &str = "code";
-const HALF_WRITTEN: &str = "new";
+const CHECKSUM_BYTES: usize = 32;
+const EXTENSION: &str = "code";
+const TEMP_EXTENSION: &str = "new";
 /// The capacity: the current and the previous revision of as many plugins as a cluster can have.
 const ENTRIES_MAX: usize = 64;
 const BYTES_MAX: u64 = 2 << 30;
 /// Tells `utimensat` to use the current time.
 const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
 
-pub(super) struct Cache {
+pub(super) struct CodeCache {
     dir: PathBuf,
     /// The fingerprint of the engine.
     fingerprint: [u8; 32],
@@ -38,28 +38,28 @@ pub(super) struct Cache {
 
 /// The result of a cache lookup.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Lookup {
+pub(super) enum CacheLookup {
     Found(Vec<u8>),
     Missing,
     /// The entry was corrupt and has been removed.
-    Damaged,
+    Corrupt,
 }
 
-impl Cache {
+impl CodeCache {
     /// Opens the cache and removes temporary files that a crash left. Nothing is cached while the directory is unusable.
-    pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> Cache {
-        let cache = Cache { dir: dir.to_owned(), fingerprint };
-        if let Err(error) = cache.clear() {
+    pub(super) fn open(dir: &Path, fingerprint: [u8; 32]) -> CodeCache {
+        let cache = CodeCache { dir: dir.to_owned(), fingerprint };
+        if let Err(error) = cache.remove_temp_files() {
             warn!("the cache of compiled code is unusable", path = dir.to_owned(), error = error.to_string());
         }
         cache
     }
 
-    fn clear(&self) -> io::Result<()> {
+    fn remove_temp_files(&self) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if has_ending(&path, HALF_WRITTEN) {
+            if has_extension(&path, TEMP_EXTENSION) {
                 fs::remove_file(path)?;
             }
         }
@@ -69,41 +69,41 @@ impl Cache {
     fn path(&self, file: &[u8]) -> PathBuf {
         let key = Sha256::new().chain_update(self.fingerprint).chain_update(file).finalize();
         let name: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.dir.join(name).with_extension(ENDING)
+        self.dir.join(name).with_extension(EXTENSION)
     }
 
     /// Looks up the compiled code of a plugin's file.
-    pub(super) fn get(&self, file: &[u8]) -> io::Result<Lookup> {
+    pub(super) fn get(&self, file: &[u8]) -> io::Result<CacheLookup> {
         let path = self.path(file);
         let mut bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Lookup::Missing),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(CacheLookup::Missing),
             Err(error) => return Err(error),
         };
-        if is_whole(&bytes) {
+        if is_intact(&bytes) {
             // The mtime orders the LRU eviction. If it cannot be set, the entry is only evicted sooner.
             let now = Timestamps { last_access: NOW, last_modification: NOW };
             utimensat(CWD, &path, &now, AtFlags::empty()).ok();
-            bytes.drain(..MAGIC.len() + SUM_BYTES);
-            return Ok(Lookup::Found(bytes));
+            bytes.drain(..MAGIC.len() + CHECKSUM_BYTES);
+            return Ok(CacheLookup::Found(bytes));
         }
         fs::remove_file(path)?;
-        Ok(Lookup::Damaged)
+        Ok(CacheLookup::Corrupt)
     }
 
     /// Stores compiled code, and evicts the least recently used entries beyond the limits.
     pub(super) fn put(&self, file: &[u8], code: &[u8]) -> io::Result<()> {
         let path = self.path(file);
-        let half = path.with_extension(HALF_WRITTEN);
+        let temp = path.with_extension(TEMP_EXTENSION);
         fs::create_dir_all(&self.dir)?;
-        room::check(&self.dir, code.len() as u64)?;
-        let mut bytes = Vec::with_capacity(MAGIC.len() + SUM_BYTES + code.len());
+        disk_reserve::check(&self.dir, code.len() as u64)?;
+        let mut bytes = Vec::with_capacity(MAGIC.len() + CHECKSUM_BYTES + code.len());
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&Sha256::digest(code));
         bytes.extend_from_slice(code);
-        if let Err(error) = fs::write(&half, bytes).and_then(|()| fs::rename(&half, path)) {
+        if let Err(error) = fs::write(&temp, bytes).and_then(|()| fs::rename(&temp, path)) {
             // A partial file would waste disk space, which may be short already.
-            fs::remove_file(half).ok();
+            fs::remove_file(temp).ok();
             return Err(error);
         }
         self.trim()
@@ -118,9 +118,9 @@ impl Cache {
         let mut entries: Vec<(SystemTime, u64, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if has_ending(&path, ENDING) {
-                let about = fs::metadata(&path)?;
-                entries.push((about.modified()?, about.len(), path));
+            if has_extension(&path, EXTENSION) {
+                let metadata = fs::metadata(&path)?;
+                entries.push((metadata.modified()?, metadata.len(), path));
             }
         }
         entries.sort_unstable();
@@ -138,12 +138,12 @@ impl Cache {
     }
 }
 
-fn has_ending(path: &Path, ending: &str) -> bool {
-    path.extension().is_some_and(|found| found == ending)
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|found| found == extension)
 }
 
-fn is_whole(bytes: &[u8]) -> bool {
-    let Some((sum, code)) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<SUM_BYTES>()) else {
+fn is_intact(bytes: &[u8]) -> bool {
+    let Some((sum, code)) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_first_chunk::<CHECKSUM_BYTES>()) else {
         return false;
     };
     Sha256::digest(code)[..] == sum[..]
@@ -153,8 +153,8 @@ fn is_whole(bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn cache(dir: &Path) -> Cache {
-        Cache::open(dir, [1; 32])
+    fn cache(dir: &Path) -> CodeCache {
+        CodeCache::open(dir, [1; 32])
     }
 
     #[test]
@@ -162,26 +162,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cache = cache(dir.path());
         cache.put(b"file", b"code").unwrap();
-        assert_eq!(cache.get(b"file").unwrap(), Lookup::Found(b"code".to_vec()));
-        assert_eq!(cache.get(b"other").unwrap(), Lookup::Missing);
-        let other_engine = Cache::open(dir.path(), [2; 32]);
-        assert_eq!(other_engine.get(b"file").unwrap(), Lookup::Missing);
+        assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Found(b"code".to_vec()));
+        assert_eq!(cache.get(b"other").unwrap(), CacheLookup::Missing);
+        let other_engine = CodeCache::open(dir.path(), [2; 32]);
+        assert_eq!(other_engine.get(b"file").unwrap(), CacheLookup::Missing);
     }
 
     #[test]
-    fn a_damaged_or_torn_entry_is_removed() {
+    fn a_corrupt_or_torn_entry_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let cache = cache(dir.path());
-        for damage in [&(|bytes: &mut Vec<u8>| *bytes.last_mut().unwrap() ^= 1) as &dyn Fn(&mut Vec<u8>), &|bytes| {
+        for corrupt in [&(|bytes: &mut Vec<u8>| *bytes.last_mut().unwrap() ^= 1) as &dyn Fn(&mut Vec<u8>), &|bytes| {
             bytes.truncate(20);
         }] {
             cache.put(b"file", b"code").unwrap();
             let path = cache.path(b"file");
             let mut bytes = fs::read(&path).unwrap();
-            damage(&mut bytes);
+            corrupt(&mut bytes);
             fs::write(&path, bytes).unwrap();
-            assert_eq!(cache.get(b"file").unwrap(), Lookup::Damaged);
-            assert_eq!(cache.get(b"file").unwrap(), Lookup::Missing);
+            assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Corrupt);
+            assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Missing);
         }
     }
 
@@ -193,11 +193,11 @@ mod tests {
             cache.put(&number.to_be_bytes(), b"code").unwrap();
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), ENTRIES_MAX);
-        assert_ne!(cache.get(&(ENTRIES_MAX + 4).to_be_bytes()).unwrap(), Lookup::Missing);
+        assert_ne!(cache.get(&(ENTRIES_MAX + 4).to_be_bytes()).unwrap(), CacheLookup::Missing);
     }
 
     #[test]
-    fn what_is_used_is_not_dropped() {
+    fn a_used_entry_is_not_evicted() {
         let dir = tempfile::tempdir().unwrap();
         let cache = cache(dir.path());
         for number in 0..ENTRIES_MAX {
@@ -205,12 +205,12 @@ mod tests {
         }
         // Longer than the file system's timestamp granularity.
         std::thread::sleep(std::time::Duration::from_millis(20));
-        assert_ne!(cache.get(&0_usize.to_be_bytes()).unwrap(), Lookup::Missing);
+        assert_ne!(cache.get(&0_usize.to_be_bytes()).unwrap(), CacheLookup::Missing);
         for number in ENTRIES_MAX..2 * ENTRIES_MAX - 1 {
             cache.put(&number.to_be_bytes(), b"code").unwrap();
         }
-        assert_ne!(cache.get(&0_usize.to_be_bytes()).unwrap(), Lookup::Missing);
-        assert_eq!(cache.get(&1_usize.to_be_bytes()).unwrap(), Lookup::Missing);
+        assert_ne!(cache.get(&0_usize.to_be_bytes()).unwrap(), CacheLookup::Missing);
+        assert_eq!(cache.get(&1_usize.to_be_bytes()).unwrap(), CacheLookup::Missing);
     }
 
     #[test]
@@ -223,11 +223,11 @@ mod tests {
         cache.get(b"file").unwrap_err();
         fs::remove_file(&path).unwrap();
         cache.put(b"file", b"code").unwrap();
-        assert_eq!(cache.get(b"file").unwrap(), Lookup::Found(b"code".to_vec()));
+        assert_eq!(cache.get(b"file").unwrap(), CacheLookup::Found(b"code".to_vec()));
     }
 
     #[test]
-    fn what_can_not_be_written_leaves_nothing() {
+    fn a_failed_write_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let cache = cache(dir.path());
         // A rename onto a non-empty directory fails.
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_half_written_is_cleared_away() {
+    fn temp_files_are_removed_on_open() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ab.new"), b"x").unwrap();
         cache(dir.path());

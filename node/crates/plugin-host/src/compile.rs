@@ -23,7 +23,7 @@ use wasmtime::component::Component;
 use wit_component::ComponentEncoder;
 
 use super::engine;
-use super::inspect::{self, FILE_BYTES_MAX, Form};
+use super::inspect::{self, FILE_BYTES_MAX, WasmFormat};
 
 /// The hidden first argument.
 pub(super) const ARGUMENT: &str = "plugin-compile";
@@ -32,7 +32,7 @@ const WHEN_IDLE: &str = "when-idle";
 /// The hidden second argument for a higher nice value.
 const NICER: &str = "nicer";
 /// The path of the running binary. It works even after the file was replaced.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+const OWN_BINARY: &str = "/proc/self/exe";
 /// How often the node polls for the child's exit. A pidfd would need Linux 5.3, and some seccomp profiles deny it.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -40,19 +40,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// the OOM killer picks the child first.
 const ADDRESS_SPACE_BYTES_MAX: u64 = 3 << 30;
 const ADDRESS_SPACE_BYTES_MIN: u64 = 2 << 30;
-const MEMORY_PART: u64 = 2;
+const MEMORY_DIVISOR: u64 = 2;
 /// The CPU time limit: a base, plus an amount per MiB of the file. A component of 100 KB takes 0.1 s, one of 18 MB takes 15 s.
 const CPU_SECONDS_BASE: u64 = 10;
 const CPU_SECONDS_PER_MIB: u64 = 4;
 /// The wall-clock timeout is longer, to allow for other load on the machine.
 const WALL_SECONDS_PER_CPU_SECOND: u64 = 3;
 /// The SCHED_IDLE attempt gets the timeout divided by this. That is three seconds for a small component.
-const IDLE_PART: u32 = 10;
+const IDLE_DIVISOR: u32 = 10;
 /// The size limit of compiled code, which is about five times the size of its source.
 pub(super) const COMPILED_BYTES_MAX: usize = 512 << 20;
 const ERROR_BYTES_MAX: u64 = 2 * 1024;
 /// The nice increment. Next to one CPU-bound process, the child then gets a quarter of a core.
-const NICER_BY: i32 = 5;
+const NICE_INCREMENT: i32 = 5;
 
 /// Why compilation failed.
 #[derive(Debug)]
@@ -60,9 +60,9 @@ pub(super) enum CompileError {
     /// The compiler rejected the file, with this message.
     Refused(String),
     /// The compiler exceeded a limit. The text says which.
-    Stopped(String),
+    OverLimit(String),
     /// The compiler did not finish, for a reason that may be transient.
-    Hindered(String),
+    Transient(String),
     /// The compiler could not be run.
     Io(io::Error),
 }
@@ -71,7 +71,7 @@ pub(super) enum CompileError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Urgency {
     /// In the background, at lower priority than client requests.
-    Whenever,
+    Background,
     /// Requests wait for the code, or the plugin's author does.
     Now,
 }
@@ -97,20 +97,20 @@ impl Compiler {
         match self {
             Compiler::Process { program, arguments, wall } => {
                 let wall = wall.unwrap_or(Duration::from_secs(cpu_seconds(file.len()) * WALL_SECONDS_PER_CPU_SECOND));
-                let compiled_within = |wall, words: &[&str]| {
-                    let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_PROGRAM)));
-                    command.arg0("kuorum").args(arguments).args(words);
+                let compiled_within = |wall, args: &[&str]| {
+                    let mut command = Command::new(program.as_deref().unwrap_or(Path::new(OWN_BINARY)));
+                    command.arg0("kuorum").args(arguments).args(args);
                     run(command, file, wall)
                 };
                 let code = match urgency {
                     Urgency::Now => compiled_within(wall, &[])?,
-                    Urgency::Whenever => match compiled_within(wall / IDLE_PART, &[WHEN_IDLE])? {
+                    Urgency::Background => match compiled_within(wall / IDLE_DIVISOR, &[WHEN_IDLE])? {
                         None => compiled_within(wall, &[NICER])?,
                         code => code,
                     },
                 };
                 let late = || format!("compiling it took longer than {} s", wall.as_secs_f32());
-                code.ok_or_else(|| CompileError::Hindered(late()))
+                code.ok_or_else(|| CompileError::Transient(late()))
             }
             #[cfg(any(test, feature = "testing"))]
             Compiler::InProcess => compile_file(file).map_err(CompileError::Refused),
@@ -181,30 +181,30 @@ fn wait_for_end(child: &mut Child, wall: Duration) -> io::Result<bool> {
 fn code_or_error(status: ExitStatus, output: Vec<u8>, errors: &[u8]) -> Result<Vec<u8>, CompileError> {
     use std::os::unix::process::ExitStatusExt as _;
     if output.len() > COMPILED_BYTES_MAX {
-        return Err(CompileError::Stopped(format!("its compiled code has more than {COMPILED_BYTES_MAX} bytes")));
+        return Err(CompileError::OverLimit(format!("its compiled code has more than {COMPILED_BYTES_MAX} bytes")));
     }
     if status.success() {
         return Ok(output);
     }
-    let said = one_line(&String::from_utf8_lossy(errors));
+    let stderr_line = one_line(&String::from_utf8_lossy(errors));
     match status.signal().and_then(Signal::from_named_raw) {
         Some(Signal::XCPU) => {
-            Err(CompileError::Stopped("compiling it took more processor time than its size allows".to_owned()))
+            Err(CompileError::OverLimit("compiling it took more processor time than its size allows".to_owned()))
         }
         Some(Signal::KILL) => {
-            Err(CompileError::Hindered("the compiler was killed, as it is when the machine lacks memory".to_owned()))
+            Err(CompileError::Transient("the compiler was killed, as it is when the machine lacks memory".to_owned()))
         }
         // Rust aborts when an allocation fails.
         Some(Signal::ABORT) => {
             let bytes_max = address_space_bytes_max();
-            let words = format!(
-                "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {said}"
+            let text = format!(
+                "the compiler was aborted, as it is when it needs more than {bytes_max} bytes of memory: {stderr_line}"
             );
             // Transient if this member's limit is reduced: members with more memory may succeed.
-            Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Hindered } else { CompileError::Stopped }(words))
+            Err(if bytes_max < ADDRESS_SPACE_BYTES_MAX { CompileError::Transient } else { CompileError::OverLimit }(text))
         }
-        Some(signal) => Err(CompileError::Stopped(format!("the compiler was ended by signal {}", signal.as_raw()))),
-        None => Err(CompileError::Refused(said)),
+        Some(signal) => Err(CompileError::OverLimit(format!("the compiler was ended by signal {}", signal.as_raw()))),
+        None => Err(CompileError::Refused(stderr_line)),
     }
 }
 
@@ -220,13 +220,13 @@ pub(super) fn one_line(text: &str) -> String {
 }
 
 /// The main function of the child. It sets its limits, reads the file from stdin, compiles it and writes the code to stdout.
-pub(super) fn child(mut words: impl Iterator<Item = OsString>) -> ExitCode {
-    let yields = yield_to_others(words.next().as_deref().and_then(OsStr::to_str));
-    let outcome = yields.and_then(|()| limit_itself()).map_err(|error| error.to_string()).and_then(|()| {
+pub(super) fn child(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+    let yields = lower_priority(args.next().as_deref().and_then(OsStr::to_str));
+    let outcome = yields.and_then(|()| set_rlimits()).map_err(|error| error.to_string()).and_then(|()| {
         let mut file = Vec::new();
         let read = io::stdin().lock().take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file);
         read.map_err(|error| error.to_string())?;
-        limit_time(cpu_seconds(file.len())).map_err(|error| error.to_string())?;
+        limit_cpu(cpu_seconds(file.len())).map_err(|error| error.to_string())?;
         let code = compile_file(&file)?;
         io::stdout().lock().write_all(&code).map_err(|error| error.to_string())
     });
@@ -239,11 +239,11 @@ pub(super) fn child(mut words: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn yield_to_others(word: Option<&str>) -> io::Result<()> {
-    if matches!(word, Some(WHEN_IDLE | NICER)) {
-        rustix::process::nice(NICER_BY)?;
+fn lower_priority(arg: Option<&str>) -> io::Result<()> {
+    if matches!(arg, Some(WHEN_IDLE | NICER)) {
+        rustix::process::nice(NICE_INCREMENT)?;
     }
-    if word == Some(WHEN_IDLE) {
+    if arg == Some(WHEN_IDLE) {
         // If SCHED_IDLE is not permitted, the nice value has to do.
         run_when_idle().ok();
     }
@@ -251,17 +251,17 @@ fn yield_to_others(word: Option<&str>) -> io::Result<()> {
 }
 
 fn address_space_bytes_max() -> u64 {
-    (memory_bytes() / MEMORY_PART).clamp(ADDRESS_SPACE_BYTES_MIN, ADDRESS_SPACE_BYTES_MAX)
+    (memory_bytes() / MEMORY_DIVISOR).clamp(ADDRESS_SPACE_BYTES_MIN, ADDRESS_SPACE_BYTES_MAX)
 }
 
-fn limit_itself() -> io::Result<()> {
+fn set_rlimits() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    memory::give_way();
+    memory::prefer_oom_kill();
     limit(Resource::As, address_space_bytes_max())?;
     // The process writes only to its pipe, and leaves no core dump.
     limit(Resource::Fsize, 0)?;
     limit(Resource::Core, 0)?;
-    limit_time(CPU_SECONDS_BASE)
+    limit_cpu(CPU_SECONDS_BASE)
 }
 
 #[expect(unsafe_code, reason = "the scheduling policy is set by a system call that no safe library here has")]
@@ -274,7 +274,7 @@ fn run_when_idle() -> io::Result<()> {
     }
 }
 
-fn limit_time(seconds: u64) -> io::Result<()> {
+fn limit_cpu(seconds: u64) -> io::Result<()> {
     limit(Resource::Cpu, seconds)
 }
 
@@ -288,9 +288,9 @@ fn limit(resource: Resource, most: u64) -> io::Result<()> {
 /// Compiles a component. A core module is made a component first.
 fn compile_file(file: &[u8]) -> Result<Vec<u8>, String> {
     let encoded;
-    let component = match inspect::inspect(file)?.form {
-        Form::Component => file,
-        Form::CoreModule => {
+    let component = match inspect::inspect(file)?.format {
+        WasmFormat::Component => file,
+        WasmFormat::CoreModule => {
             encoded = encode_component(file)?;
             &encoded
         }
@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     fn shell(script: &str, wall: Duration) -> Result<Vec<u8>, CompileError> {
-        shell_by(Urgency::Whenever, script, wall)
+        shell_by(Urgency::Background, script, wall)
     }
 
     fn shell_by(urgency: Urgency, script: &str, wall: Duration) -> Result<Vec<u8>, CompileError> {
@@ -325,24 +325,24 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn what_the_process_writes_is_the_code() {
+    fn stdout_is_the_code() {
         assert_eq!(shell("cat", LONG).unwrap(), vec![7; 1 << 20]);
     }
 
     #[test]
-    fn what_it_says_before_it_fails_is_the_error_in_one_line() {
+    fn stderr_becomes_a_one_line_error() {
         let error = shell("echo 'no such' >&2; echo '  code' >&2; exit 1", LONG).unwrap_err();
         assert!(matches!(&error, CompileError::Refused(text) if text == "no such code"), "{error:?}");
     }
 
     #[test]
-    fn it_is_killed_when_its_time_is_over() {
+    fn it_is_killed_at_the_timeout() {
         let error = shell("exec sleep 3600", Duration::from_millis(50)).unwrap_err();
-        assert!(matches!(&error, CompileError::Hindered(text) if text.contains("longer than 0.05 s")), "{error:?}");
+        assert!(matches!(&error, CompileError::Transient(text) if text.contains("longer than 0.05 s")), "{error:?}");
     }
 
     #[test]
-    fn it_begins_again_when_no_processor_becomes_idle() {
+    fn it_restarts_when_no_cpu_becomes_idle() {
         let code =
             shell(r#"case $0 in when-idle) exec sleep 3600 ;; *) cat ;; esac"#, Duration::from_secs(20)).unwrap();
         assert_eq!(code, vec![7; 1 << 20]);
@@ -358,11 +358,11 @@ mod tests {
     #[test]
     fn a_limit_that_ends_it_is_named() {
         let error = shell("kill -XCPU $$", LONG).unwrap_err();
-        assert!(matches!(&error, CompileError::Stopped(text) if text.contains("processor time")), "{error:?}");
+        assert!(matches!(&error, CompileError::OverLimit(text) if text.contains("processor time")), "{error:?}");
         let error = shell("kill -KILL $$", LONG).unwrap_err();
-        assert!(matches!(&error, CompileError::Hindered(text) if text.contains("was killed")), "{error:?}");
+        assert!(matches!(&error, CompileError::Transient(text) if text.contains("was killed")), "{error:?}");
         let error = shell("kill -ABRT $$", LONG).unwrap_err();
-        let (CompileError::Stopped(text) | CompileError::Hindered(text)) = &error else { panic!("{error:?}") };
+        let (CompileError::OverLimit(text) | CompileError::Transient(text)) = &error else { panic!("{error:?}") };
         assert!(text.contains("bytes of memory"), "{text}");
     }
 

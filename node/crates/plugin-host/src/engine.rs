@@ -40,29 +40,29 @@ const SELF_TESTS: usize = 3;
 const SELF_TEST_FUEL: u64 = 5_000_000_000;
 
 /// The engine with its epoch ticker.
-pub(super) struct Runtime {
+pub(super) struct WasmRuntime {
     engine: Engine,
-    clock: Arc<Clock>,
+    ticker: Arc<EpochTicker>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// The state that plugin callers share with the ticker thread.
-pub(super) struct Clock {
+pub(super) struct EpochTicker {
     /// Set by every call, and cleared by the thread.
-    asked: AtomicBool,
+    in_use: AtomicBool,
     ticking: AtomicBool,
     stopped: AtomicBool,
     thread: std::sync::OnceLock<Thread>,
 }
 
-impl Clock {
+impl EpochTicker {
     /// Keeps the ticker running for at least the longest deadline. Must be called before each plugin call, and whenever a call
     /// resumes after network or disk I/O.
     #[inline]
     pub(super) fn wake(&self) {
         // Both accesses are sequentially consistent. So either the thread sees the call before it parks, or the call sees that
         // it is parked.
-        self.asked.store(true, Ordering::SeqCst);
+        self.in_use.store(true, Ordering::SeqCst);
         if !self.ticking.load(Ordering::SeqCst) {
             self.resume();
         }
@@ -78,12 +78,12 @@ impl Clock {
     fn run(&self, engine: &Engine) {
         let mut idle_ticks = 0;
         while !self.stopped.load(Ordering::SeqCst) {
-            if self.asked.swap(false, Ordering::SeqCst) {
+            if self.in_use.swap(false, Ordering::SeqCst) {
                 idle_ticks = 0;
             }
             if idle_ticks >= IDLE_TICKS {
                 self.ticking.store(false, Ordering::SeqCst);
-                while !self.asked.load(Ordering::SeqCst) && !self.stopped.load(Ordering::SeqCst) {
+                while !self.in_use.load(Ordering::SeqCst) && !self.stopped.load(Ordering::SeqCst) {
                     std::thread::park();
                 }
                 self.ticking.store(true, Ordering::SeqCst);
@@ -96,31 +96,31 @@ impl Clock {
     }
 }
 
-impl Runtime {
-    pub(super) fn start() -> wasmtime::Result<Runtime> {
+impl WasmRuntime {
+    pub(super) fn start() -> wasmtime::Result<WasmRuntime> {
         // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand allocator
         // is the fallback. It is slower, but works the same.
         let engine = Engine::new(&configuration(true)).or_else(|_| Engine::new(&configuration(false)))?;
-        let clock = Arc::new(Clock {
-            asked: AtomicBool::new(false),
+        let ticker = Arc::new(EpochTicker {
+            in_use: AtomicBool::new(false),
             ticking: AtomicBool::new(true),
             stopped: AtomicBool::new(false),
             thread: std::sync::OnceLock::new(),
         });
         let thread = std::thread::Builder::new().name("plugin-clock".into()).spawn({
-            let (clock, engine) = (Arc::clone(&clock), engine.clone());
-            move || clock.run(&engine)
+            let (ticker, engine) = (Arc::clone(&ticker), engine.clone());
+            move || ticker.run(&engine)
         })?;
-        clock.thread.get_or_init(|| thread.thread().clone());
-        Ok(Runtime { engine, clock, thread: Some(thread) })
+        ticker.thread.get_or_init(|| thread.thread().clone());
+        Ok(WasmRuntime { engine, ticker, thread: Some(thread) })
     }
 
     pub(super) fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    pub(super) fn clock(&self) -> Arc<Clock> {
-        Arc::clone(&self.clock)
+    pub(super) fn ticker(&self) -> Arc<EpochTicker> {
+        Arc::clone(&self.ticker)
     }
 
     /// Checks that an endless loop is interrupted at its deadline. Retries, since a busy machine may be late. The error says what
@@ -144,7 +144,7 @@ impl Runtime {
             })
             .and_then(|instance| instance.get_typed_func::<(), ()>(&mut store, "run"))
             .map_err(|error| format!("{error:#}"))?;
-        self.clock.wake();
+        self.ticker.wake();
         let started = now();
         let outcome = run.call(&mut store, ());
         let took = started.elapsed();
@@ -158,9 +158,9 @@ impl Runtime {
     }
 }
 
-impl Drop for Runtime {
+impl Drop for WasmRuntime {
     fn drop(&mut self) {
-        self.clock.stopped.store(true, Ordering::SeqCst);
+        self.ticker.stopped.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
             thread.thread().unpark();
             // The thread can only have panicked, and the panic hook has reported that.
@@ -229,8 +229,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endless_loop_is_stopped_by_the_clock() {
-        let runtime = Runtime::start().unwrap();
+    fn an_endless_loop_is_interrupted_at_its_deadline() {
+        let runtime = WasmRuntime::start().unwrap();
         let took = runtime.self_test().unwrap();
         assert!(took >= Duration::from_millis(SELF_TEST_DEADLINE_MS - 1), "{took:?}");
     }
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn the_compiler_and_the_engine_that_runs_agree() {
-        let runtime = Runtime::start().unwrap();
+        let runtime = WasmRuntime::start().unwrap();
         assert_eq!(fingerprint(runtime.engine()), fingerprint(&compiler().unwrap()));
     }
 }

@@ -13,8 +13,8 @@ mod request_values;
 
 use std::time::Duration;
 
-pub use log::LineListener;
-pub(super) use log::LogBudget;
+pub use log::PluginLogListener;
+pub(super) use log::LogRateLimit;
 pub(super) use metrics::UserMetrics;
 
 use kuorum_base::warn;
@@ -22,40 +22,40 @@ use kuorum_base::warn;
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
 use super::engine;
-use super::instance::{CallKind, State};
+use super::instance::{CallKind, HostState};
 
 /// Host calls per plugin call. Each costs at least a microsecond.
 const HOST_CALLS_MAX: u32 = 10_000;
 /// Bytes that the host calls of one call may copy, in both directions. That takes some milliseconds. Reads of the store
 /// have a budget of their own.
-const HANDED_BYTES_MAX: usize = 16 << 20;
+const COPIED_BYTES_MAX: usize = 16 << 20;
 /// The same limit for backup target plugins, which run in the background and upload parts of some megabytes.
-const HANDED_BYTES_OF_BACKUPS_MAX: usize = 64 << 20;
+const BACKUP_COPIED_BYTES_MAX: usize = 64 << 20;
 /// The network and disk time of one plugin call. The host call that crosses the limit still completes.
-const OUTSIDE_MAX: Duration = Duration::from_secs(300);
+const IO_TIME_MAX: Duration = Duration::from_secs(300);
 /// The overhead that is charged for each string in a list.
-const TEXT_BYTES: usize = 32;
+const STRING_OVERHEAD_BYTES: usize = 32;
 
-impl types::Host for State {}
+impl types::Host for HostState {}
 
-impl State {
-    /// Counts a host call that copies `handed_bytes`. Every host call does this first.
-    fn count_host_call(&mut self, handed_bytes: usize) -> wasmtime::Result<()> {
+impl HostState {
+    /// Counts a host call that copies `copied_bytes`. Every host call does this first.
+    fn count_host_call(&mut self, copied_bytes: usize) -> wasmtime::Result<()> {
         self.call.host_calls += 1;
         if self.call.host_calls > HOST_CALLS_MAX {
             return Err(wasmtime::Error::msg(format!("it called the host more than {HOST_CALLS_MAX} times")));
         }
-        self.count_handed(handed_bytes)
+        self.count_copied(copied_bytes)
     }
 
     /// Counts bytes that a host call copies.
-    fn count_handed(&mut self, handed_bytes: usize) -> wasmtime::Result<()> {
+    fn count_copied(&mut self, copied_bytes: usize) -> wasmtime::Result<()> {
         let bytes_max = match self.call.kind {
-            CallKind::BackupTarget => HANDED_BYTES_OF_BACKUPS_MAX,
-            CallKind::Setup | CallKind::Admission | CallKind::Rare => HANDED_BYTES_MAX,
+            CallKind::BackupTarget => BACKUP_COPIED_BYTES_MAX,
+            CallKind::Setup | CallKind::Admission | CallKind::Periodic => COPIED_BYTES_MAX,
         };
-        self.call.handed_bytes = self.call.handed_bytes.saturating_add(handed_bytes);
-        if self.call.handed_bytes > bytes_max {
+        self.call.copied_bytes = self.call.copied_bytes.saturating_add(copied_bytes);
+        if self.call.copied_bytes > bytes_max {
             let mib = bytes_max >> 20;
             return Err(wasmtime::Error::msg(format!("its calls of the host moved more than {mib} MiB")));
         }
@@ -64,26 +64,26 @@ impl State {
 
     /// Runs network or disk I/O, and extends the plugin's deadline by its duration. Returns `None` without running it unless this
     /// is a backup target call.
-    fn outside<T>(&mut self, work: impl FnOnce(&mut State) -> T) -> wasmtime::Result<Option<T>> {
+    fn external_io<T>(&mut self, work: impl FnOnce(&mut HostState) -> T) -> wasmtime::Result<Option<T>> {
         if self.call.kind != CallKind::BackupTarget {
             return Ok(None);
         }
-        if self.call.outside > OUTSIDE_MAX {
-            let seconds = OUTSIDE_MAX.as_secs();
+        if self.call.io_time > IO_TIME_MAX {
+            let seconds = IO_TIME_MAX.as_secs();
             return Err(wasmtime::Error::msg(format!("it waited for network and disk I/O for more than {seconds} s")));
         }
         let began = engine::now();
         let done = work(self);
         let took = engine::now().saturating_duration_since(began);
-        self.call.outside += took;
-        self.call.outside_unused += took;
+        self.call.io_time += took;
+        self.call.io_time_pending += took;
         // The epoch ticker may have parked meanwhile.
-        self.plugin.clock.wake();
+        self.plugin.ticker.wake();
         Ok(Some(done))
     }
 
     /// Logs the details of a network or disk error. The plugin learns only its kind.
-    fn tell_trouble(&self, message: &str, text: &str) {
+    fn log_io_error(&self, message: &str, text: &str) {
         let plugin = &self.plugin;
         if plugin.may_log() {
             let (name, error) = (plugin.name.as_str(), one_line(text));
@@ -94,5 +94,5 @@ impl State {
 
 /// The bytes that are charged for a list of string pairs.
 fn bytes_of(pairs: &[(String, String)]) -> usize {
-    pairs.iter().map(|(name, value)| name.len() + value.len() + 2 * TEXT_BYTES).sum()
+    pairs.iter().map(|(name, value)| name.len() + value.len() + 2 * STRING_OVERHEAD_BYTES).sum()
 }

@@ -44,14 +44,14 @@ const LOOPED_USES_PER_BYTE: u64 = 16;
 
 /// The format of a plugin's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum WasmFormat {
     Component,
     /// A core module with the interface in a custom section. It is converted to a component.
     CoreModule,
 }
 
 pub(super) struct Inspected {
-    pub(super) form: Form,
+    pub(super) format: WasmFormat,
     /// The content of the manifest's section.
     pub(super) manifest: Vec<u8>,
     /// The interfaces of our package that the file exports.
@@ -60,7 +60,7 @@ pub(super) struct Inspected {
 
 /// Counts over the whole file.
 #[derive(Default)]
-struct Totals {
+struct FileTotals {
     modules: usize,
     functions: usize,
     /// The number of the current function in its module.
@@ -78,26 +78,26 @@ pub(super) fn inspect(bytes: &[u8]) -> Result<Inspected, String> {
     if bytes.len() > FILE_BYTES_MAX {
         return Err(format!("the file has {} bytes, {FILE_BYTES_MAX} at most", bytes.len()));
     }
-    let form = if Parser::is_component(bytes) {
-        Form::Component
+    let format = if Parser::is_component(bytes) {
+        WasmFormat::Component
     } else if Parser::is_core_wasm(bytes) {
-        Form::CoreModule
+        WasmFormat::CoreModule
     } else {
         return Err("the file is no wasm component: it does not begin as one".to_owned());
     };
-    let mut totals = Totals::default();
+    let mut totals = FileTotals::default();
     for payload in Parser::new(0).parse_all(bytes) {
-        let payload = payload.map_err(|error| broken(&error))?;
+        let payload = payload.map_err(|error| parse_error(&error))?;
         totals.add(payload)?;
     }
     let manifest = totals.manifest.ok_or_else(|| {
         format!("the file has no section \"{}\": build it with `kuorum plugin build`", manifest::SECTION)
     })?;
-    Ok(Inspected { form, manifest, interfaces: totals.interfaces })
+    Ok(Inspected { format, manifest, interfaces: totals.interfaces })
 }
 
 /// wasmparser's messages say what and where ("unexpected end-of-file (at offset 0x1f)").
-pub(super) fn broken(error: &BinaryReaderError) -> String {
+pub(super) fn parse_error(error: &BinaryReaderError) -> String {
     format!("the file is corrupt or truncated: {error}")
 }
 
@@ -108,7 +108,7 @@ fn at_most<T: PartialOrd + std::fmt::Display>(what: &str, count: T, max: T) -> R
     Ok(())
 }
 
-impl Totals {
+impl FileTotals {
     fn add(&mut self, payload: Payload<'_>) -> Result<(), String> {
         match payload {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => {
@@ -133,7 +133,7 @@ impl Totals {
                 Ok(CoreType::Module(declarations)) => declarations.into_iter().try_for_each(|declaration| {
                     if let ModuleTypeDeclaration::Type(group) = declaration { check_types(Ok(group)) } else { Ok(()) }
                 }),
-                Err(error) => Err(broken(&error)),
+                Err(error) => Err(parse_error(&error)),
             }),
             Payload::FunctionSection(functions) => {
                 self.functions += functions.count() as usize;
@@ -147,13 +147,13 @@ impl Totals {
             }
             Payload::MemorySection(memories) => {
                 for memory in memories {
-                    self.add_memory(&memory.map_err(|error| broken(&error))?)?;
+                    self.add_memory(&memory.map_err(|error| parse_error(&error))?)?;
                 }
                 Ok(())
             }
             Payload::TableSection(tables) => {
                 for table in tables {
-                    self.add_table(&table.map_err(|error| broken(&error))?.ty)?;
+                    self.add_table(&table.map_err(|error| parse_error(&error))?.ty)?;
                 }
                 Ok(())
             }
@@ -172,7 +172,7 @@ impl Totals {
     }
 
     fn add_export(&mut self, name: Result<&str, BinaryReaderError>) -> Result<(), String> {
-        let name = name.map_err(|error| broken(&error))?;
+        let name = name.map_err(|error| parse_error(&error))?;
         let interface = name.split('#').next().unwrap_or(name);
         if interface.starts_with(super::PACKAGE) {
             self.interfaces.insert(interface.to_owned());
@@ -197,7 +197,7 @@ impl Totals {
 /// Accepts only plain function types. Subtypes belong to the Wasm GC proposal, which is disabled for plugins. A host that
 /// compiled them anyway could be made to abort (CVE-2026-140416).
 fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), String> {
-    for ty in group.map_err(|error| broken(&error))?.into_types() {
+    for ty in group.map_err(|error| parse_error(&error))?.into_types() {
         let CompositeInnerType::Func(function) = &ty.composite_type.inner else {
             return Err("it has types of garbage collection, which plugins do not have".to_owned());
         };
@@ -218,13 +218,13 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
         return excess("bytes", bytes as u64, FUNCTION_BYTES_MAX as u64);
     }
     let mut locals = 0_u64;
-    for group in body.get_locals_reader().map_err(|error| broken(&error))? {
-        locals += u64::from(group.map_err(|error| broken(&error))?.0);
+    for group in body.get_locals_reader().map_err(|error| parse_error(&error))? {
+        locals += u64::from(group.map_err(|error| parse_error(&error))?.0);
     }
     if locals > LOCALS_MAX {
         return excess("locals", locals, LOCALS_MAX);
     }
-    let Flow { nesting, looped_uses } = flow_of(body)?;
+    let ControlFlowStats { nesting, looped_uses } = flow_of(body)?;
     if nesting > NESTING_MAX {
         return excess("nested blocks", nesting as u64, NESTING_MAX as u64);
     }
@@ -239,31 +239,31 @@ fn check_function(body: &FunctionBody<'_>) -> Result<(), String> {
 
 /// The depth of a function's blocks, and its uses of locals inside loops.
 #[derive(Default)]
-struct Flow {
+struct ControlFlowStats {
     nesting: usize,
     looped_uses: u64,
 }
 
-fn flow_of(body: &FunctionBody<'_>) -> Result<Flow, String> {
-    let mut flow = Flow::default();
+fn flow_of(body: &FunctionBody<'_>) -> Result<ControlFlowStats, String> {
+    let mut flow = ControlFlowStats::default();
     // One entry for each enclosing block, which says whether it is a loop. There are never more entries than the code
     // has bytes.
-    let mut around = Vec::new();
+    let mut enclosing = Vec::new();
     let mut loops = 0_u64;
-    for operator in body.get_operators_reader().map_err(|error| broken(&error))? {
-        match operator.map_err(|error| broken(&error))? {
-            Operator::Block { .. } | Operator::If { .. } | Operator::TryTable { .. } => around.push(false),
+    for operator in body.get_operators_reader().map_err(|error| parse_error(&error))? {
+        match operator.map_err(|error| parse_error(&error))? {
+            Operator::Block { .. } | Operator::If { .. } | Operator::TryTable { .. } => enclosing.push(false),
             Operator::Loop { .. } => {
-                around.push(true);
+                enclosing.push(true);
                 loops += 1;
             }
-            Operator::End => loops -= u64::from(around.pop().unwrap_or(false)),
+            Operator::End => loops -= u64::from(enclosing.pop().unwrap_or(false)),
             Operator::LocalGet { .. } | Operator::LocalSet { .. } | Operator::LocalTee { .. } => {
                 flow.looped_uses = flow.looped_uses.saturating_add(loops);
             }
             _ => {}
         }
-        flow.nesting = flow.nesting.max(around.len());
+        flow.nesting = flow.nesting.max(enclosing.len());
     }
     Ok(flow)
 }
@@ -281,12 +281,12 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
     // Modules and components in the component have imports and exports too.
     let mut depth = 0_usize;
     for payload in Parser::new(0).parse_all(component) {
-        match payload.map_err(|error| broken(&error))? {
+        match payload.map_err(|error| parse_error(&error))? {
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) => depth = depth.saturating_sub(1),
             Payload::ComponentImportSection(imports) if depth == 0 => {
                 for import in imports {
-                    let import = import.map_err(|error| broken(&error))?;
+                    let import = import.map_err(|error| parse_error(&error))?;
                     if !matches!(import.ty, ComponentTypeRef::Type(_)) {
                         interfaces.imports.push(import.name.name.to_owned());
                     }
@@ -294,7 +294,7 @@ pub fn read_interfaces(component: &[u8]) -> Result<Interfaces, String> {
             }
             Payload::ComponentExportSection(exports) if depth == 0 => {
                 for export in exports {
-                    interfaces.exports.push(export.map_err(|error| broken(&error))?.name.name.to_owned());
+                    interfaces.exports.push(export.map_err(|error| parse_error(&error))?.name.name.to_owned());
                 }
             }
             _ => {}

@@ -14,49 +14,49 @@ use rustix::time::{ClockId, clock_gettime};
 use wasmtime::component::{Instance, InstancePre, ResourceTable};
 use wasmtime::{Store, Trap, UpdateDeadline};
 
-use super::Kind;
+use super::PolicyKind;
 use super::admission::ReadKey;
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
 use super::bindings::kuorum::policy::types;
 use super::compile::one_line;
-use super::engine::{self, Clock};
-use super::host_calls::{LineListener, LogBudget, UserMetrics};
+use super::engine::{self, EpochTicker};
+use super::host_calls::{PluginLogListener, LogRateLimit, UserMetrics};
 use super::kv::KvReader;
-use super::limits::{Budget, Ceiling, Limits, NoMemoryLeft, SETUP, SETUP_ON_SHARD, TotalMemory};
-use super::outside::{Backoff, Reach, ReadAhead, Trouble};
-use super::pace::Pace;
+use super::limits::{CallBudget, StoreLimiter, PluginLimits, NoMemoryLeft, SETUP, SETUP_INLINE, TotalMemory};
+use super::external::{Backoff, ExternalAccess, ReadAhead, HttpFailure};
+use super::slowness::Slowness;
 use super::rules::Prefixes;
 
 /// Bytes that one host call may copy from the plugin.
 const HOST_CALL_BYTES_MAX: usize = 1 << 20;
 /// Files that an instance may write at a time.
 const WRITERS_MAX: usize = 4;
-/// The number of deadline extensions (see [`Grace`]), and the limit on each. They add up to two seconds.
-const GRACE_PIECES: u32 = 20;
-const GRACE_PIECE_MS_MAX: u32 = 100;
+/// The number of deadline extensions (see [`DeadlineGrace`]), and the limit on each. They add up to two seconds.
+const EXTENSIONS_MAX: u32 = 20;
+const EXTENSION_MS_MAX: u32 = 100;
 
 /// The state that all instances of a revision share.
-pub(super) struct Plugin {
+pub(super) struct RevisionShared {
     pub(super) name: String,
     /// The number of the revision.
     pub(super) number: u64,
     pub(super) grants: Prefixes,
-    pub(super) reach: Reach,
-    pub(super) limits: Limits,
+    pub(super) access: ExternalAccess,
+    pub(super) limits: PluginLimits,
     /// Shared with all other plugins.
     pub(super) memory: Arc<TotalMemory>,
     /// Memory of an instance that has just been configured. 0 before the first one.
     pub(super) start_bytes: AtomicUsize,
-    pub(super) clock: Arc<Clock>,
+    pub(super) ticker: Arc<EpochTicker>,
     pub(super) reader: Arc<dyn KvReader>,
-    pub(super) lines: LogBudget,
+    pub(super) log_limit: LogRateLimit,
     /// Gets the lines that the plugin logs.
-    pub(super) listener: Option<Arc<dyn LineListener>>,
+    pub(super) listener: Option<Arc<dyn PluginLogListener>>,
     pub(super) user_metrics: UserMetrics,
-    pub(super) counts: metrics::Plugin,
-    pub(super) pace: Pace,
+    pub(super) counts: metrics::PluginMetrics,
+    pub(super) slowness: Slowness,
 }
 
 /// The purpose of a call.
@@ -69,7 +69,7 @@ pub(super) enum CallKind {
     /// The only calls that may wait for network and disk I/O.
     BackupTarget,
     /// A compaction, quota or backup schedule call. Each gets a new instance.
-    Rare,
+    Periodic,
 }
 
 /// The per-call state that host functions use.
@@ -82,58 +82,58 @@ pub(super) struct CallState {
     /// Values of the request's puts, by operation index. Empty for other operations.
     pub(super) values: Vec<Bytes>,
     pub(super) host_calls: u32,
-    pub(super) handed_bytes: usize,
+    pub(super) copied_bytes: usize,
     pub(super) read_bytes: usize,
     /// Time that the host has spent on network and disk I/O.
-    pub(super) outside: Duration,
+    pub(super) io_time: Duration,
     /// The part of that time by which the deadline is not extended yet.
-    pub(super) outside_unused: Duration,
+    pub(super) io_time_pending: Duration,
     pub(super) backoff: Backoff,
     /// Why the last HTTP request got no response.
-    pub(super) trouble: Option<Trouble>,
+    pub(super) http_failure: Option<HttpFailure>,
 }
 
 impl CallState {
     fn begin(&mut self, kind: CallKind, revision: i64) {
         (self.kind, self.revision) = (kind, revision);
-        (self.host_calls, self.handed_bytes, self.read_bytes) = (0, 0, 0);
-        (self.outside, self.outside_unused) = (Duration::ZERO, Duration::ZERO);
-        (self.backoff, self.trouble) = (Backoff::default(), None);
+        (self.host_calls, self.copied_bytes, self.read_bytes) = (0, 0, 0);
+        (self.io_time, self.io_time_pending) = (Duration::ZERO, Duration::ZERO);
+        (self.backoff, self.http_failure) = (Backoff::default(), None);
         self.reads.clear();
         self.values.clear();
     }
 }
 
 /// The host's data in a wasmtime store.
-pub(super) struct State {
-    pub(super) plugin: Arc<Plugin>,
+pub(super) struct HostState {
+    pub(super) plugin: Arc<RevisionShared>,
     pub(super) call: CallState,
     /// The files that the plugin is writing.
     pub(super) writers: ResourceTable,
-    pub(super) ahead: ReadAhead,
-    pub(super) ceiling: Ceiling,
-    grace: Grace,
+    pub(super) read_ahead: ReadAhead,
+    pub(super) limiter: StoreLimiter,
+    grace: DeadlineGrace,
 }
 
-impl State {
-    fn new(plugin: &Arc<Plugin>) -> State {
+impl HostState {
+    fn new(plugin: &Arc<RevisionShared>) -> HostState {
         let mut writers = ResourceTable::new();
         writers.set_max_capacity(WRITERS_MAX);
-        State {
+        HostState {
             plugin: Arc::clone(plugin),
             call: CallState::default(),
             writers,
-            ahead: ReadAhead::default(),
-            ceiling: Ceiling::new(&plugin.limits, Arc::clone(&plugin.memory)),
-            grace: Grace::default(),
+            read_ahead: ReadAhead::default(),
+            limiter: StoreLimiter::new(&plugin.limits, Arc::clone(&plugin.memory)),
+            grace: DeadlineGrace::default(),
         }
     }
 
-    /// The epoch deadline callback. Extends the deadline by the host's I/O time, or else applies [`Grace`].
-    fn past_deadline(&mut self) -> UpdateDeadline {
-        match u64::try_from(std::mem::take(&mut self.call.outside_unused).as_millis()) {
+    /// The epoch deadline callback. Extends the deadline by the host's I/O time, or else applies [`DeadlineGrace`].
+    fn on_epoch_deadline(&mut self) -> UpdateDeadline {
+        match u64::try_from(std::mem::take(&mut self.call.io_time_pending).as_millis()) {
             Ok(ms @ 1..) => UpdateDeadline::Continue(ms),
-            Ok(0) | Err(_) => self.grace.more(thread_cpu_time()),
+            Ok(0) | Err(_) => self.grace.extend(thread_cpu_time()),
         }
     }
 }
@@ -141,27 +141,27 @@ impl State {
 /// Extends the deadline of a call that was not scheduled. Deadlines use wall-clock time, so on a busy machine one can pass before
 /// the plugin has run at all. A call that did get the CPU is interrupted.
 #[derive(Default)]
-struct Grace {
-    piece_ms: u32,
-    pieces_left: u32,
+struct DeadlineGrace {
+    extension_ms: u32,
+    extensions_left: u32,
     /// The thread's CPU time when the current extension began.
     cpu: Option<Duration>,
 }
 
-impl Grace {
-    fn of(deadline_ms: u32) -> Grace {
-        Grace { piece_ms: deadline_ms.min(GRACE_PIECE_MS_MAX), pieces_left: GRACE_PIECES, cpu: None }
+impl DeadlineGrace {
+    fn of(deadline_ms: u32) -> DeadlineGrace {
+        DeadlineGrace { extension_ms: deadline_ms.min(EXTENSION_MS_MAX), extensions_left: EXTENSIONS_MAX, cpu: None }
     }
 
     /// Decides whether to grant another extension. `cpu` is the thread's CPU time.
-    fn more(&mut self, cpu: Duration) -> UpdateDeadline {
-        let half = Duration::from_millis(u64::from(self.piece_ms)) / 2;
+    fn extend(&mut self, cpu: Duration) -> UpdateDeadline {
+        let half = Duration::from_millis(u64::from(self.extension_ms)) / 2;
         let was_running = self.cpu.is_some_and(|began| cpu.saturating_sub(began) >= half);
-        if was_running || self.pieces_left == 0 {
+        if was_running || self.extensions_left == 0 {
             return UpdateDeadline::Interrupt;
         }
-        (self.cpu, self.pieces_left) = (Some(cpu), self.pieces_left - 1);
-        UpdateDeadline::Continue(u64::from(self.piece_ms))
+        (self.cpu, self.extensions_left) = (Some(cpu), self.extensions_left - 1);
+        UpdateDeadline::Continue(u64::from(self.extension_ms))
     }
 }
 
@@ -180,7 +180,7 @@ pub fn with_cpu_ms<T>(work: impl FnOnce() -> T) -> (T, u64) {
 
 /// Why a plugin call has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum PluginFailure {
     /// The circuit breaker is open.
     Quarantined,
     /// The plugin needs a new instance, which takes too long for an I/O worker. The call has to move to a thread pool.
@@ -199,7 +199,7 @@ pub enum Failure {
     Trapped {
         cause: String,
         /// The Wasm backtrace, for the plugin's author. Empty if unknown.
-        place: String,
+        backtrace: String,
     },
     /// The plugin reports an internal error.
     Internal(String),
@@ -211,76 +211,76 @@ pub enum Failure {
     /// The plugin reports a permanent failure.
     Permanent(String),
     /// The plugin does not export this interface.
-    NotAsked,
+    NotImplemented,
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for PluginFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Failure::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
-            Failure::StartsSlowly => f.write_str("it takes long to start"),
-            Failure::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
-            Failure::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
-            Failure::OutOfMemory { bytes_max } => {
+            PluginFailure::Quarantined => f.write_str("it failed too often and is quarantined for a while"),
+            PluginFailure::StartsSlowly => f.write_str("it takes long to start"),
+            PluginFailure::OutOfFuel { fuel } => write!(f, "it used up its fuel of {fuel}"),
+            PluginFailure::OutOfTime { deadline_ms } => write!(f, "it took longer than {deadline_ms} ms"),
+            PluginFailure::OutOfMemory { bytes_max } => {
                 let mib = bytes_max >> 20;
                 write!(f, "the member has no memory left for it, since all plugins together may take {mib} MiB")
             }
-            Failure::Trapped { place, .. } if place.is_empty() => f.write_str(&self.brief()),
-            Failure::Trapped { place, .. } => write!(f, "{} ({place})", self.brief()),
-            Failure::Internal(text) => write!(f, "it says that it is broken: {text}"),
-            Failure::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
-            Failure::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
-            Failure::NotAsked => f.write_str("it does not implement this kind of policy"),
+            PluginFailure::Trapped { backtrace, .. } if backtrace.is_empty() => f.write_str(&self.brief()),
+            PluginFailure::Trapped { backtrace, .. } => write!(f, "{} ({backtrace})", self.brief()),
+            PluginFailure::Internal(text) => write!(f, "it says that it is broken: {text}"),
+            PluginFailure::Transient { text, .. } => write!(f, "it says that it can't answer now: {text}"),
+            PluginFailure::Permanent(text) => write!(f, "it says that it can't answer: {text}"),
+            PluginFailure::NotImplemented => f.write_str("it does not implement this kind of policy"),
         }
     }
 }
 
-impl Failure {
-    pub(super) fn of_plugin(failure: types::Failure) -> Failure {
+impl PluginFailure {
+    pub(super) fn of_plugin(failure: types::Failure) -> PluginFailure {
         match failure {
-            types::Failure::Transient((text, retry_ms)) => Failure::Transient { text: one_line(&text), retry_ms },
-            types::Failure::Permanent(text) => Failure::Permanent(one_line(&text)),
-            types::Failure::Internal(text) => Failure::Internal(one_line(&text)),
+            types::Failure::Transient((text, retry_ms)) => PluginFailure::Transient { text: one_line(&text), retry_ms },
+            types::Failure::Permanent(text) => PluginFailure::Permanent(one_line(&text)),
+            types::Failure::Internal(text) => PluginFailure::Internal(one_line(&text)),
         }
     }
 
     /// The message without the backtrace.
     pub fn brief(&self) -> String {
         match self {
-            Failure::Trapped { cause, .. } => format!("it trapped: {cause}"),
+            PluginFailure::Trapped { cause, .. } => format!("it trapped: {cause}"),
             other => other.to_string(),
         }
     }
 
     /// Whether the call faulted. Then its store is dropped, and the circuit breaker counts it.
-    pub(super) fn is_breakage(&self) -> bool {
+    pub(super) fn is_fault(&self) -> bool {
         match self {
-            Failure::OutOfFuel { .. }
-            | Failure::OutOfTime { .. }
-            | Failure::OutOfMemory { .. }
-            | Failure::Trapped { .. }
-            | Failure::Internal(_) => true,
-            Failure::Quarantined
-            | Failure::StartsSlowly
-            | Failure::Transient { .. }
-            | Failure::Permanent(_)
-            | Failure::NotAsked => false,
+            PluginFailure::OutOfFuel { .. }
+            | PluginFailure::OutOfTime { .. }
+            | PluginFailure::OutOfMemory { .. }
+            | PluginFailure::Trapped { .. }
+            | PluginFailure::Internal(_) => true,
+            PluginFailure::Quarantined
+            | PluginFailure::StartsSlowly
+            | PluginFailure::Transient { .. }
+            | PluginFailure::Permanent(_)
+            | PluginFailure::NotImplemented => false,
         }
     }
 
     /// Adds the failure to the plugin's counters.
-    pub(super) fn count(&self, counts: &metrics::Plugin) {
+    pub(super) fn count(&self, counts: &metrics::PluginMetrics) {
         match self {
-            Failure::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
-            Failure::OutOfTime { .. } => counts.out_of_time.increment(1),
-            Failure::Internal(_) | Failure::Transient { .. } | Failure::Permanent(_) => counts.failures.increment(1),
-            Failure::OutOfMemory { .. }
-            | Failure::Trapped { .. }
-            | Failure::Quarantined
-            | Failure::StartsSlowly
-            | Failure::NotAsked => {}
+            PluginFailure::OutOfFuel { .. } => counts.out_of_fuel.increment(1),
+            PluginFailure::OutOfTime { .. } => counts.out_of_time.increment(1),
+            PluginFailure::Internal(_) | PluginFailure::Transient { .. } | PluginFailure::Permanent(_) => counts.failures.increment(1),
+            PluginFailure::OutOfMemory { .. }
+            | PluginFailure::Trapped { .. }
+            | PluginFailure::Quarantined
+            | PluginFailure::StartsSlowly
+            | PluginFailure::NotImplemented => {}
         }
-        if self.is_breakage() {
+        if self.is_fault() {
             counts.traps.increment(1);
         }
     }
@@ -288,16 +288,16 @@ impl Failure {
 
 /// The cost of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct CallCost {
     pub elapsed: Duration,
     pub fuel: u64,
 }
 
-impl std::ops::Add for Spent {
-    type Output = Spent;
+impl std::ops::Add for CallCost {
+    type Output = CallCost;
 
-    fn add(self, other: Spent) -> Spent {
-        Spent { elapsed: self.elapsed + other.elapsed, fuel: self.fuel + other.fuel }
+    fn add(self, other: CallCost) -> CallCost {
+        CallCost { elapsed: self.elapsed + other.elapsed, fuel: self.fuel + other.fuel }
     }
 }
 
@@ -312,9 +312,9 @@ pub struct FieldProblem {
 const FIELD_PROBLEMS_MAX: usize = 16;
 
 /// The template from which the instances of a revision are made.
-pub(super) struct Template {
-    pub(super) plugin: Arc<Plugin>,
-    pub(super) before: InstancePre<State>,
+pub(super) struct InstanceTemplate {
+    pub(super) plugin: Arc<RevisionShared>,
+    pub(super) instance_pre: InstancePre<HostState>,
     pub(super) lifecycle: lifecycle::GuestIndices,
     pub(super) admission: Option<admission::GuestIndices>,
     pub(super) compaction: Option<compaction::GuestIndices>,
@@ -325,19 +325,19 @@ pub(super) struct Template {
 }
 
 /// An instance in its own store.
-pub(super) struct Started {
-    pub(super) store: Store<State>,
+pub(super) struct LiveInstance {
+    pub(super) store: Store<HostState>,
     pub(super) instance: Instance,
     /// The cost of its start functions and of `configure`.
-    pub(super) spent: Spent,
+    pub(super) spent: CallCost,
 }
 
-impl Template {
+impl InstanceTemplate {
     /// Makes a configured instance. The budget applies to its start functions, and again to `configure`. Fails at once if less
     /// memory is free than the last instance needed.
-    pub(super) fn start(&self, budget: Budget) -> Result<Started, Failure> {
-        let room = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
-        room.map_err(|NoMemoryLeft { bytes_max }| Failure::OutOfMemory { bytes_max })?;
+    pub(super) fn start(&self, budget: CallBudget) -> Result<LiveInstance, PluginFailure> {
+        let free = self.plugin.memory.check(self.plugin.start_bytes.load(Ordering::Relaxed));
+        free.map_err(|NoMemoryLeft { bytes_max }| PluginFailure::OutOfMemory { bytes_max })?;
         let mut started = self.instantiate(budget)?;
         self.configure(&mut started, budget)?;
         Ok(started)
@@ -347,29 +347,29 @@ impl Template {
     ///
     /// # Errors
     /// `StartsSlowly` if that budget is not enough, or if it would have to wait for memory.
-    pub(super) fn start_on_shard(&self) -> Result<Started, Failure> {
-        self.start(SETUP_ON_SHARD).map_err(|failure| match failure {
-            Failure::OutOfFuel { .. } | Failure::OutOfTime { .. } => {
-                self.plugin.pace.note_slow_start();
-                Failure::StartsSlowly
+    pub(super) fn start_inline(&self) -> Result<LiveInstance, PluginFailure> {
+        self.start(SETUP_INLINE).map_err(|failure| match failure {
+            PluginFailure::OutOfFuel { .. } | PluginFailure::OutOfTime { .. } => {
+                self.plugin.slowness.record_slow_start();
+                PluginFailure::StartsSlowly
             }
-            Failure::OutOfMemory { .. } => Failure::StartsSlowly,
+            PluginFailure::OutOfMemory { .. } => PluginFailure::StartsSlowly,
             other => other,
         })
     }
 
     /// Makes the store and runs the component's start functions.
-    pub(super) fn instantiate(&self, budget: Budget) -> Result<Started, Failure> {
-        let mut store = Store::new(self.before.engine(), State::new(&self.plugin));
-        store.epoch_deadline_callback(|mut store| Ok(store.data_mut().past_deadline()));
-        store.limiter(|state| &mut state.ceiling);
+    pub(super) fn instantiate(&self, budget: CallBudget) -> Result<LiveInstance, PluginFailure> {
+        let mut store = Store::new(self.instance_pre.engine(), HostState::new(&self.plugin));
+        store.epoch_deadline_callback(|mut store| Ok(store.data_mut().on_epoch_deadline()));
+        store.limiter(|state| &mut state.limiter);
         store.set_hostcall_fuel(HOST_CALL_BYTES_MAX);
-        let (instance, spent) = self.run(&mut store, budget, |store| self.before.instantiate(store));
-        Ok(Started { store, instance: instance?, spent })
+        let (instance, spent) = self.run(&mut store, budget, |store| self.instance_pre.instantiate(store));
+        Ok(LiveInstance { store, instance: instance?, spent })
     }
 
     /// Calls `validate-config`. The outer error means that the call itself failed.
-    pub(super) fn validate_config(&self, started: &mut Started) -> Result<Result<(), Vec<FieldProblem>>, Failure> {
+    pub(super) fn validate_config(&self, started: &mut LiveInstance) -> Result<Result<(), Vec<FieldProblem>>, PluginFailure> {
         let (outcome, _) = self.run(&mut started.store, SETUP, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
             guest.call_validate_config(store, &self.config)
@@ -382,33 +382,33 @@ impl Template {
         }))
     }
 
-    pub(super) fn configure(&self, started: &mut Started, budget: Budget) -> Result<(), Failure> {
+    pub(super) fn configure(&self, started: &mut LiveInstance, budget: CallBudget) -> Result<(), PluginFailure> {
         let (outcome, spent) = self.run(&mut started.store, budget, |store| {
             let guest = self.lifecycle.load(&mut *store, &started.instance)?;
             guest.call_configure(store, &self.config)
         });
         started.spent = started.spent + spent;
-        outcome?.map_err(Failure::of_plugin)?;
-        self.plugin.start_bytes.store(started.store.data().ceiling.memory_bytes(), Ordering::Relaxed);
+        outcome?.map_err(PluginFailure::of_plugin)?;
+        self.plugin.start_bytes.store(started.store.data().limiter.memory_bytes(), Ordering::Relaxed);
         Ok(())
     }
 
     /// Type-checks the exported functions of each kind.
-    pub(super) fn check_exports(&self, kinds: &[Kind], started: &mut Started) -> Result<(), String> {
-        let Started { store, instance, .. } = started;
-        let before = &self.before;
+    pub(super) fn check_exports(&self, kinds: &[PolicyKind], started: &mut LiveInstance) -> Result<(), String> {
+        let LiveInstance { store, instance, .. } = started;
+        let instance_pre = &self.instance_pre;
         for kind in kinds {
             macro_rules! load {
                 ($of:ident) => {
-                    $of::GuestIndices::new(before).and_then(|calls| calls.load(&mut *store, instance).map(drop))
+                    $of::GuestIndices::new(instance_pre).and_then(|calls| calls.load(&mut *store, instance).map(drop))
                 };
             }
             let checked = match kind {
-                Kind::Admission => load!(admission),
-                Kind::Compaction => load!(compaction),
-                Kind::Quota => load!(quota),
-                Kind::BackupSchedule => load!(backup_schedule),
-                Kind::BackupTarget => load!(backup_target),
+                PolicyKind::Admission => load!(admission),
+                PolicyKind::Compaction => load!(compaction),
+                PolicyKind::Quota => load!(quota),
+                PolicyKind::BackupSchedule => load!(backup_schedule),
+                PolicyKind::BackupTarget => load!(backup_target),
             };
             checked.map_err(|error| one_line(&format!("{}: {error:#}", kind.as_str())))?;
         }
@@ -418,66 +418,66 @@ impl Template {
     /// Makes one call within its budget. Returns the result and the cost. The plugin's own result may still be a failure.
     pub(super) fn run<R>(
         &self,
-        store: &mut Store<State>,
-        budget: Budget,
-        call: impl FnOnce(&mut Store<State>) -> wasmtime::Result<R>,
-    ) -> (Result<R, Failure>, Spent) {
+        store: &mut Store<HostState>,
+        budget: CallBudget,
+        call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<R>,
+    ) -> (Result<R, PluginFailure>, CallCost) {
         if let Err(error) = store.set_fuel(budget.fuel) {
-            return (Err(trapped(store, &error)), Spent::default());
+            return (Err(trapped(store, &error)), CallCost::default());
         }
         // One tick more, since the current one is partly over.
         store.set_epoch_deadline(u64::from(budget.deadline_ms) + 1);
-        store.data_mut().grace = Grace::of(budget.deadline_ms);
-        self.plugin.clock.wake();
+        store.data_mut().grace = DeadlineGrace::of(budget.deadline_ms);
+        self.plugin.ticker.wake();
         let began = engine::now();
         let outcome = call(store);
         let elapsed = engine::now().saturating_duration_since(began);
         let fuel = budget.fuel - store.get_fuel().unwrap_or(0).min(budget.fuel);
         let outcome = outcome.map_err(|error| match error.downcast_ref::<Trap>() {
-            Some(Trap::OutOfFuel) => Failure::OutOfFuel { fuel: budget.fuel },
-            Some(Trap::Interrupt) => Failure::OutOfTime { deadline_ms: budget.deadline_ms },
+            Some(Trap::OutOfFuel) => PluginFailure::OutOfFuel { fuel: budget.fuel },
+            Some(Trap::Interrupt) => PluginFailure::OutOfTime { deadline_ms: budget.deadline_ms },
             _ => trapped(store, &error),
         });
-        (outcome, Spent { elapsed, fuel })
+        (outcome, CallCost { elapsed, fuel })
     }
 
     /// Makes a policy call in a store that [`begin`] has reset. The duration is recorded even if the call fails.
-    pub(super) fn ask<R>(
+    pub(super) fn invoke<R>(
         &self,
-        store: &mut Store<State>,
+        store: &mut Store<HostState>,
         seconds: &Histogram,
-        call: impl FnOnce(&mut Store<State>) -> wasmtime::Result<Result<R, types::Failure>>,
-    ) -> Result<(R, Spent), Failure> {
+        call: impl FnOnce(&mut Store<HostState>) -> wasmtime::Result<Result<R, types::Failure>>,
+    ) -> Result<(R, CallCost), PluginFailure> {
         let (outcome, spent) = self.run(store, self.plugin.limits.budget(), call);
         seconds.record(spent.elapsed.as_secs_f64());
         if store.data().call.kind == CallKind::Admission {
-            self.plugin.pace.note(spent.elapsed);
+            self.plugin.slowness.record(spent.elapsed);
         }
-        outcome?.map(|answer| (answer, spent)).map_err(Failure::of_plugin)
+        outcome?.map(|answer| (answer, spent)).map_err(PluginFailure::of_plugin)
     }
 }
 
 /// Resets the per-call state for a call at `revision`.
-pub(super) fn begin(store: &mut Store<State>, kind: CallKind, revision: i64) -> &mut CallState {
+pub(super) fn begin(store: &mut Store<HostState>, kind: CallKind, revision: i64) -> &mut CallState {
     let call = &mut store.data_mut().call;
     call.begin(kind, revision);
     call
 }
 
-fn trapped(store: &mut Store<State>, error: &wasmtime::Error) -> Failure {
+fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailure {
     if let Some(NoMemoryLeft { bytes_max }) = error.downcast_ref::<NoMemoryLeft>() {
-        return Failure::OutOfMemory { bytes_max: *bytes_max };
+        return PluginFailure::OutOfMemory { bytes_max: *bytes_max };
     }
     if error.is::<std::io::Error>() || error.is::<rustix::io::Errno>() {
         // An OS error, such as a lack of memory, may be transient.
-        return Failure::Transient { text: one_line(&format!("the OS refused a resource: {error:#}")), retry_ms: 0 };
+        return PluginFailure::Transient { text: one_line(&format!("the OS refused a resource: {error:#}")), retry_ms: 0 };
     }
     // The cause is last in the error chain, after the Wasm backtrace.
     let cause = error.root_cause().to_string();
     let whole = format!("{error:#}");
-    let place = whole.strip_suffix(&cause).unwrap_or_default().trim_end().trim_end_matches(':');
-    let cause = store.data_mut().ceiling.take_refusal().map_or(cause.clone(), |refusal| format!("{refusal}: {cause}"));
-    Failure::Trapped { cause: one_line(&cause), place: one_line(place) }
+    let backtrace = whole.strip_suffix(&cause).unwrap_or_default().trim_end().trim_end_matches(':');
+    let cause = store.data_mut().limiter.take_refusal().map_or(cause.clone(), |refusal| format!("{refusal}: {cause}"));
+    PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(backtrace) }
 }
 
 #[cfg(test)]
@@ -485,15 +485,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_was_kept_waiting_goes_on_and_one_that_ran_does_not() {
+    fn only_an_unscheduled_call_gets_extensions() {
         let ms = Duration::from_millis;
-        let goes_on = |update: UpdateDeadline| matches!(update, UpdateDeadline::Continue(20));
-        let mut ran = Grace::of(20);
-        assert!(goes_on(ran.more(ms(100))));
-        assert!(goes_on(ran.more(ms(105))));
-        assert!(!goes_on(ran.more(ms(115))));
-        let mut waits = Grace::of(20);
-        assert!((0..GRACE_PIECES).all(|_| goes_on(waits.more(ms(100)))));
-        assert!(!goes_on(waits.more(ms(100))));
+        let continues = |update: UpdateDeadline| matches!(update, UpdateDeadline::Continue(20));
+        let mut ran = DeadlineGrace::of(20);
+        assert!(continues(ran.extend(ms(100))));
+        assert!(continues(ran.extend(ms(105))));
+        assert!(!continues(ran.extend(ms(115))));
+        let mut waits = DeadlineGrace::of(20);
+        assert!((0..EXTENSIONS_MAX).all(|_| continues(waits.extend(ms(100)))));
+        assert!(!continues(waits.extend(ms(100))));
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// A KV pair at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KvRow {
+pub struct KvPair {
     pub key: Bytes,
     /// Empty in a keys-only scan.
     pub value: Bytes,
@@ -24,7 +24,7 @@ pub enum KvError {
 
 /// Reads the store at a revision. The caller has checked the grants.
 pub trait KvReader: Send + Sync {
-    fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvRow>, KvError>;
+    fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError>;
 
     /// Returns up to `limit` keys that begin with `prefix` and come after `after`, in order.
     fn scan(
@@ -34,5 +34,5 @@ pub trait KvReader: Send + Sync {
         limit: usize,
         keys_only: bool,
         revision: i64,
-    ) -> Result<Vec<KvRow>, KvError>;
+    ) -> Result<Vec<KvPair>, KvError>;
 }

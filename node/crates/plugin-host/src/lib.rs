@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A plugin is untrusted code. Fuel, epoch interruption and a memory limit bound it, and it sees only its input and its grants.
-//! Every call ends in bounded time, with a result or a [`Failure`]. A circuit breaker quarantines a plugin that keeps failing.
+//! Every call ends in bounded time, with a result or a [`PluginFailure`]. A circuit breaker quarantines a plugin that keeps failing.
 //!
 //! Calls are synchronous, on the caller's thread. The host's only permanent thread is the epoch ticker. The host changes no
 //! replicated state. It knows nothing of modes, policy epochs, other members, or what a failure means for a request.
@@ -29,8 +29,8 @@ mod instance;
 mod kv;
 mod limits;
 mod manifest;
-mod outside;
-mod pace;
+mod external;
+mod slowness;
 pub mod quota;
 mod rules;
 
@@ -54,39 +54,39 @@ use sha2::{Digest as _, Sha256};
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Component, HasSelf, InstancePre, Linker};
 
-pub use self::admission::{Code, Ctx, Judged, Op, Question, Space, Verdict};
-pub use self::author::{Keys, Trial, describe_component, make_component};
-pub use self::backup_target::{BackupMeta, KeptBackup, PluginDownload, PluginUpload};
+pub use self::admission::{Code, Ctx, AdmissionResult, Op, AdmissionInput, Space, Verdict};
+pub use self::author::{MemoryKv, TestInstance, describe_component, make_component};
+pub use self::backup_target::{BackupMeta, ListedBackup, PluginDownload, PluginUpload};
 /// The input and result types of backup schedule plugins.
 pub mod backups {
     pub use super::backup_schedule::{Action, Backup, Input, Plan};
 }
-pub use self::breaker::Health;
-pub use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, Planned};
+pub use self::breaker::BreakerState;
+pub use self::compaction::{Input, LastRun, Mark, MemberSpace, Plan, CompactionResult};
 pub use self::compile::{Compiler, Urgency};
-pub use self::host_calls::LineListener;
+pub use self::host_calls::PluginLogListener;
 pub use self::inspect::{Interfaces, read_interfaces};
-pub use self::instance::{Failure, FieldProblem, Spent, with_cpu_ms};
-pub use self::kv::{KvError, KvReader, KvRow};
-pub use self::limits::{AskedLimits, Limits};
-pub use self::manifest::{Key, Manifest, OnFailure, OpKind, check_name};
-pub use self::outside::Outside;
-pub use self::rules::Rules;
+pub use self::instance::{PluginFailure, FieldProblem, CallCost, with_cpu_ms};
+pub use self::kv::{KvError, KvReader, KvPair};
+pub use self::limits::{RequestedLimits, PluginLimits};
+pub use self::manifest::{ManifestKey, Manifest, OnFailure, OpKind, check_name};
+pub use self::external::ExternalConfig;
+pub use self::rules::MatchRules;
 
 use kuorum_base::{debug, info, metrics, warn};
 
-use self::admission::Pool;
+use self::admission::InstancePool;
 use self::bindings::exports::kuorum::policy as exports;
-use self::breaker::Breaker;
-use self::cache::{Cache, Lookup};
+use self::breaker::CircuitBreaker;
+use self::cache::{CodeCache, CacheLookup};
 use self::compile::{CompileError, one_line};
-use self::engine::Runtime;
-use self::host_calls::{LogBudget, UserMetrics};
-use self::instance::{Plugin, Started, State, Template};
+use self::engine::WasmRuntime;
+use self::host_calls::{LogRateLimit, UserMetrics};
+use self::instance::{RevisionShared, LiveInstance, HostState, InstanceTemplate};
 use self::limits::{SETUP, TotalMemory};
-use self::manifest::ValueShown;
-use self::outside::Reach;
-use self::pace::Pace;
+use self::manifest::InlineValue;
+use self::external::ExternalAccess;
+use self::slowness::Slowness;
 use self::rules::Prefixes;
 
 /// The WIT package of the plugin interface, and its version.
@@ -103,7 +103,7 @@ pub fn compile_child(words: impl Iterator<Item = OsString>) -> ExitCode {
 
 /// The policy interfaces that a plugin can export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum PolicyKind {
     Compaction,
     Quota,
     Admission,
@@ -111,19 +111,19 @@ pub enum Kind {
     BackupTarget,
 }
 
-impl Kind {
+impl PolicyKind {
     /// Every kind, in the order of the variants.
-    pub const ALL: [Kind; 5] =
-        [Kind::Compaction, Kind::Quota, Kind::Admission, Kind::BackupSchedule, Kind::BackupTarget];
+    pub const ALL: [PolicyKind; 5] =
+        [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::Admission, PolicyKind::BackupSchedule, PolicyKind::BackupTarget];
 
     /// The name of the kind's interface.
     pub fn as_str(self) -> &'static str {
         match self {
-            Kind::Compaction => "compaction",
-            Kind::Quota => "quota",
-            Kind::Admission => "admission",
-            Kind::BackupSchedule => "backup-schedule",
-            Kind::BackupTarget => "backup-target",
+            PolicyKind::Compaction => "compaction",
+            PolicyKind::Quota => "quota",
+            PolicyKind::Admission => "admission",
+            PolicyKind::BackupSchedule => "backup-schedule",
+            PolicyKind::BackupTarget => "backup-target",
         }
     }
 }
@@ -139,9 +139,9 @@ pub struct PluginSource {
     /// Prefixes that the plugin may read.
     pub grants: Vec<Vec<u8>>,
     /// Servers and directories that the plugin may reach.
-    pub outside: PluginOutside,
+    pub external: PluginOutside,
     /// Limits that the operator sets. They override those of the manifest.
-    pub limits: AskedLimits,
+    pub limits: RequestedLimits,
     /// How soon the revision is needed, if it has to be compiled.
     pub urgency: Urgency,
 }
@@ -156,7 +156,7 @@ pub enum PrepareError {
     /// The component targets another WIT world: an import or an export does not fit.
     World(String),
     /// Instantiation, `validate-config` or `configure` failed.
-    Start(Failure),
+    Start(PluginFailure),
     Config(Vec<FieldProblem>),
     /// This member cannot provide a granted server or directory. This may be transient.
     Grant(String),
@@ -166,18 +166,18 @@ pub enum PrepareError {
 
 impl PrepareError {
     /// Whether the cause is local to this member, so that requests wait for a retry.
-    pub fn is_members(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         matches!(
             self,
-            PrepareError::Grant(_) | PrepareError::Member(_) | PrepareError::Start(Failure::OutOfMemory { .. })
+            PrepareError::Grant(_) | PrepareError::Member(_) | PrepareError::Start(PluginFailure::OutOfMemory { .. })
         )
     }
 
     /// Whether a retry may succeed.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         // On a busy machine a plugin may miss its startup deadline.
-        let is_late = matches!(self, PrepareError::Start(Failure::OutOfTime { .. } | Failure::Transient { .. }));
-        is_late || self.is_members()
+        let is_late = matches!(self, PrepareError::Start(PluginFailure::OutOfTime { .. } | PluginFailure::Transient { .. }));
+        is_late || self.is_local()
     }
 }
 
@@ -192,10 +192,10 @@ impl fmt::Display for PrepareError {
             PrepareError::Config(problems) => {
                 f.write_str("the plugin does not take its configuration")?;
                 for (index, FieldProblem { path, message }) in problems.iter().enumerate() {
-                    let joint = if index == 0 { ": " } else { "; " };
+                    let separator = if index == 0 { ": " } else { "; " };
                     match path.as_str() {
-                        "" => write!(f, "{joint}{message}")?,
-                        path => write!(f, "{joint}{path}: {message}")?,
+                        "" => write!(f, "{separator}{message}")?,
+                        path => write!(f, "{separator}{path}: {message}")?,
                     }
                 }
                 Ok(())
@@ -208,62 +208,62 @@ impl fmt::Display for PrepareError {
 impl std::error::Error for PrepareError {}
 
 /// The plugin host of a process. It must outlive the calls of its plugins, because its epoch ticker enforces their deadlines.
-pub struct Host {
-    runtime: Runtime,
-    linker: Linker<State>,
-    cache: Cache,
+pub struct PluginHost {
+    runtime: WasmRuntime,
+    linker: Linker<HostState>,
+    cache: CodeCache,
     compiler: Compiler,
     reader: Arc<dyn KvReader>,
-    listener: Option<Arc<dyn LineListener>>,
-    outside: Outside,
+    listener: Option<Arc<dyn PluginLogListener>>,
+    external: ExternalConfig,
     /// The memory of all instances.
     memory: Arc<TotalMemory>,
     /// Prepared revisions, by the hash of their file. Revisions with the same file share its compiled code, which may be large.
     // The lock also ensures that only one plugin is compiled at a time, since the compiler may take gigabytes.
-    prepared: Mutex<Vec<(Digest, Weak<Inner>)>>,
+    prepared: Mutex<Vec<(Digest, Weak<PreparedInner>)>>,
 }
 
 type Digest = [u8; 32];
 
-impl Host {
+impl PluginHost {
     /// Starts the engine and tests that it enforces deadlines. Compiled code is cached in `cache_dir`. The error is for the
     /// operator.
-    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<Host, String> {
-        let runtime = Runtime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
+    pub fn start(cache_dir: &Path, compiler: Compiler, reader: Arc<dyn KvReader>) -> Result<PluginHost, String> {
+        let runtime = WasmRuntime::start().map_err(|error| format!("the plugin engine does not start: {error:#}"))?;
         let took = runtime.self_test().map_err(|problem| format!("the plugin engine is not safe: {problem}"))?;
         debug!("an endless loop was stopped in time", took = took);
-        let cache = Cache::open(cache_dir, engine::fingerprint(runtime.engine()));
+        let cache = CodeCache::open(cache_dir, engine::fingerprint(runtime.engine()));
         let mut linker = Linker::new(runtime.engine());
-        bindings::AnyPlugin::add_to_linker::<State, HasSelf<State>>(&mut linker, |state| state)
+        bindings::AnyPlugin::add_to_linker::<HostState, HasSelf<HostState>>(&mut linker, |state| state)
             .map_err(|error| format!("the host functions can't be linked: {error:#}"))?;
-        let (listener, outside, prepared) = (None, Outside::default(), Mutex::default());
+        let (listener, external, prepared) = (None, ExternalConfig::default(), Mutex::default());
         let memory = Arc::new(TotalMemory::of_machine());
-        Ok(Host { runtime, linker, cache, compiler, reader, listener, outside, memory, prepared })
+        Ok(PluginHost { runtime, linker, cache, compiler, reader, listener, external, memory, prepared })
     }
 
     /// Sets the credentials and directories for the grants of plugins that are prepared afterwards.
-    pub fn set_outside(&mut self, outside: Outside) {
-        self.outside = outside;
+    pub fn set_external(&mut self, external: ExternalConfig) {
+        self.external = external;
     }
 
     /// Sets the listener for the log lines of plugins that are prepared afterwards.
-    pub fn set_listener(&mut self, listener: Arc<dyn LineListener>) {
+    pub fn set_listener(&mut self, listener: Arc<dyn PluginLogListener>) {
         self.listener = Some(listener);
     }
 
     /// Prepares a revision for calls. Blocks for a bounded time while its component compiles.
-    pub fn prepare(&self, revision: &PluginSource) -> Result<Prepared, PrepareError> {
+    pub fn prepare(&self, revision: &PluginSource) -> Result<PreparedPlugin, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
         let limits =
             manifest.allow(&revision.name, &revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
-        manifest.allow_outside(&revision.outside).map_err(PrepareError::Manifest)?;
-        let reach = self.outside.reach(&revision.outside, &manifest).map_err(PrepareError::Grant)?;
+        manifest.allow_external(&revision.external).map_err(PrepareError::Manifest)?;
+        let access = self.external.resolve(&revision.external, &manifest).map_err(PrepareError::Grant)?;
         let digest = Sha256::digest(&revision.component).into();
         let component = self.component(&revision.component, digest, revision.urgency)?;
         let kinds = self.kinds(&component)?;
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
-        let template = self.template(revision, reach, limits, &component)?;
+        let template = self.template(revision, access, limits, &component)?;
 
         let mut first = template.instantiate(SETUP).map_err(PrepareError::Start)?;
         template.validate_config(&mut first).map_err(PrepareError::Start)?.map_err(PrepareError::Config)?;
@@ -271,25 +271,25 @@ impl Host {
         template.check_exports(&kinds, &mut first).map_err(PrepareError::World)?;
         // Later instances skip `validate-config`, and may start faster or slower, so one is tried here. The first is the
         // fallback, for example when there is no memory for two.
-        let started = match template.start_on_shard() {
-            Err(Failure::StartsSlowly) => first,
+        let started = match template.start_inline() {
+            Err(PluginFailure::StartsSlowly) => first,
             later => later.map_err(PrepareError::Start)?,
         };
         // A long deadline matters as much as a high fuel limit, because host calls cost time but no fuel.
         let may_take_long = limits.fuel > limits::FUEL_DEFAULT || limits.deadline_ms > limits::DEADLINE_MS_DEFAULT;
-        let pool = Pool::new(limits.memory_bytes);
+        let pool = InstancePool::new(limits.memory_bytes);
         if template.admission.is_some() {
             pool.add(&template, started).map_err(PrepareError::Start)?;
         }
-        let rules = manifest.admission.as_ref().map_or_else(Rules::default, |admission| Rules::of(&admission.rules));
-        let value_shown = manifest.admission.as_ref().map_or(ValueShown::None, |admission| admission.value);
+        let rules = manifest.admission.as_ref().map_or_else(MatchRules::default, |admission| MatchRules::of(&admission.rules));
+        let inline_value = manifest.admission.as_ref().map_or(InlineValue::None, |admission| admission.value);
         let reads_values = self.imports(&component, "request-values");
-        let prepared = Arc::new(Inner {
+        let prepared = Arc::new(PreparedInner {
             template,
             manifest,
             kinds,
             rules,
-            value_shown,
+            inline_value,
             reads_values,
             may_take_long,
             breakers: Default::default(),
@@ -297,7 +297,7 @@ impl Host {
             lacks_memory: AtomicBool::new(false),
         });
         self.prepared.lock().push((digest, Arc::downgrade(&prepared)));
-        Ok(Prepared(prepared))
+        Ok(PreparedPlugin(prepared))
     }
 
     /// Returns the compiled component, from another revision, from the cache or by compiling it.
@@ -306,21 +306,21 @@ impl Host {
         prepared.retain(|(_, revision)| revision.strong_count() > 0);
         let same = prepared.iter().filter(|(known, _)| *known == digest).find_map(|(_, revision)| revision.upgrade());
         if let Some(same) = same {
-            return Ok(same.template.before.component().clone());
+            return Ok(same.template.instance_pre.component().clone());
         }
         if let Some(component) = self.find_cached(file) {
             return Ok(component);
         }
         let began = engine::now();
         let code = self.compiler.compile(file, urgency).map_err(|error| match error {
-            CompileError::Refused(text) | CompileError::Stopped(text) => PrepareError::File(text),
-            CompileError::Hindered(text) => PrepareError::Member(text),
+            CompileError::Refused(text) | CompileError::OverLimit(text) => PrepareError::File(text),
+            CompileError::Transient(text) => PrepareError::Member(text),
             CompileError::Io(error) => PrepareError::Member(error.to_string()),
         })?;
         let took: Duration = engine::now().saturating_duration_since(began);
         info!("compiled a plugin", bytes = file.len(), compiled_bytes = code.len(), took = took);
-        let is_systems = |error: &wasmtime::Error| error.is::<std::io::Error>() || error.is::<rustix::io::Errno>();
-        let component = self.load_code(&code).map_err(|error| match is_systems(&error) {
+        let is_os_error = |error: &wasmtime::Error| error.is::<std::io::Error>() || error.is::<rustix::io::Errno>();
+        let component = self.load_code(&code).map_err(|error| match is_os_error(&error) {
             // An OS error, such as a lack of memory.
             true => PrepareError::Member(format!("{error:#}")),
             false => PrepareError::File(one_line(&format!("this host can't run the component: {error:#}"))),
@@ -333,7 +333,7 @@ impl Host {
 
     fn find_cached(&self, file: &[u8]) -> Option<Component> {
         match self.cache.get(file) {
-            Ok(Lookup::Found(code)) => match self.load_code(&code) {
+            Ok(CacheLookup::Found(code)) => match self.load_code(&code) {
                 Ok(component) => return Some(component),
                 Err(error) => {
                     warn!("cached code is rejected, and is recompiled", error = one_line(&format!("{error:#}")));
@@ -342,8 +342,8 @@ impl Host {
                     }
                 }
             },
-            Ok(Lookup::Damaged) => warn!("compiled code was corrupt on disk, and is recompiled"),
-            Ok(Lookup::Missing) => {}
+            Ok(CacheLookup::Corrupt) => warn!("compiled code was corrupt on disk, and is recompiled"),
+            Ok(CacheLookup::Missing) => {}
             Err(error) => warn!("compiled code can't be read", error = error.to_string()),
         }
         None
@@ -359,7 +359,7 @@ impl Host {
         unsafe { Component::deserialize(self.runtime.engine(), code) }
     }
 
-    fn kinds(&self, component: &Component) -> Result<Vec<Kind>, PrepareError> {
+    fn kinds(&self, component: &Component) -> Result<Vec<PolicyKind>, PrepareError> {
         let engine = self.runtime.engine();
         let ty = component.component_type();
         let exported: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
@@ -383,37 +383,37 @@ impl Host {
     fn template(
         &self,
         revision: &PluginSource,
-        reach: Reach,
-        limits: Limits,
+        access: ExternalAccess,
+        limits: PluginLimits,
         component: &Component,
-    ) -> Result<Template, PrepareError> {
+    ) -> Result<InstanceTemplate, PrepareError> {
         let world = |error: wasmtime::Error| PrepareError::World(one_line(&format!("the component: {error:#}")));
-        let before: InstancePre<State> = self.linker.instantiate_pre(component).map_err(world)?;
-        let plugin = Plugin {
+        let instance_pre: InstancePre<HostState> = self.linker.instantiate_pre(component).map_err(world)?;
+        let plugin = RevisionShared {
             name: revision.name.clone(),
             number: revision.number,
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),
-            reach,
+            access,
             limits,
             memory: Arc::clone(&self.memory),
             start_bytes: AtomicUsize::new(0),
-            clock: self.runtime.clock(),
+            ticker: self.runtime.ticker(),
             reader: Arc::clone(&self.reader),
-            lines: LogBudget::default(),
+            log_limit: LogRateLimit::default(),
             listener: self.listener.clone(),
             user_metrics: UserMetrics::default(),
             counts: metrics::get().plugin(&revision.name),
-            pace: Pace::default(),
+            slowness: Slowness::default(),
         };
-        Ok(Template {
+        Ok(InstanceTemplate {
             plugin: Arc::new(plugin),
-            lifecycle: exports::lifecycle::GuestIndices::new(&before).map_err(world)?,
-            admission: exports::admission::GuestIndices::new(&before).ok(),
-            compaction: exports::compaction::GuestIndices::new(&before).ok(),
-            backup_target: exports::backup_target::GuestIndices::new(&before).ok(),
-            backup_schedule: exports::backup_schedule::GuestIndices::new(&before).ok(),
-            quota: exports::quota::GuestIndices::new(&before).ok(),
-            before,
+            lifecycle: exports::lifecycle::GuestIndices::new(&instance_pre).map_err(world)?,
+            admission: exports::admission::GuestIndices::new(&instance_pre).ok(),
+            compaction: exports::compaction::GuestIndices::new(&instance_pre).ok(),
+            backup_target: exports::backup_target::GuestIndices::new(&instance_pre).ok(),
+            backup_schedule: exports::backup_schedule::GuestIndices::new(&instance_pre).ok(),
+            quota: exports::quota::GuestIndices::new(&instance_pre).ok(),
+            instance_pre,
             config: revision.config.clone(),
         })
     }
@@ -433,13 +433,13 @@ fn foreign_import(name: &str) -> String {
 }
 
 /// The kinds that a component with these exports implements.
-fn kinds_of(exported: &[String]) -> Result<Vec<Kind>, String> {
+fn kinds_of(exported: &[String]) -> Result<Vec<PolicyKind>, String> {
     let exports = |name: &str| exported.iter().any(|exported| *exported == interface(name));
     if !exports("lifecycle") {
         let lifecycle = interface("lifecycle");
         return Err(format!("the component does not export {lifecycle}: it is no plugin of this interface"));
     }
-    let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| exports(kind.as_str())).collect();
+    let kinds: Vec<PolicyKind> = PolicyKind::ALL.into_iter().filter(|kind| exports(kind.as_str())).collect();
     if kinds.is_empty() {
         return Err("the component exports no policy interface".to_owned());
     }
@@ -452,7 +452,7 @@ impl Manifest {
     pub fn of_file(file: &[u8]) -> Result<Manifest, String> {
         let inspected = inspect::inspect(file)?;
         let manifest = Manifest::parse(&inspected.manifest)?;
-        if inspected.form == inspect::Form::Component {
+        if inspected.format == inspect::WasmFormat::Component {
             check_interfaces(file, &manifest)?;
         }
         Ok(manifest)
@@ -460,16 +460,16 @@ impl Manifest {
 
     /// Checks that the manifest has this name and requests every granted prefix. Returns the effective limits. The error is one
     /// sentence.
-    pub fn allow(&self, name: &str, grants: &[impl AsRef<[u8]>], limits: &AskedLimits) -> Result<Limits, String> {
+    pub fn allow(&self, name: &str, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, String> {
         if self.name != name {
             return Err(format!("the manifest names the plugin {}, and it was loaded as {name}", self.name));
         }
-        let asked = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
-        if let Some(grant) = grants.iter().find(|grant| !asked.cover(grant.as_ref())) {
+        let requested = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
+        if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
             return Err(format!("the grant \"{grant}\" is not among what kv_read asks for"));
         }
-        Limits::resolve(limits, &self.limits)
+        PluginLimits::resolve(limits, &self.limits)
     }
 
     /// Prefixes that the manifest requests and that these grants do not fully cover.
@@ -480,7 +480,7 @@ impl Manifest {
 }
 
 /// Checks a component's imports and exports without compiling it. Returns its kinds.
-fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<Kind>, String> {
+fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<PolicyKind>, String> {
     let interfaces = read_interfaces(component)?;
     let kinds = kinds_of(&interfaces.exports)?;
     if let Some(foreign) = interfaces.imports.iter().find(|name| !is_ours(name)) {
@@ -490,11 +490,11 @@ fn check_interfaces(component: &[u8], manifest: &Manifest) -> Result<Vec<Kind>, 
     Ok(kinds)
 }
 
-fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
-    if manifest.quota.is_some() && !kinds.contains(&Kind::Quota) {
+fn check_kinds(kinds: &[PolicyKind], manifest: &Manifest) -> Result<(), String> {
+    if manifest.quota.is_some() && !kinds.contains(&PolicyKind::Quota) {
         return Err("the manifest has [quota], and the component does not export it".to_owned());
     }
-    match (kinds.contains(&Kind::Admission), &manifest.admission) {
+    match (kinds.contains(&PolicyKind::Admission), &manifest.admission) {
         (true, None) => Err("the manifest has no [admission], and the component exports admission".to_owned()),
         (false, Some(_)) => Err("the manifest has [admission], and the component does not export it".to_owned()),
         (true, Some(_)) | (false, None) => Ok(()),
@@ -502,33 +502,33 @@ fn check_kinds(kinds: &[Kind], manifest: &Manifest) -> Result<(), String> {
 }
 
 /// The requests and kinds that a plugin handles, as known from its file before it is compiled.
-pub struct Scope {
+pub struct PluginScope {
     /// The admission rules. `None` if this is no admission plugin.
-    rules: Option<Rules>,
+    rules: Option<MatchRules>,
     on_failure: OnFailure,
     /// The kinds whose interfaces the file exports.
-    kinds: Vec<Kind>,
+    kinds: Vec<PolicyKind>,
 }
 
-impl Scope {
+impl PluginScope {
     /// Reads the manifest of a file. The error is for the operator.
-    pub fn of(file: &[u8]) -> Result<Scope, String> {
+    pub fn of(file: &[u8]) -> Result<PluginScope, String> {
         let inspected = inspect::inspect(file)?;
-        let is_exported = |kind: &Kind| inspected.interfaces.contains(&interface(kind.as_str()));
-        let kinds = Kind::ALL.into_iter().filter(is_exported).collect();
+        let is_exported = |kind: &PolicyKind| inspected.interfaces.contains(&interface(kind.as_str()));
+        let kinds = PolicyKind::ALL.into_iter().filter(is_exported).collect();
         Ok(match Manifest::parse(&inspected.manifest)?.admission {
             Some(admission) => {
-                Scope { rules: Some(Rules::of(&admission.rules)), on_failure: admission.on_failure, kinds }
+                PluginScope { rules: Some(MatchRules::of(&admission.rules)), on_failure: admission.on_failure, kinds }
             }
-            None => Scope { rules: None, on_failure: OnFailure::Closed, kinds },
+            None => PluginScope { rules: None, on_failure: OnFailure::Closed, kinds },
         })
     }
 
     /// Whether the file declares this kind.
-    pub fn may_answer(&self, kind: Kind) -> bool {
+    pub fn declares(&self, kind: PolicyKind) -> bool {
         match kind {
             // For admission the manifest decides, since it also says whether requests pass until the plugin is ready.
-            Kind::Admission => self.rules.is_some(),
+            PolicyKind::Admission => self.rules.is_some(),
             kind => self.kinds.contains(&kind),
         }
     }
@@ -546,41 +546,41 @@ impl Scope {
 
 /// A revision that is ready for calls. Cheap to clone. Dropping the last clone frees the instances.
 #[derive(Clone)]
-pub struct Prepared(Arc<Inner>);
+pub struct PreparedPlugin(Arc<PreparedInner>);
 
-struct Inner {
-    template: Template,
+struct PreparedInner {
+    template: InstanceTemplate,
     manifest: Manifest,
-    kinds: Vec<Kind>,
-    rules: Rules,
-    value_shown: ValueShown,
+    kinds: Vec<PolicyKind>,
+    rules: MatchRules,
+    inline_value: InlineValue,
     /// Whether the plugin imports `request-values`, so that values must be kept during a call.
     reads_values: bool,
-    /// See [`Prepared::may_take_long`].
+    /// See [`PreparedPlugin::may_take_long`].
     may_take_long: bool,
-    /// One for each kind, in the order of [`Kind::ALL`].
-    breakers: [Breaker; Kind::ALL.len()],
-    pool: Pool,
+    /// One for each kind, in the order of [`PolicyKind::ALL`].
+    breakers: [CircuitBreaker; PolicyKind::ALL.len()],
+    pool: InstancePool,
     /// Whether the last admission call failed for lack of memory. The next one then does not wait for memory.
     lacks_memory: AtomicBool,
 }
 
-impl Prepared {
+impl PreparedPlugin {
     pub fn manifest(&self) -> &Manifest {
         &self.0.manifest
     }
 
     /// Every kind that the component exports, including any that this release does not call.
-    pub fn kinds(&self) -> &[Kind] {
+    pub fn kinds(&self) -> &[PolicyKind] {
         &self.0.kinds
     }
 
     /// The effective limits.
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> PluginLimits {
         self.0.template.plugin.limits
     }
 
-    pub fn counts(&self) -> &metrics::Plugin {
+    pub fn counts(&self) -> &metrics::PluginMetrics {
         &self.0.template.plugin.counts
     }
 
@@ -590,52 +590,52 @@ impl Prepared {
     }
 
     /// The worst state among the circuit breakers of all kinds.
-    pub fn health(&self) -> Health {
+    pub fn health(&self) -> BreakerState {
         let now = engine::now();
         let healths = self.0.breakers.iter().map(|breaker| breaker.health(now));
         healths.max().expect("there are kinds")
     }
 
-    fn breaker(&self, kind: Kind) -> &Breaker {
+    fn breaker(&self, kind: PolicyKind) -> &CircuitBreaker {
         &self.0.breakers[kind as usize]
     }
 
     /// Calls a new instance, so that the plugin keeps no state between calls. For infrequent calls.
-    fn ask_anew<R>(
+    fn call_fresh<R>(
         &self,
-        kind: Kind,
-        calls: &metrics::Calls,
-        ask: impl FnOnce(&mut Started) -> Result<R, Failure>,
-    ) -> Result<R, Failure> {
+        kind: PolicyKind,
+        calls: &metrics::CallMetrics,
+        call: impl FnOnce(&mut LiveInstance) -> Result<R, PluginFailure>,
+    ) -> Result<R, PluginFailure> {
         if !self.breaker(kind).permits(engine::now) {
-            return Err(Failure::Quarantined);
+            return Err(PluginFailure::Quarantined);
         }
-        let outcome = self.0.template.start(SETUP).and_then(|mut started| ask(&mut started));
-        self.settle(kind, outcome.as_ref().err());
+        let outcome = self.0.template.start(SETUP).and_then(|mut started| call(&mut started));
+        self.record_outcome(kind, outcome.as_ref().err());
         calls.count.increment(1);
         outcome
     }
 
     /// Reports a call's outcome to the circuit breaker, and logs when that opens or closes it.
-    fn settle(&self, kind: Kind, failure: Option<&Failure>) {
+    fn record_outcome(&self, kind: PolicyKind, failure: Option<&PluginFailure>) {
         let breaker = self.breaker(kind);
         let plugin = &self.0.template.plugin;
-        let breakage = failure.filter(|failure| failure.is_breakage());
+        let fault = failure.filter(|failure| failure.is_fault());
         if let Some(failure) = failure {
             failure.count(&plugin.counts);
         }
-        if matches!(failure, Some(Failure::OutOfMemory { .. })) {
+        if matches!(failure, Some(PluginFailure::OutOfMemory { .. })) {
             // Other plugins hold the memory. This one must not be quarantined when they release it.
-            return breaker.put_off();
+            return breaker.withdraw();
         }
-        match breakage {
+        match fault {
             None => {
-                if breaker.note_success() {
+                if breaker.record_success() {
                     let (plugin, revision) = (plugin.name.as_str(), plugin.number);
                     info!("a plugin answers again", plugin = plugin, revision = revision, kind = kind.as_str());
                 }
             }
-            Some(failure) if breaker.note_failure(engine::now()) => {
+            Some(failure) if breaker.record_failure(engine::now()) => {
                 let (plugin, revision) = (plugin.name.as_str(), plugin.number);
                 let error = failure.to_string();
                 warn!(

@@ -19,15 +19,15 @@ const MEMORY_BYTES_DEFAULT: u64 = 32 << 20;
 /// Components made from Python and JavaScript need 64 to 128 MiB.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// All plugins together may use the memory of the machine or container, divided by this.
-const MEMORY_PART: u64 = 4;
+const MEMORY_DIVISOR: u64 = 4;
 /// Far longer than the default fuel lasts, so that a plugin does not fail only because its thread was not scheduled.
 pub(super) const DEADLINE_MS_DEFAULT: u32 = 100;
 pub(super) const DEADLINE_MS_MAX: u32 = 10_000;
 
 /// The budget of each setup call: start functions, `validate-config` and `configure`. Only for threads that may block.
-pub(super) const SETUP: Budget = Budget { fuel: FUEL_MAX, deadline_ms: DEADLINE_MS_MAX };
+pub(super) const SETUP: CallBudget = CallBudget { fuel: FUEL_MAX, deadline_ms: DEADLINE_MS_MAX };
 /// The setup budget on an I/O worker, the same as for any call there.
-pub(super) const SETUP_ON_SHARD: Budget = Budget { fuel: FUEL_DEFAULT, deadline_ms: DEADLINE_MS_DEFAULT };
+pub(super) const SETUP_INLINE: CallBudget = CallBudget { fuel: FUEL_DEFAULT, deadline_ms: DEADLINE_MS_DEFAULT };
 
 /// Elements of all tables of an instance. CPython has some 10,000.
 pub(super) const TABLE_ELEMENTS_MAX: usize = 100_000;
@@ -41,7 +41,7 @@ pub(super) const MEMORIES_MAX: u32 = 8;
 /// Limits that a manifest requests, or that an operator sets when loading a plugin. A missing limit means the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AskedLimits {
+pub struct RequestedLimits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fuel: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,11 +50,11 @@ pub struct AskedLimits {
     pub deadline_ms: Option<u32>,
 }
 
-impl AskedLimits {
+impl RequestedLimits {
     /// The limits that an operator sets. 0 means unset.
-    pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> AskedLimits {
+    pub fn set(fuel: u64, memory_bytes: u64, deadline_ms: u64) -> RequestedLimits {
         let set = |limit: u64| (limit != 0).then_some(limit);
-        AskedLimits {
+        RequestedLimits {
             fuel: set(fuel),
             memory_bytes: set(memory_bytes),
             // A value that overflows is out of range anyway.
@@ -65,7 +65,7 @@ impl AskedLimits {
 
 /// The effective limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct PluginLimits {
     /// Fuel of one call.
     pub fuel: u64,
     /// Memory of one instance.
@@ -76,25 +76,25 @@ pub struct Limits {
 
 /// The budget of one call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
+pub(super) struct CallBudget {
     pub(super) fuel: u64,
     pub(super) deadline_ms: u32,
 }
 
-impl Limits {
+impl PluginLimits {
     /// Combines both. The operator's limits override the manifest's. The error names the limit that is out of range.
-    pub(super) fn resolve(operator: &AskedLimits, manifest: &AskedLimits) -> Result<Limits, String> {
-        let asked = |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
-        let deadline_ms = asked(
+    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<PluginLimits, String> {
+        let requested = |operator: Option<u64>, manifest: Option<u64>, default| operator.or(manifest).unwrap_or(default);
+        let deadline_ms = requested(
             operator.deadline_ms.map(u64::from),
             manifest.deadline_ms.map(u64::from),
             u64::from(DEADLINE_MS_DEFAULT),
         );
-        let limits = Limits {
-            fuel: within("fuel", asked(operator.fuel, manifest.fuel, FUEL_DEFAULT), FUEL_MAX)?,
+        let limits = PluginLimits {
+            fuel: within("fuel", requested(operator.fuel, manifest.fuel, FUEL_DEFAULT), FUEL_MAX)?,
             memory_bytes: within(
                 "memory_bytes",
-                asked(operator.memory_bytes, manifest.memory_bytes, MEMORY_BYTES_DEFAULT),
+                requested(operator.memory_bytes, manifest.memory_bytes, MEMORY_BYTES_DEFAULT),
                 MEMORY_BYTES_MAX,
             )?,
             deadline_ms: u32::try_from(within("deadline_ms", deadline_ms, u64::from(DEADLINE_MS_MAX))?)
@@ -103,15 +103,15 @@ impl Limits {
         Ok(limits)
     }
 
-    pub(super) fn budget(&self) -> Budget {
-        Budget { fuel: self.fuel, deadline_ms: self.deadline_ms }
+    pub(super) fn budget(&self) -> CallBudget {
+        CallBudget { fuel: self.fuel, deadline_ms: self.deadline_ms }
     }
 }
 
-fn within(name: &str, asked: u64, max: u64) -> Result<u64, String> {
-    match asked {
-        1.. if asked <= max => Ok(asked),
-        _ => Err(format!("limits.{name} is {asked}, and must be from 1 to {max}")),
+fn within(name: &str, requested: u64, max: u64) -> Result<u64, String> {
+    match requested {
+        1.. if requested <= max => Ok(requested),
+        _ => Err(format!("limits.{name} is {requested}, and must be from 1 to {max}")),
     }
 }
 
@@ -138,7 +138,7 @@ impl std::error::Error for NoMemoryLeft {}
 impl TotalMemory {
     /// Allows a fraction of the memory that this process may use.
     pub(super) fn of_machine() -> TotalMemory {
-        TotalMemory::new(usize::try_from(memory_bytes() / MEMORY_PART).unwrap_or(usize::MAX))
+        TotalMemory::new(usize::try_from(memory_bytes() / MEMORY_DIVISOR).unwrap_or(usize::MAX))
     }
 
     pub(super) fn new(bytes_max: usize) -> TotalMemory {
@@ -165,14 +165,14 @@ impl TotalMemory {
         }
     }
 
-    fn give_back(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
 /// Counts the memory and table elements of one store, and refuses growth beyond the limits. Releases the memory from the total
 /// when it is dropped with the store.
-pub(super) struct Ceiling {
+pub(super) struct StoreLimiter {
     total: Arc<TotalMemory>,
     memory_bytes_max: usize,
     memory_bytes: usize,
@@ -181,10 +181,10 @@ pub(super) struct Ceiling {
     refused: Option<String>,
 }
 
-impl Ceiling {
-    pub(super) fn new(limits: &Limits, total: Arc<TotalMemory>) -> Ceiling {
+impl StoreLimiter {
+    pub(super) fn new(limits: &PluginLimits, total: Arc<TotalMemory>) -> StoreLimiter {
         let memory_bytes_max = usize::try_from(limits.memory_bytes).unwrap_or(usize::MAX);
-        Ceiling { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
+        StoreLimiter { total, memory_bytes_max, memory_bytes: 0, table_elements: 0, refused: None }
     }
 
     /// Memory that the store has now.
@@ -202,9 +202,9 @@ impl Ceiling {
     }
 }
 
-impl Drop for Ceiling {
+impl Drop for StoreLimiter {
     fn drop(&mut self) {
-        self.total.give_back(self.memory_bytes + self.table_elements * TABLE_ELEMENT_BYTES);
+        self.total.release(self.memory_bytes + self.table_elements * TABLE_ELEMENT_BYTES);
     }
 }
 
@@ -213,7 +213,7 @@ fn is_allowed(desired: usize, max: Option<usize>) -> bool {
     max.is_none_or(|max| desired <= max)
 }
 
-impl ResourceLimiter for Ceiling {
+impl ResourceLimiter for StoreLimiter {
     /// At the total limit this traps instead of failing the growth, so a plugin does not run on after a transient shortage.
     fn memory_growing(&mut self, current: usize, desired: usize, max: Option<usize>) -> wasmtime::Result<bool> {
         let bytes = self.memory_bytes.saturating_sub(current).saturating_add(desired);
@@ -263,22 +263,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_operator_goes_before_the_manifest_and_both_before_the_default() {
-        let manifest = AskedLimits { fuel: Some(5), memory_bytes: Some(1 << 20), deadline_ms: None };
-        let operator = AskedLimits { fuel: Some(7), ..AskedLimits::default() };
-        let limits = Limits::resolve(&operator, &manifest).unwrap();
-        assert_eq!(limits, Limits { fuel: 7, memory_bytes: 1 << 20, deadline_ms: DEADLINE_MS_DEFAULT });
+    fn the_operator_overrides_the_manifest_and_both_the_default() {
+        let manifest = RequestedLimits { fuel: Some(5), memory_bytes: Some(1 << 20), deadline_ms: None };
+        let operator = RequestedLimits { fuel: Some(7), ..RequestedLimits::default() };
+        let limits = PluginLimits::resolve(&operator, &manifest).unwrap();
+        assert_eq!(limits, PluginLimits { fuel: 7, memory_bytes: 1 << 20, deadline_ms: DEADLINE_MS_DEFAULT });
     }
 
-    fn ceiling(total: &Arc<TotalMemory>) -> Ceiling {
-        let limits = Limits::resolve(&AskedLimits::default(), &AskedLimits::default()).unwrap();
-        Ceiling::new(&limits, Arc::clone(total))
+    fn limiter(total: &Arc<TotalMemory>) -> StoreLimiter {
+        let limits = PluginLimits::resolve(&RequestedLimits::default(), &RequestedLimits::default()).unwrap();
+        StoreLimiter::new(&limits, Arc::clone(total))
     }
 
     #[test]
     fn all_instances_together_have_a_limit_and_give_back_their_memory() {
         let total = Arc::new(TotalMemory::new(3 << 20));
-        let (mut one, mut other) = (ceiling(&total), ceiling(&total));
+        let (mut one, mut other) = (limiter(&total), limiter(&total));
         assert!(one.memory_growing(0, 2 << 20, None).unwrap() && other.memory_growing(0, 1 << 20, None).unwrap());
         let refused = other.memory_growing(1 << 20, 2 << 20, None).unwrap_err();
         assert!(refused.is::<NoMemoryLeft>(), "{refused}");
@@ -291,19 +291,19 @@ mod tests {
 
     #[test]
     fn growth_that_a_module_forbids_itself_does_not_count() {
-        let mut ceiling = ceiling(&Arc::new(TotalMemory::new(2 << 20)));
-        assert!(ceiling.memory_growing(0, 1 << 20, Some(2 << 20)).unwrap());
-        assert!(!ceiling.memory_growing(1 << 20, 3 << 20, Some(2 << 20)).unwrap());
-        assert!(ceiling.table_growing(0, 10, Some(20)).unwrap() && !ceiling.table_growing(10, 30, Some(20)).unwrap());
-        assert_eq!((ceiling.memory_bytes(), ceiling.table_elements), (1 << 20, 10));
+        let mut limiter = limiter(&Arc::new(TotalMemory::new(2 << 20)));
+        assert!(limiter.memory_growing(0, 1 << 20, Some(2 << 20)).unwrap());
+        assert!(!limiter.memory_growing(1 << 20, 3 << 20, Some(2 << 20)).unwrap());
+        assert!(limiter.table_growing(0, 10, Some(20)).unwrap() && !limiter.table_growing(10, 30, Some(20)).unwrap());
+        assert_eq!((limiter.memory_bytes(), limiter.table_elements), (1 << 20, 10));
     }
 
     #[test]
     fn a_limit_beyond_the_greatest_is_named() {
-        let asked = AskedLimits { deadline_ms: Some(60_000), ..AskedLimits::default() };
-        let error = Limits::resolve(&AskedLimits::default(), &asked).unwrap_err();
+        let requested = RequestedLimits { deadline_ms: Some(60_000), ..RequestedLimits::default() };
+        let error = PluginLimits::resolve(&RequestedLimits::default(), &requested).unwrap_err();
         assert_eq!(error, "limits.deadline_ms is 60000, and must be from 1 to 10000");
-        let none = AskedLimits { fuel: Some(0), ..AskedLimits::default() };
-        assert!(Limits::resolve(&none, &AskedLimits::default()).unwrap_err().starts_with("limits.fuel is 0"));
+        let none = RequestedLimits { fuel: Some(0), ..RequestedLimits::default() };
+        assert!(PluginLimits::resolve(&none, &RequestedLimits::default()).unwrap_err().starts_with("limits.fuel is 0"));
     }
 }

@@ -1,16 +1,16 @@
 //! The manifest: a plugin's name, rules and requested grants, in its custom section `kuorum-manifest`.
 
-mod outside;
+mod external;
 
 use std::fmt;
 
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::outside::{DirectoryAsked, ServerAsked};
+pub(crate) use self::external::{RequestedDirectory, RequestedServer};
 
 use super::compile::one_line;
-use super::limits::{AskedLimits, Limits};
+use super::limits::{RequestedLimits, PluginLimits};
 
 pub(super) const SECTION: &str = "kuorum-manifest";
 
@@ -38,24 +38,24 @@ pub struct Manifest {
     pub quota: Option<QuotaManifest>,
     /// Prefixes that the plugin asks to read.
     #[serde(default)]
-    pub kv_read: Vec<Key>,
+    pub kv_read: Vec<ManifestKey>,
     /// Servers that the plugin asks to reach.
     #[serde(default)]
-    pub http: Vec<ServerAsked>,
+    pub http: Vec<RequestedServer>,
     /// Directories that the plugin asks for.
     #[serde(default)]
-    pub files: Vec<DirectoryAsked>,
+    pub files: Vec<RequestedDirectory>,
     #[serde(default)]
-    pub limits: AskedLimits,
+    pub limits: RequestedLimits,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdmissionManifest {
     #[serde(rename = "match")]
-    pub rules: Vec<Rule>,
+    pub rules: Vec<MatchRule>,
     #[serde(default)]
-    pub value: ValueShown,
+    pub value: InlineValue,
     #[serde(default)]
     pub on_failure: OnFailure,
 }
@@ -64,17 +64,17 @@ pub struct AdmissionManifest {
 #[serde(deny_unknown_fields)]
 pub struct QuotaManifest {
     /// Prefixes whose usage is passed to the plugin.
-    pub prefixes: Vec<Key>,
+    pub prefixes: Vec<ManifestKey>,
 }
 
 /// A rule that selects the operations that a plugin is called for.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Rule {
+pub struct MatchRule {
     pub ops: Vec<OpKind>,
     /// Absent in rules that select only lease grants.
     #[serde(default)]
-    pub prefix: Option<Key>,
+    pub prefix: Option<ManifestKey>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -88,7 +88,7 @@ pub enum OpKind {
 /// How much of a value is passed inline with the request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum ValueShown {
+pub enum InlineValue {
     #[default]
     None,
     /// The whole value, up to 8 KiB.
@@ -96,13 +96,13 @@ pub enum ValueShown {
     First(u32),
 }
 
-impl ValueShown {
+impl InlineValue {
     /// The limit on inline bytes. `None` if no value is passed.
     pub(super) fn bytes_max(self) -> Option<u32> {
         match self {
-            ValueShown::None => None,
-            ValueShown::First(bytes) => Some(bytes),
-            ValueShown::All => Some(VALUE_INLINE_BYTES_MAX),
+            InlineValue::None => None,
+            InlineValue::First(bytes) => Some(bytes),
+            InlineValue::All => Some(VALUE_INLINE_BYTES_MAX),
         }
     }
 }
@@ -118,19 +118,19 @@ pub enum OnFailure {
 
 /// A key or a prefix: text, or `hex:` and its bytes in hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Key(pub Vec<u8>);
+pub struct ManifestKey(pub Vec<u8>);
 
-impl fmt::Debug for Key {
+impl fmt::Debug for ManifestKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.0.escape_ascii())
     }
 }
 
-impl Key {
+impl ManifestKey {
     /// Parses a key in manifest notation.
-    pub fn parse(text: &str) -> Result<Key, String> {
+    pub fn parse(text: &str) -> Result<ManifestKey, String> {
         let Some(digits) = text.strip_prefix("hex:") else {
-            return Ok(Key(text.as_bytes().to_vec()));
+            return Ok(ManifestKey(text.as_bytes().to_vec()));
         };
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(*pair.get(1)?)?).ok();
         digits
@@ -138,25 +138,25 @@ impl Key {
             .chunks(2)
             .map(byte)
             .collect::<Option<Vec<u8>>>()
-            .map(Key)
+            .map(ManifestKey)
             .ok_or_else(|| format!("{text:?} is no key: behind \"hex:\" stand pairs of hexadecimal digits"))
     }
 }
 
-fn digit(letter: u8) -> Option<u32> {
-    char::from(letter).to_digit(16)
+fn digit(byte: u8) -> Option<u32> {
+    char::from(byte).to_digit(16)
 }
 
-impl<'de> Deserialize<'de> for Key {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+impl<'de> Deserialize<'de> for ManifestKey {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<ManifestKey, D::Error> {
         struct Text;
         impl Visitor<'_> for Text {
-            type Value = Key;
+            type Value = ManifestKey;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a key as text")
             }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Key, E> {
-                Key::parse(text).map_err(E::custom)
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<ManifestKey, E> {
+                ManifestKey::parse(text).map_err(E::custom)
             }
         }
         deserializer.deserialize_str(Text)
@@ -178,19 +178,19 @@ impl Manifest {
     /// Reads `plugin.toml`, which an author writes. Returns it with the text of its section. The error is one sentence,
     /// with the line if it is known.
     pub fn parse_toml(text: &str) -> Result<(Manifest, String), String> {
-        let told = |error: toml::de::Error| {
+        let describe = |error: toml::de::Error| {
             let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
             let what = one_line(error.message());
             line.map_or(what.clone(), |line| format!("line {line}: {what}"))
         };
-        let manifest: Manifest = toml::from_str(text).map_err(told)?;
+        let manifest: Manifest = toml::from_str(text).map_err(describe)?;
         manifest.check()?;
-        let section: serde_json::Value = toml::from_str(text).map_err(told)?;
+        let section: serde_json::Value = toml::from_str(text).map_err(describe)?;
         Ok((manifest, section.to_string()))
     }
 
     /// Prefixes whose usage is passed to quota calls.
-    pub fn quota_prefixes(&self) -> &[Key] {
+    pub fn quota_prefixes(&self) -> &[ManifestKey] {
         self.quota.as_ref().map_or(&[][..], |quota| &quota.prefixes)
     }
 
@@ -206,8 +206,8 @@ impl Manifest {
         }
         check_prefixes("kv_read", &self.kv_read)?;
         check_prefixes("quota.prefixes", self.quota_prefixes())?;
-        self.check_outside()?;
-        Limits::resolve(&AskedLimits::default(), &self.limits)?;
+        self.check_external()?;
+        PluginLimits::resolve(&RequestedLimits::default(), &self.limits)?;
         self.admission.as_ref().map_or(Ok(()), AdmissionManifest::check)
     }
 }
@@ -217,7 +217,7 @@ impl AdmissionManifest {
         if !(1..=RULES_MAX).contains(&self.rules.len()) {
             return Err(format!("admission.match has {} rules, and must have 1 to {RULES_MAX}", self.rules.len()));
         }
-        if let ValueShown::First(bytes) = self.value
+        if let InlineValue::First(bytes) = self.value
             && !(1..=VALUE_INLINE_BYTES_MAX).contains(&bytes)
         {
             return Err(format!("admission.value.first is {bytes}, and must be 1 to {VALUE_INLINE_BYTES_MAX}"));
@@ -228,7 +228,7 @@ impl AdmissionManifest {
     }
 }
 
-impl Rule {
+impl MatchRule {
     fn check(&self) -> Result<(), String> {
         let with_keys = self.ops.iter().any(|op| *op != OpKind::LeaseGrant);
         match &self.prefix {
@@ -245,14 +245,14 @@ impl Rule {
     }
 }
 
-fn check_prefixes(field: &str, prefixes: &[Key]) -> Result<(), String> {
+fn check_prefixes(field: &str, prefixes: &[ManifestKey]) -> Result<(), String> {
     if prefixes.len() > PREFIXES_MAX {
         return Err(format!("{field} names {} prefixes, {PREFIXES_MAX} at most", prefixes.len()));
     }
     prefixes.iter().try_for_each(|prefix| check_prefix(field, prefix))
 }
 
-fn check_prefix(field: &str, prefix: &Key) -> Result<(), String> {
+fn check_prefix(field: &str, prefix: &ManifestKey) -> Result<(), String> {
     match prefix.0.len() {
         0..=PREFIX_BYTES_MAX => Ok(()),
         bytes => Err(format!("{field} holds a prefix of {bytes} bytes, {PREFIX_BYTES_MAX} at most")),
@@ -261,7 +261,7 @@ fn check_prefix(field: &str, prefix: &Key) -> Result<(), String> {
 
 /// Checks that a plugin can have this name. The error is one sentence.
 pub fn check_name(text: &str) -> Result<(), String> {
-    let is_part = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
+    let is_part = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_name = text.len() <= NAME_CHARS_MAX
         && text.bytes().next().is_some_and(|first| first.is_ascii_lowercase())
         && text.bytes().all(is_part);
@@ -291,10 +291,10 @@ mod tests {
                          "value":{"first":64},"on_failure":"open"},
             "quota":{"prefixes":["/a/","hex:00"]},"kv_read":["/quota/"],"limits":{"fuel":1000}}"#;
         let manifest = Manifest::parse(text.as_bytes()).unwrap();
-        assert_eq!(manifest.quota_prefixes(), [Key(b"/a/".to_vec()), Key(vec![0])]);
+        assert_eq!(manifest.quota_prefixes(), [ManifestKey(b"/a/".to_vec()), ManifestKey(vec![0])]);
         let admission = manifest.admission.unwrap();
-        assert_eq!(admission.rules[0].prefix, Some(Key(vec![0x2f, 0, 0xff])));
-        assert_eq!(admission.value, ValueShown::First(64));
+        assert_eq!(admission.rules[0].prefix, Some(ManifestKey(vec![0x2f, 0, 0xff])));
+        assert_eq!(admission.value, InlineValue::First(64));
         assert_eq!(admission.on_failure, OnFailure::Open);
         assert_eq!(manifest.limits.fuel, Some(1000));
     }
@@ -303,7 +303,7 @@ mod tests {
     fn what_is_left_out_is_the_default() {
         let text = r#"{"name":"a","version":"1","admission":{"match":[{"ops":["put"],"prefix":""}]}}"#;
         let admission = Manifest::parse(text.as_bytes()).unwrap().admission.unwrap();
-        assert_eq!(admission.value, ValueShown::None);
+        assert_eq!(admission.value, InlineValue::None);
         assert_eq!(admission.on_failure, OnFailure::Closed);
     }
 
@@ -344,7 +344,7 @@ mod tests {
         let text = "name = \"a\"\nversion = \"1\"\nkv_read = [\"/l/\"]\n[[admission.match]]\nops = [\"put\"]\nprefix = \"\"\n\
                     [admission]\nvalue = { first = 64 }\n";
         let (manifest, section) = Manifest::parse_toml(text).unwrap();
-        assert_eq!(manifest.admission.as_ref().unwrap().value, ValueShown::First(64));
+        assert_eq!(manifest.admission.as_ref().unwrap().value, InlineValue::First(64));
         assert_eq!(Manifest::parse(section.as_bytes()).unwrap(), manifest);
     }
 

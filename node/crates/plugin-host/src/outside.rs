@@ -11,17 +11,17 @@
 //! that when it prepares the plugin. Only backup target plugins have access, and only on background threads, since network and
 //! disk I/O may take minutes.
 
-mod ahead;
+mod read_ahead;
 mod aws;
 mod backoff;
 mod client;
 mod credentials;
 mod directory;
 mod https;
-mod place;
+mod base_url;
 mod proxy;
 mod server;
-mod signature;
+mod sigv4;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,89 +29,89 @@ use std::sync::Arc;
 
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 
-pub(super) use self::ahead::ReadAhead;
+pub(super) use self::read_ahead::ReadAhead;
 pub(super) use self::backoff::Backoff;
-pub(super) use self::client::Trouble;
-pub(super) use self::directory::{Directory, Writer};
-pub(super) use self::place::Place;
-pub(super) use self::server::Server;
+pub(super) use self::client::HttpFailure;
+pub(super) use self::directory::{GrantedDirectory, Writer};
+pub(super) use self::base_url::BaseUrl;
+pub(super) use self::server::GrantedServer;
 
-use self::credentials::Credentials;
+use self::credentials::CredentialsFile;
 use super::manifest::Manifest;
 
 /// Looks up an environment variable. Tests pass their own.
-type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Reads an environment variable, trimmed. An empty one counts as unset.
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
 /// The credentials and directories that this member can provide. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Outside {
-    credentials: Option<Credentials>,
+pub struct ExternalConfig {
+    credentials: Option<CredentialsFile>,
     directories: BTreeMap<String, PathBuf>,
 }
 
-impl Outside {
+impl ExternalConfig {
     /// Reads the credentials file, if there is one. The error names the file and what is wrong with it.
-    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<Outside, String> {
-        Ok(Outside { credentials: credentials.map(Credentials::open).transpose()?, directories })
+    pub fn open(credentials: Option<&Path>, directories: BTreeMap<String, PathBuf>) -> Result<ExternalConfig, String> {
+        Ok(ExternalConfig { credentials: credentials.map(CredentialsFile::open).transpose()?, directories })
     }
 
     /// Resolves a plugin's grants. The error describes the first grant that this member cannot provide.
-    pub(super) fn reach(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<Reach, String> {
+    pub(super) fn resolve(&self, granted: &PluginOutside, manifest: &Manifest) -> Result<ExternalAccess, String> {
         let server = |grant: &PluginHttpGrant| Ok((grant.name.clone(), Arc::new(self.server(grant, manifest)?)));
         let directory = |grant: &PluginFilesGrant| Ok((grant.name.clone(), self.directory(grant)?));
-        Ok(Reach {
+        Ok(ExternalAccess {
             servers: granted.http.iter().map(server).collect::<Result<_, String>>()?,
             directories: granted.files.iter().map(directory).collect::<Result<_, String>>()?,
         })
     }
 
-    fn server(&self, grant: &PluginHttpGrant, manifest: &Manifest) -> Result<Server, String> {
+    fn server(&self, grant: &PluginHttpGrant, manifest: &Manifest) -> Result<GrantedServer, String> {
         let PluginHttpGrant { name, url, credentials } = grant;
-        let told = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
-        let place = Place::parse(url).map_err(told)?;
-        let asked = manifest.http.iter().find(|asked| asked.name == *name);
-        let methods = asked.map(|asked| asked.methods.clone()).unwrap_or_default();
+        let describe = |problem: String| format!("the server {name:?} can't be reached from this member: {problem}");
+        let base_url = BaseUrl::parse(url).map_err(describe)?;
+        let requested = manifest.http.iter().find(|requested| requested.name == *name);
+        let methods = requested.map(|requested| requested.methods.clone()).unwrap_or_default();
         let secrets = match credentials.as_str() {
             "" => None,
             entry => {
                 let known = self.credentials.as_ref().ok_or_else(|| {
-                    told(format!("it has no credentials {entry:?}, since --plugin-credentials names no file"))
+                    describe(format!("it has no credentials {entry:?}, since --plugin-credentials names no file"))
                 })?;
-                known.get(entry).and_then(|found| found.check(&place)).map_err(told)?;
+                known.get(entry).and_then(|found| found.check(&base_url)).map_err(describe)?;
                 Some((known.clone(), entry.to_owned()))
             }
         };
-        Server::new(place, methods, secrets).map_err(told)
+        GrantedServer::new(base_url, methods, secrets).map_err(describe)
     }
 
-    fn directory(&self, grant: &PluginFilesGrant) -> Result<Directory, String> {
+    fn directory(&self, grant: &PluginFilesGrant) -> Result<GrantedDirectory, String> {
         let PluginFilesGrant { name, directory } = grant;
-        let told = |problem: String| format!("the directory {name:?} can't be used on this member: {problem}");
+        let describe = |problem: String| format!("the directory {name:?} can't be used on this member: {problem}");
         let path = self.directories.get(directory).ok_or_else(|| {
-            told(format!("it has no directory {directory:?}; name it with --plugin-dirs {directory}=PATH"))
+            describe(format!("it has no directory {directory:?}; name it with --plugin-dirs {directory}=PATH"))
         })?;
-        Directory::open(path).map_err(|error| told(format!("{}: {error}", path.display())))
+        GrantedDirectory::open(path).map_err(|error| describe(format!("{}: {error}", path.display())))
     }
 }
 
 /// The resolved servers and directories of a plugin revision, by the plugin's names for them.
 #[derive(Default)]
-pub(super) struct Reach {
-    servers: BTreeMap<String, Arc<Server>>,
-    directories: BTreeMap<String, Directory>,
+pub(super) struct ExternalAccess {
+    servers: BTreeMap<String, Arc<GrantedServer>>,
+    directories: BTreeMap<String, GrantedDirectory>,
 }
 
-impl Reach {
-    pub(super) fn server(&self, name: &str) -> Option<&Arc<Server>> {
+impl ExternalAccess {
+    pub(super) fn server(&self, name: &str) -> Option<&Arc<GrantedServer>> {
         self.servers.get(name)
     }
 
-    pub(super) fn directory(&self, name: &str) -> Option<&Directory> {
+    pub(super) fn directory(&self, name: &str) -> Option<&GrantedDirectory> {
         self.directories.get(name)
     }
 }

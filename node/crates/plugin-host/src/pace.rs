@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// A call or a start that takes longer counts as slow. The default fuel lasts about as long.
-const QUICK_MAX: Duration = Duration::from_millis(10);
+const FAST_MAX: Duration = Duration::from_millis(10);
 /// Fast calls that offset one slow call. A busy machine can make any call slow, so a single one changes nothing.
 const SLOW_COST: u32 = 1_000;
 /// At this debt the plugin counts as slow.
@@ -17,9 +17,9 @@ const DEBT_CAP: u32 = 10 * SLOW_COST;
 
 /// The debt of a plugin for its slow calls.
 #[derive(Default)]
-pub(super) struct Pace(AtomicU32);
+pub(super) struct Slowness(AtomicU32);
 
-impl Pace {
+impl Slowness {
     #[inline]
     pub(super) fn is_slow(&self) -> bool {
         self.0.load(Ordering::Relaxed) >= DEBT_MAX
@@ -27,9 +27,9 @@ impl Pace {
 
     /// Records how long a call took.
     #[inline]
-    pub(super) fn note(&self, took: Duration) {
+    pub(super) fn record(&self, took: Duration) {
         let debt = self.0.load(Ordering::Relaxed);
-        if took > QUICK_MAX {
+        if took > FAST_MAX {
             self.0.store((debt + SLOW_COST).min(DEBT_CAP), Ordering::Relaxed);
         } else if debt > 0 {
             // If two threads do this at once, one change may be lost, which does not matter.
@@ -38,7 +38,7 @@ impl Pace {
     }
 
     /// Records that the plugin could not start within an I/O worker's budget.
-    pub(super) fn note_slow_start(&self) {
+    pub(super) fn record_slow_start(&self) {
         self.0.store(DEBT_CAP, Ordering::Relaxed);
     }
 }
@@ -49,20 +49,20 @@ mod tests {
 
     #[test]
     fn slow_calls_in_a_row_make_a_plugin_slow_until_it_has_been_quick_for_long() {
-        let (pace, slow, quick) = (Pace::default(), 2 * QUICK_MAX, QUICK_MAX / 2);
+        let (slowness, slow, fast) = (Slowness::default(), 2 * FAST_MAX, FAST_MAX / 2);
         for _ in 0..5 {
-            pace.note(slow);
-            assert!(!pace.is_slow(), "one may be the machine's fault");
-            (0..SLOW_COST).for_each(|_| pace.note(quick));
+            slowness.record(slow);
+            assert!(!slowness.is_slow(), "one may be the machine's fault");
+            (0..SLOW_COST).for_each(|_| slowness.record(fast));
         }
-        (0..3).for_each(|_| pace.note(slow));
-        assert!(pace.is_slow());
-        pace.note(quick);
-        assert!(!pace.is_slow());
-        pace.note_slow_start();
-        (0..DEBT_CAP - DEBT_MAX).for_each(|_| pace.note(quick));
-        assert!(pace.is_slow());
-        pace.note(quick);
-        assert!(!pace.is_slow());
+        (0..3).for_each(|_| slowness.record(slow));
+        assert!(slowness.is_slow());
+        slowness.record(fast);
+        assert!(!slowness.is_slow());
+        slowness.record_slow_start();
+        (0..DEBT_CAP - DEBT_MAX).for_each(|_| slowness.record(fast));
+        assert!(slowness.is_slow());
+        slowness.record(fast);
+        assert!(!slowness.is_slow());
     }
 }

@@ -2,8 +2,8 @@
 
 use kuorum_base::bounds;
 
-use super::instance::{self, CallKind, Failure, Spent, Started};
-use super::{Kind, Prepared};
+use super::instance::{self, CallKind, PluginFailure, CallCost, LiveInstance};
+use super::{PolicyKind, PreparedPlugin};
 
 pub use super::bindings::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
@@ -11,34 +11,34 @@ pub use super::bindings::exports::kuorum::policy::quota::{
 
 /// A plugin's decision, and the cost of making it.
 #[derive(Debug)]
-pub struct Decided {
+pub struct QuotaResult {
     pub decision: Decision,
-    pub spent: Spent,
+    pub spent: CallCost,
 }
 
-impl Prepared {
+impl PreparedPlugin {
     /// Calls the plugin for a decision.
-    pub fn quota(&self, input: &Input<'_>) -> Result<Decided, Failure> {
+    pub fn quota(&self, input: &Input<'_>) -> Result<QuotaResult, PluginFailure> {
         let calls = &self.0.template.plugin.counts.quotas;
-        self.ask_anew(Kind::Quota, calls, |started| self.decide_in(started, input))
+        self.call_fresh(PolicyKind::Quota, calls, |started| self.decide_in(started, input))
     }
 
     /// Calls this instance. A decision with too many limits fails, since truncating it would drop arbitrary ones.
-    pub(super) fn decide_in(&self, started: &mut Started, input: &Input<'_>) -> Result<Decided, Failure> {
+    pub(super) fn decide_in(&self, started: &mut LiveInstance, input: &Input<'_>) -> Result<QuotaResult, PluginFailure> {
         let template = &self.0.template;
-        let indices = template.quota.as_ref().ok_or(Failure::NotAsked)?;
-        let Started { store, instance, .. } = started;
-        instance::begin(store, CallKind::Rare, input.ctx.revision);
+        let indices = template.quota.as_ref().ok_or(PluginFailure::NotImplemented)?;
+        let LiveInstance { store, instance, .. } = started;
+        instance::begin(store, CallKind::Periodic, input.ctx.revision);
         let mut input = input.clone();
         input.ctx.deadline_ms = template.plugin.limits.deadline_ms;
         let seconds = &template.plugin.counts.quotas.seconds;
-        let (mut decision, spent) = template.ask(store, seconds, |store| {
+        let (mut decision, spent) = template.invoke(store, seconds, |store| {
             let guest = indices.load(&mut *store, instance)?;
             guest.call_evaluate(store, input)
         })?;
         bounds::check_prefix_limits(decision.limits.iter().map(|limit| &limit.prefix[..]))
-            .map_err(Failure::Permanent)?;
+            .map_err(PluginFailure::Permanent)?;
         decision.reason = super::compile::one_line(&decision.reason);
-        Ok(Decided { decision, spent })
+        Ok(QuotaResult { decision, spent })
     }
 }

@@ -2,23 +2,23 @@
 //! comparisons of short byte strings and no allocation.
 
 use super::admission::Op;
-use super::manifest::{OpKind, Rule};
+use super::manifest::{OpKind, MatchRule};
 
 /// The rules of one plugin.
 #[derive(Debug, Default)]
-pub struct Rules {
+pub struct MatchRules {
     puts: Prefixes,
     deletes: Prefixes,
     lease_grants: bool,
 }
 
-impl Rules {
-    pub(super) fn of(rules: &[Rule]) -> Rules {
+impl MatchRules {
+    pub(super) fn of(rules: &[MatchRule]) -> MatchRules {
         let prefixes_of = |kind: OpKind| {
             let of_kind = rules.iter().filter(|rule| rule.ops.contains(&kind));
             Prefixes::of(of_kind.filter_map(|rule| rule.prefix.as_ref()).map(|key| key.0.as_slice()))
         };
-        Rules {
+        MatchRules {
             puts: prefixes_of(OpKind::Put),
             deletes: prefixes_of(OpKind::Delete),
             lease_grants: rules.iter().any(|rule| rule.ops.contains(&OpKind::LeaseGrant)),
@@ -26,17 +26,17 @@ impl Rules {
     }
 
     /// Rules that match every operation on keys with one of these prefixes. Without a prefix, they match everything.
-    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> Rules {
+    pub fn touching(prefixes: &[impl AsRef<[u8]>]) -> MatchRules {
         let all = prefixes.is_empty().then_some(&[][..]);
         let keys = || Prefixes::of(prefixes.iter().map(AsRef::as_ref).chain(all));
-        Rules { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
+        MatchRules { puts: keys(), deletes: keys(), lease_grants: prefixes.is_empty() }
     }
 
     pub fn match_op(&self, op: &Op<'_>) -> bool {
         match op {
             Op::Put { key, .. } => self.puts.cover(key),
             Op::Delete { key, range_end: None } => self.deletes.cover(key),
-            Op::Delete { key, range_end: Some(end) } => self.deletes.meet(key, end),
+            Op::Delete { key, range_end: Some(end) } => self.deletes.overlap(key, end),
             Op::LeaseGrant { .. } => self.lease_grants,
         }
     }
@@ -77,7 +77,7 @@ impl Prefixes {
 
     /// Whether the range from `start` to `end` can hold a key with one of the prefixes. As in etcd, an `end` of one zero byte
     /// means all keys from `start` on.
-    fn meet(&self, start: &[u8], end: &[u8]) -> bool {
+    fn overlap(&self, start: &[u8], end: &[u8]) -> bool {
         if self.cover(start) {
             return true;
         }
@@ -119,7 +119,7 @@ mod tests {
             ("/a", "\0", true),
             ("/c", "\0", false),
         ] {
-            assert_eq!(some.meet(start.as_bytes(), end.as_bytes()), expected, "{start} {end}");
+            assert_eq!(some.overlap(start.as_bytes(), end.as_bytes()), expected, "{start} {end}");
         }
     }
 
@@ -128,7 +128,7 @@ mod tests {
         let text = br#"{"name":"a","version":"1","admission":{"match":[
             {"ops":["put"],"prefix":"/p/"},{"ops":["delete"],"prefix":"/d/"},{"ops":["lease-grant"]}]}}"#;
         let manifest = crate::manifest::Manifest::parse(text).unwrap();
-        let rules = Rules::of(&manifest.admission.unwrap().rules);
+        let rules = MatchRules::of(&manifest.admission.unwrap().rules);
         let value = Bytes::new();
         let put = |key| Op::Put { key, value: &value, lease: 0, prev_kv: false };
         assert!(rules.match_op(&put(b"/p/1")) && !rules.match_op(&put(b"/d/1")));

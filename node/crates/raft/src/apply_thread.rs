@@ -1,5 +1,5 @@
 //! The apply thread: batches of committed entries in, responses and watch events out. An idle sole voter applies on its raft
-//! thread instead, see [`Queue::try_apply`].
+//! thread instead, see [`ApplyQueue::try_apply`].
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -9,23 +9,23 @@ use std::vec::IntoIter;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{fatal, info, metrics, warn};
-use kuorum_state::admission::space::Sizes;
-use kuorum_state::apply::Answer;
-use kuorum_state::apply::Compactions;
-use kuorum_state::apply::tap::Tap;
-use kuorum_state::apply::{Applier, Asked, Reply};
+use kuorum_state::admission::space::DiskUsage;
+use kuorum_state::apply::ProposalResult;
+use kuorum_state::apply::CompactionQueue;
+use kuorum_state::apply::tap::BackupTap;
+use kuorum_state::apply::{Applier, EntryOrigin, Reply};
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_state::refusal::Refusal;
-use kuorum_state::watch::Feed;
-use kuorum_store::mvcc::{AppliedMark, Store, Writer};
+use kuorum_state::watch::WatchFeed;
+use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
 
-use crate::consensus::answers::{Delivery, Waiter};
-use crate::consensus::effects::Committed;
-use crate::consensus::event::Event;
-use crate::consensus::handle::Shared;
+use crate::consensus::pending::{ResultBatch, Waiter};
+use crate::consensus::effects::CommittedEntry;
+use crate::consensus::event::RaftEvent;
+use crate::consensus::handle::SharedStatus;
 
 /// Entries applied in one batch of the store. Large enough to amortise the batch's fixed cost, and small enough that the first
 /// response of a long backlog does not wait for the last.
@@ -35,9 +35,9 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// A task of the apply thread.
 #[derive(Debug)]
-pub enum Task {
+pub enum ApplyTask {
     /// Committed entries, in index order.
-    Apply(Vec<Committed>),
+    Apply(Vec<CommittedEntry>),
     /// Replaces the store with the received Raft snapshot at this index.
     Install(Index),
     /// Reads to release, each once its read index is applied.
@@ -47,44 +47,44 @@ pub enum Task {
 }
 
 /// The store of an installed Raft snapshot.
-pub struct Installed {
+pub struct InstalledStore {
     pub store: Store,
-    pub writer: Writer,
-    pub applied: AppliedMark,
+    pub writer: StoreWriter,
+    pub applied: LastApplied,
     /// Switches readers to this store.
-    pub show: Box<dyn FnOnce()>,
+    pub switch_readers: Box<dyn FnOnce()>,
 }
 
 /// Everything the apply thread works with.
-pub struct Parts {
+pub struct ApplyParts {
     pub applier: Applier,
-    pub delivery: Delivery,
-    pub shared: Arc<Shared>,
-    pub feed: Feed,
+    pub delivery: ResultBatch,
+    pub shared: Arc<SharedStatus>,
+    pub feed: WatchFeed,
     /// Passes applied entries to backups.
-    pub tap: Tap,
+    pub tap: BackupTap,
     /// The queue for physical compaction.
-    pub compactions: Compactions,
-    pub applied: AppliedMark,
+    pub compactions: CompactionQueue,
+    pub applied: LastApplied,
     /// The raft thread's inbox. It gets each ConfChange once the store has committed it.
-    pub raft: Arc<Inbox<Event>>,
+    pub raft: Arc<Inbox<RaftEvent>>,
     /// Called before the raft thread gets a ConfChange, to update the peer connections.
     pub members_changed: Box<dyn Fn() + Send>,
     /// Called once plugin changes are committed to the store.
     pub plugins_changed: Box<dyn Fn() + Send>,
     /// Durably replaces the store with the received Raft snapshot at this index.
-    pub install: Box<dyn FnMut(Index) -> Installed + Send>,
+    pub install: Box<dyn FnMut(Index) -> InstalledStore + Send>,
     /// Called with the error that ends the process.
     pub failed: Box<dyn Fn(&StorageError) + Send>,
     /// Gets the bytes that each batch adds, so that the quota holds between two measurements of the disk.
-    pub sizes: Sizes,
+    pub sizes: DiskUsage,
     /// How long a batch may take before a warning is logged (etcd: --warning-apply-duration).
-    pub slow: Duration,
+    pub slow_after: Duration,
 }
 
-/// Starts the apply thread, which ends after [`Task::Stop`].
-pub fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
-    let queue = Queue::new(parts);
+/// Starts the apply thread, which ends after [`ApplyTask::Stop`].
+pub fn start(parts: ApplyParts) -> std::io::Result<(ApplyQueue, JoinHandle<()>)> {
+    let queue = ApplyQueue::new(parts);
     let builder = std::thread::Builder::new().name("apply".into()).stack_size(TXN_STACK_BYTES);
     let thread = builder.spawn({
         let queue = queue.clone();
@@ -97,28 +97,28 @@ pub fn start(parts: Parts) -> std::io::Result<(Queue, JoinHandle<()>)> {
 // A lock rather than an owner: an idle sole voter applies a single entry on the raft thread. That saves one of the two wakeups
 // that a lone client's put waits for. The lock holder drains the inbox first or finds it empty, so entries stay in order.
 #[derive(Clone)]
-pub struct Queue {
-    inbox: Arc<Inbox<Task>>,
-    applying: Arc<Mutex<Applying>>,
+pub struct ApplyQueue {
+    inbox: Arc<Inbox<ApplyTask>>,
+    apply_loop: Arc<Mutex<ApplyLoop>>,
 }
 
-impl Queue {
-    /// Makes a queue that [`Queue::take_turn`] drains, on the apply thread or in the simulation.
-    pub fn new(parts: Parts) -> Queue {
-        let applying = Applying { parts, reads: Vec::new() };
-        Queue { inbox: Arc::new(Inbox::new()), applying: Arc::new(Mutex::new(applying)) }
+impl ApplyQueue {
+    /// Makes a queue that [`ApplyQueue::run_turn`] drains, on the apply thread or in the simulation.
+    pub fn new(parts: ApplyParts) -> ApplyQueue {
+        let apply_loop = ApplyLoop { parts, reads: Vec::new() };
+        ApplyQueue { inbox: Arc::new(Inbox::new()), apply_loop: Arc::new(Mutex::new(apply_loop)) }
     }
 
-    pub fn push(&self, task: Task) {
+    pub fn push(&self, task: ApplyTask) {
         self.inbox.push(task);
     }
 
     /// Applies on the calling thread. Returns the entries instead if apply is busy or has queued tasks. Only the one thread that
     /// pushes may call this, and it needs a stack of [`TXN_STACK_BYTES`].
-    pub(crate) fn try_apply(&self, committed: Vec<Committed>) -> Result<(), Vec<Committed>> {
-        match self.applying.try_lock() {
-            Some(mut applying) if self.inbox.is_empty() => {
-                applying.apply(committed);
+    pub(crate) fn try_apply(&self, committed: Vec<CommittedEntry>) -> Result<(), Vec<CommittedEntry>> {
+        match self.apply_loop.try_lock() {
+            Some(mut apply_loop) if self.inbox.is_empty() => {
+                apply_loop.apply(committed);
                 Ok(())
             }
             Some(_) | None => Err(committed),
@@ -129,30 +129,30 @@ impl Queue {
         let mut tasks = Vec::new();
         loop {
             self.inbox.wait(IDLE_WAIT);
-            if self.take_turn(&mut tasks) {
+            if self.run_turn(&mut tasks) {
                 return;
             }
         }
     }
 
-    /// Runs all queued tasks. Returns whether one was [`Task::Stop`]. `tasks` is empty before and after.
-    pub fn take_turn(&self, tasks: &mut Vec<Task>) -> bool {
-        let mut applying = self.applying.lock();
+    /// Runs all queued tasks. Returns whether one was [`ApplyTask::Stop`]. `tasks` is empty before and after.
+    pub fn run_turn(&self, tasks: &mut Vec<ApplyTask>) -> bool {
+        let mut apply_loop = self.apply_loop.lock();
         self.inbox.take(tasks, Duration::ZERO);
         let mut entries = Vec::new();
         let mut stop = false;
         for task in tasks.drain(..) {
             match task {
-                Task::Apply(committed) => entries.extend(committed),
-                Task::Read(reads) => applying.reads.extend(reads),
-                Task::Install(index) => {
-                    applying.apply(std::mem::take(&mut entries));
-                    applying.install(index);
+                ApplyTask::Apply(committed) => entries.extend(committed),
+                ApplyTask::Read(reads) => apply_loop.reads.extend(reads),
+                ApplyTask::Install(index) => {
+                    apply_loop.apply(std::mem::take(&mut entries));
+                    apply_loop.install(index);
                 }
-                Task::Stop => stop = true,
+                ApplyTask::Stop => stop = true,
             }
         }
-        applying.apply(entries);
+        apply_loop.apply(entries);
         stop
     }
 
@@ -163,14 +163,14 @@ impl Queue {
     }
 }
 
-struct Applying {
-    parts: Parts,
+struct ApplyLoop {
+    parts: ApplyParts,
     /// Reads whose read index is not applied yet. Bounded by the requests that may wait on the I/O workers.
     reads: Vec<(Index, Waiter)>,
 }
 
-impl Applying {
-    fn apply(&mut self, entries: Vec<Committed>) {
+impl ApplyLoop {
+    fn apply(&mut self, entries: Vec<CommittedEntry>) {
         let mut entries = entries.into_iter();
         while entries.len() > 0 {
             self.parts.shared.begin_apply();
@@ -187,29 +187,29 @@ impl Applying {
         clippy::disallowed_methods,
         reason = "the clock seam of apply: how long a batch took, for metrics and log"
     )]
-    fn apply_batch(&mut self, waiting: &mut IntoIter<Committed>) {
+    fn apply_batch(&mut self, waiting: &mut IntoIter<CommittedEntry>) {
         let begun = Instant::now();
         let mut stopwatch = Stopwatch::start();
         let (mut entries, mut bytes) = (0, 0);
         let mut answers = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
         let mut reconfigured = Vec::new();
         let mut tapped = self.parts.tap.begin(self.parts.applied.index);
-        for Committed { entry, waiter } in waiting {
+        for CommittedEntry { entry, waiter } in waiting {
             entries += 1;
             bytes += entry.data.len() as u64;
-            let AppliedMark { index: applied, .. } = self.parts.applied;
+            let LastApplied { index: applied, .. } = self.parts.applied;
             assert!(entry.index == applied.next(), "entry {} applied after {}", entry.index, applied);
-            self.parts.applied = AppliedMark { index: entry.index, term: entry.term };
+            self.parts.applied = LastApplied { index: entry.index, term: entry.term };
             let index = entry.index;
-            let asked = if matches!(waiter, Waiter::None) { Asked::Elsewhere } else { Asked::Here };
-            tapped.see(&entry);
-            let answer = self.parts.applier.apply(entry, asked);
-            let answer = answer.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
-            self.parts.tap.keep(&mut tapped, &answer);
-            self.count(&answer, &mut stopwatch);
+            let origin = if matches!(waiter, Waiter::None) { EntryOrigin::Remote } else { EntryOrigin::Local };
+            tapped.begin_entry(&entry);
+            let answer = self.parts.applier.apply(entry, origin);
+            let answer = answer.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
+            self.parts.tap.finish_entry(&mut tapped, &answer);
+            self.record_metrics(&answer, &mut stopwatch);
             match self.parts.applier.take_reconfiguration() {
                 Some(reconfiguration) => {
-                    reconfigured.push(Event::Reconfigured { index, reconfiguration, waiter, answer });
+                    reconfigured.push(RaftEvent::Reconfigured { index, reconfiguration, waiter, answer });
                 }
                 None => answers.push((waiter, answer)),
             }
@@ -220,13 +220,13 @@ impl Applying {
         let applied = begun.elapsed();
         self.parts.tap.sync(&tapped);
         let committed = self.parts.applier.commit(self.parts.applied);
-        let committed = committed.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
+        let committed = committed.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
-        if took > self.parts.slow {
+        if took > self.parts.slow_after {
             metrics::get().server.slow_applies.increment(1);
-            warn!("apply request took too long", took = took, "expected-duration" = self.parts.slow, entries = entries);
+            warn!("apply request took too long", took = took, "expected-duration" = self.parts.slow_after, entries = entries);
         }
         assert!(
             answers.len() + reconfigured.len() == entries,
@@ -257,7 +257,7 @@ impl Applying {
     }
 
     /// Records the metrics of the entry that was just applied.
-    fn count(&mut self, answer: &Answer, stopwatch: &mut Stopwatch) {
+    fn record_metrics(&mut self, answer: &ProposalResult, stopwatch: &mut Stopwatch) {
         let Some(command) = self.parts.applier.take_command() else { return };
         // A read of a compacted revision counts as a success, as in etcd.
         let succeeded = matches!(answer, Ok(_) | Err(Refusal::Compacted));
@@ -267,26 +267,26 @@ impl Applying {
     /// Installs the received Raft snapshot at `index`.
     fn install(&mut self, index: Index) {
         metrics::get().server.snapshot_applies.set(1.0);
-        let Installed { store, writer, applied, show } = (self.parts.install)(index);
+        let InstalledStore { store, writer, applied, switch_readers } = (self.parts.install)(index);
         let before = self.parts.applied.index;
         assert!(
             applied.index == index && index > before,
             "a Raft snapshot at index {} was installed for index {index}, over a store at index {before}",
             applied.index
         );
-        let replaced = self.parts.applier.replace(&store, writer, show);
-        replaced.unwrap_or_else(|error| stop_for(&error, &self.parts.failed));
+        let replaced = self.parts.applier.replace(&store, writer, switch_readers);
+        replaced.unwrap_or_else(|error| exit_on(&error, &self.parts.failed));
         self.parts.applied = applied;
         // The sender may not have compacted physically yet. The disk thread finds out.
         self.parts.compactions.push(store.compacted());
         self.parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
         info!("applied snapshot", "snapshot-index" = applied.index.get(), revision = store.revision().0);
-        self.parts.tap.begin_anew(applied.index, store.revision());
+        self.parts.tap.restart_at(applied.index, store.revision());
         self.parts.feed.replace_store(store);
         (self.parts.members_changed)();
         (self.parts.plugins_changed)();
         self.parts.shared.set_applied(applied.index);
-        self.parts.raft.push(Event::Installed { index });
+        self.parts.raft.push(RaftEvent::SnapshotInstalled { index });
         metrics::get().server.snapshot_applies.set(0.0);
         self.release_reads();
     }
@@ -300,7 +300,7 @@ impl Applying {
 }
 
 /// Ends the process. Memory may be ahead of the store, and only a restart reconciles them.
-fn stop_for(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
+fn exit_on(error: &StorageError, failed: &dyn Fn(&StorageError)) -> ! {
     failed(error);
     fatal!("the store failed; the member stops so that nothing is lost", error = error.to_string())
 }
@@ -313,33 +313,33 @@ mod tests {
     use kuorum_base::budget::Budget;
     use kuorum_proto::etcdserverpb::{CompactionRequest, PutRequest};
     use kuorum_state::alarm::Alarms;
-    use kuorum_state::cluster::{ClusterId, Facts, MemberId, Members};
+    use kuorum_state::cluster::{ClusterId, HeaderFields, MemberId, Members};
     use kuorum_state::command::Command;
     use kuorum_state::lease::Leases;
-    use kuorum_state::policy::plugins::Registry;
+    use kuorum_state::policy::plugins::PluginRegistry;
     use kuorum_state::watch;
-    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::mvcc::revision::Revision;
     use kuorum_store::mvcc::{self, MvccOptions};
     use kuorum_store::storage::Storage;
     use kuorum_wal::{EntryKind, LogEntry, Term};
 
     use super::*;
-    use crate::consensus::answers::PostOffice;
+    use crate::consensus::pending::Mailboxes;
 
-    fn waiter() -> (Waiter, Receiver<Answer>) {
+    fn waiter() -> (Waiter, Receiver<ProposalResult>) {
         let (sender, receiver) = bounded(1);
         (Waiter::Thread(sender), receiver)
     }
 
-    fn committed(index: u64, command: Command, waiter: Waiter) -> Committed {
+    fn committed(index: u64, command: Command, waiter: Waiter) -> CommittedEntry {
         let entry = LogEntry {
             term: Term::new(1),
             index: Index::new(index),
             kind: EntryKind::Normal,
-            data: command.encode(0, kuorum_state::command::Judgement::default()),
+            data: command.encode(0, kuorum_state::command::AdmissionStamp::default()),
         };
-        Committed { entry, waiter }
+        CommittedEntry { entry, waiter }
     }
 
     fn put(key: &str) -> Command {
@@ -354,12 +354,12 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the watch thread wants to know when the process started")]
     fn answers_come_after_the_commit_and_reads_after_their_index() {
         let directory = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
         let options = MvccOptions::new(directory.path().join("index"), 3);
         let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(1)));
-        let options = watch::Options {
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(1)));
+        let options = watch::WatchOptions {
             fragment_bytes: 1 << 20,
             progress_interval_ms: 1_000,
             feed_bytes_max: 1 << 20,
@@ -367,23 +367,23 @@ mod tests {
             stream_bytes_max: 1 << 20,
             budget: Budget::new(1 << 20),
         };
-        let (_hub, feed, watching) = watch::start(store.clone(), facts, options, Instant::now()).unwrap();
-        let shared = Arc::new(Shared::new(Index::new(0), 0));
-        let compactions = Compactions::new(store.compacted());
+        let (_hub, feed, watching) = watch::start(store.clone(), header_fields, options, Instant::now()).unwrap();
+        let shared = Arc::new(SharedStatus::new(Index::new(0), 0));
+        let compactions = CompactionQueue::new(store.compacted());
         let to_compact = compactions.due().clone();
         assert_eq!(to_compact.recv().unwrap(), Revision(-1));
-        let parts = Parts {
+        let parts = ApplyParts {
             applier: Applier::new(
                 writer,
                 Leases::new(1),
                 Alarms::default(),
                 Members::new(Vec::new()),
-                Registry::default(),
+                PluginRegistry::default(),
             ),
-            delivery: Delivery::new(PostOffice::new(0)),
+            delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
             feed,
-            tap: Tap::default(),
+            tap: BackupTap::default(),
             compactions,
             applied,
             raft: Arc::new(Inbox::new()),
@@ -391,28 +391,28 @@ mod tests {
             plugins_changed: Box::new(|| ()),
             install: Box::new(|_| unreachable!("nothing arrives here")),
             failed: Box::new(|_| ()),
-            sizes: Sizes::default(),
-            slow: Duration::MAX,
+            sizes: DiskUsage::default(),
+            slow_after: Duration::MAX,
         };
         let (queue, thread) = start(parts).unwrap();
 
         let (early, early_read) = waiter();
         let (late, late_read) = waiter();
-        queue.push(Task::Read(vec![(Index::new(0), early), (Index::new(3), late)]));
+        queue.push(ApplyTask::Read(vec![(Index::new(0), early), (Index::new(3), late)]));
         assert_eq!(early_read.recv().unwrap(), Ok(Reply::Empty));
         let (refused, refusal) = waiter();
-        queue.push(Task::Apply(vec![committed(1, put("a"), Waiter::None), committed(2, compact(99), refused)]));
+        queue.push(ApplyTask::Apply(vec![committed(1, put("a"), Waiter::None), committed(2, compact(99), refused)]));
         assert_eq!(refusal.recv().unwrap(), Err(Refusal::FutureRevision));
         assert_eq!((shared.applied(), store.revision()), (Index::new(2), Revision(2)));
         assert!(late_read.is_empty(), "read before its index is applied");
-        queue.push(Task::Apply(vec![committed(3, compact(2), Waiter::None)]));
+        queue.push(ApplyTask::Apply(vec![committed(3, compact(2), Waiter::None)]));
         assert_eq!(late_read.recv().unwrap(), Ok(Reply::Empty));
         assert_eq!(to_compact.recv().unwrap(), Revision(2));
 
         // Applies on this thread, unless apply is busy.
         let here = vec![committed(4, put("here"), Waiter::None)];
         let here = {
-            let _under_way = queue.applying.lock();
+            let _under_way = queue.apply_loop.lock();
             queue.try_apply(here).unwrap_err()
         };
         queue.try_apply(here).unwrap();
@@ -420,8 +420,8 @@ mod tests {
 
         // The entries before the stop are applied first, in more than one batch.
         let count = 2 * BATCH_ENTRIES_MAX as u64 + 1;
-        queue.push(Task::Apply((5..5 + count).map(|index| committed(index, put("b"), Waiter::None)).collect()));
-        queue.push(Task::Stop);
+        queue.push(ApplyTask::Apply((5..5 + count).map(|index| committed(index, put("b"), Waiter::None)).collect()));
+        queue.push(ApplyTask::Stop);
         thread.join().unwrap();
         assert_eq!(shared.applied(), Index::new(4 + count));
         assert_eq!(store.revision(), Revision(3 + i64::try_from(count).unwrap()));

@@ -16,9 +16,9 @@
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-mod head;
+mod payload;
 mod receive;
 mod send;
 
-pub use receive::{Arrival, Receiver, index_dump};
-pub use send::Sender;
+pub use receive::{ReceivedSnapshot, SnapshotReceiver, checkpoint_name};
+pub use send::SnapshotSender;

@@ -2,12 +2,12 @@
 //!
 //! [`driver`] owns the raft-rs node and is a plain function from events to effects. It does no I/O, reads no clock and draws no
 //! random number, so a simulation can replay it. [`round`] executes the effects (WAL writes, apply, responses) in the order that
-//! safety requires, both in the server and in the simulation. [`runner`] has the server's threads. [`inlet`] receives peer
-//! messages, which [`wire`] encodes. All other code holds a [`Handle`].
+//! safety requires, both in the server and in the simulation. [`runner`] has the server's threads. [`peer_handler`] receives peer
+//! messages, which [`wire`] encodes. All other code holds a [`RaftHandle`].
 //!
 //! Only the modules below name the crate `raft`.
 
-pub mod answers;
+pub mod pending;
 mod convert;
 pub mod driver;
 pub mod effects;
@@ -15,9 +15,9 @@ pub mod event;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
 pub mod handle;
-pub mod inlet;
-pub mod log_writer;
-pub mod older;
+pub mod peer_handler;
+pub mod wal_writer;
+pub mod evicted;
 #[cfg(any(test, feature = "testing"))]
 pub mod promise;
 pub mod proposals;
@@ -27,4 +27,4 @@ pub mod runner;
 pub mod tail;
 pub mod wire;
 
-pub use handle::Handle;
+pub use handle::RaftHandle;

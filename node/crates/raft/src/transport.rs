@@ -1,22 +1,22 @@
 //! The peer transport: connections between members.
 //!
-//! Every member dials one connection to every peer for each [`Stream`], and writes only to those. It reads from the connections
+//! Every member dials one connection to every peer for each [`PeerStream`], and writes only to those. It reads from the connections
 //! that its peers have dialled. Both kinds share the peer URL with the peer HTTP endpoints. They begin with [`MAGIC`] and a
-//! handshake that identifies both sides. This module does not interpret frames: it passes them to an [`Inlet`].
+//! handshake that identifies both sides. This module does not interpret frames: it passes them to an [`PeerHandler`].
 //!
 //! - [`call`]: dialling a peer
 //! - [`frame`]: the framing of messages
 //! - [`hello`]: the handshake, and the reasons to refuse it
 //! - [`link`]: the outbound connection to one peer; [`inbound`]: the inbound ones
-//! - [`conversation`]: a two-way connection for one snapshot transfer
+//! - [`transfer`]: a two-way connection for one snapshot transfer
 //! - [`socket`]: a TCP or TLS connection that one thread owns
 
-mod call;
-mod conversation;
+mod dial;
+mod transfer;
 pub mod frame;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod hello;
+pub mod handshake;
 mod inbound;
 mod link;
 mod socket;
@@ -28,105 +28,105 @@ use std::time::Duration;
 
 use kuorum_base::metrics;
 use kuorum_config::DEFAULT_PEER_URL;
-use kuorum_net::tls::Credentials;
-use kuorum_state::cluster::{Identity, Member, MemberId, Members};
+use kuorum_net::tls::TlsCredentials;
+use kuorum_state::cluster::{MemberIdentity, Member, MemberId, Members};
 use parking_lot::RwLock;
 
-use call::{Call, Failure};
-pub use conversation::Conversation;
-pub use frame::Kind;
-use hello::{Hello, Reason};
-pub use hello::{MAGIC, Stream};
-use inbound::Inbound;
-use link::Link;
-pub use socket::{PROTOCOL, Socket};
+use dial::{DialParams, DialError};
+pub use transfer::TransferConnection;
+pub use frame::FrameKind;
+use handshake::{Handshake, RefusalReason};
+pub use handshake::{MAGIC, PeerStream};
+use inbound::InboundConnections;
+use link::PeerLink;
+pub use socket::{PROTOCOL, PeerSocket};
 
 /// A connection is closed when nothing could be read or written for this long.
-const DEAD_AFTER: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the connections to a removed member stay open. If it led, it must still transfer leadership.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// How many *guests* may be connected: peers that this member's log does not list yet. They are served, and more are refused.
 const GUESTS_MAX: usize = 16;
 
 /// The handler of peer frames and connection events.
-pub trait Inlet: Send + Sync {
+pub trait PeerHandler: Send + Sync {
     /// Handles a frame. May block while too many of this peer's frames are unprocessed.
     ///
     /// # Errors
     /// Why the frame is invalid. The connection is then closed.
-    fn frame(&self, from: MemberId, kind: Kind, payload: &[u8]) -> Result<(), String>;
+    fn frame(&self, from: MemberId, kind: FrameKind, payload: &[u8]) -> Result<(), String>;
 
     /// A frame for this peer was never written to a connection.
-    fn unsent(&self, to: MemberId, kind: Kind, payload: &[u8]);
+    fn unsent(&self, to: MemberId, kind: FrameKind, payload: &[u8]);
 
     /// A peer has opened a connection for a snapshot transfer. Runs on the connection's thread.
-    fn converse(&self, from: MemberId, connection: Conversation);
+    fn receive_snapshot(&self, from: MemberId, connection: TransferConnection);
 
     /// A connection to this peer was established.
-    fn reached(&self, member: MemberId);
+    fn connected(&self, member: MemberId);
 
     /// This peer is unreachable, and the last frames to it may be lost.
-    fn lost(&self, member: MemberId);
+    fn unreachable(&self, member: MemberId);
 
     /// A peer's connection has ended and nothing listens at its address: its process has exited.
-    fn gone(&self, member: MemberId);
+    fn exited(&self, member: MemberId);
 
     /// A request stream to or from this peer has ended, and responses may be lost.
-    fn unheard(&self, member: MemberId);
+    fn requests_lost(&self, member: MemberId);
 
     /// A known member has refused this member's handshake.
-    fn refused(&self, by: MemberId, reason: Reason, sentence: &str);
+    fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str);
 }
 
 /// The connections of this member. Cheap to clone.
 #[derive(Clone)]
-pub struct Peers(Arc<Inner>);
+pub struct Peers(Arc<PeersInner>);
 
 /// What this member needs to know about itself to dial peers.
 #[derive(Clone)]
-pub struct Own {
+pub struct LocalMember {
     /// The id of its data directory, 0 if it has none.
     pub data_dir: u64,
     /// The peer URLs that it advertises. The member list may not have them yet, or may have others.
     pub urls: Vec<String>,
     /// The credentials for connections to https:// URLs.
-    pub credentials: Credentials,
+    pub credentials: TlsCredentials,
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl Own {
+impl LocalMember {
     /// Makes the settings of a member without certificates.
-    pub fn for_tests(data_dir: u64, urls: Vec<String>) -> Own {
-        let credentials = Credentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
-        Own { data_dir, urls, credentials }
+    pub fn for_tests(data_dir: u64, urls: Vec<String>) -> LocalMember {
+        let credentials = TlsCredentials::load(&kuorum_config::SecurityConfig::default()).expect("no file is named");
+        LocalMember { data_dir, urls, credentials }
     }
 }
 
-struct Inner {
-    identity: Identity,
-    own: Own,
-    inlet: Arc<dyn Inlet>,
-    inbound: Arc<Inbound>,
+struct PeersInner {
+    identity: MemberIdentity,
+    local: LocalMember,
+    handler: Arc<dyn PeerHandler>,
+    inbound: Arc<InboundConnections>,
     members: Members,
     // A lock, because the raft thread sends while links are added and removed. Only membership changes and guests write-lock it.
-    links: RwLock<BTreeMap<MemberId, Links>>,
+    links: RwLock<BTreeMap<MemberId, PeerLinks>>,
 }
 
 /// The outbound links to one peer.
-struct Links {
-    streams: [Link; 2],
+struct PeerLinks {
+    streams: [PeerLink; 2],
     /// The peer has connected, but this member's log does not list it yet.
     is_guest: bool,
-    /// The peer was removed, and its links stay open for [`LAST_WORDS`].
+    /// The peer was removed, and its links stay open for [`REMOVAL_GRACE`].
     is_leaving: bool,
 }
 
 impl Peers {
-    /// Makes the transport without connections. [`Peers::follow_members`] opens them.
-    pub fn new(identity: Identity, own: Own, members: Members, inlet: Arc<dyn Inlet>) -> Peers {
-        let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
-            let inbound = Arc::new(Inbound::new(Weak::clone(weak), Arc::clone(&inlet)));
-            Inner { identity, own, inlet, inbound, members, links: RwLock::default() }
+    /// Makes the transport without connections. [`Peers::sync_members`] opens them.
+    pub fn new(identity: MemberIdentity, local: LocalMember, members: Members, handler: Arc<dyn PeerHandler>) -> Peers {
+        let inner = Arc::new_cyclic(|weak: &Weak<PeersInner>| {
+            let inbound = Arc::new(InboundConnections::new(Weak::clone(weak), Arc::clone(&handler)));
+            PeersInner { identity, local, handler, inbound, members, links: RwLock::default() }
         });
         Peers(inner)
     }
@@ -135,13 +135,13 @@ impl Peers {
     ///
     /// # Errors
     /// When the OS can't start a thread.
-    pub fn follow_members(&self) -> std::io::Result<()> {
+    pub fn sync_members(&self) -> std::io::Result<()> {
         let me = self.0.identity.member_id;
         let mut others = self.0.members.list();
         others.retain(|member| member.id != me);
-        let (own_urls, places) = (self.own_urls(), self.other_places(&others));
+        let (own_urls, swapped) = (self.own_urls(), self.swapped_urls(&others));
         let mut links = self.0.links.write();
-        let is_gone = |id: &MemberId, link: &Links| {
+        let is_gone = |id: &MemberId, link: &PeerLinks| {
             !link.is_leaving
                 && !others.iter().any(|member| member.id == *id)
                 && (!link.is_guest || self.0.members.was_removed(*id))
@@ -153,14 +153,14 @@ impl Peers {
             }
             let peers = self.clone();
             std::thread::Builder::new().name("peer-gone".into()).spawn(move || {
-                std::thread::sleep(LAST_WORDS);
+                std::thread::sleep(REMOVAL_GRACE);
                 let gone = peers.0.links.write().remove(&id);
-                peers.0.inbound.end(Some(id));
+                peers.0.inbound.close(Some(id));
                 if let Some(gone) = gone {
-                    let counts = peers.series(id);
+                    let peer_metrics = peers.series(id);
                     if !gone.is_guest {
-                        counts.known.set(0.0);
-                        counts.active.set(0.0);
+                        peer_metrics.known.set(0.0);
+                        peer_metrics.active.set(0.0);
                     }
                     gone.stop();
                 }
@@ -176,51 +176,51 @@ impl Peers {
                 }
                 None => {
                     let streams = self.links_to(member.id, &member.peer_urls)?;
-                    streams.iter().for_each(|link| link.may_be_at(&places));
-                    links.insert(member.id, Links { streams, is_guest: false, is_leaving: false });
+                    streams.iter().for_each(|link| link.set_claimed_urls(&swapped));
+                    links.insert(member.id, PeerLinks { streams, is_guest: false, is_leaving: false });
                 }
             }
             for link in &links[&member.id].streams {
-                link.is_to_member(|| self.series(member.id));
+                link.mark_member(|| self.series(member.id));
             }
         }
         Ok(())
     }
 
     /// Whether `id` is still a member.
-    pub fn knows(&self, id: MemberId) -> bool {
+    pub fn is_member(&self, id: MemberId) -> bool {
         self.0.members.get(id).is_some()
     }
 
     /// The metrics of a peer. `None` if it is not a member.
-    fn counts(&self, id: MemberId) -> Option<metrics::Peer> {
+    fn member_metrics(&self, id: MemberId) -> Option<metrics::PeerMetrics> {
         self.0.members.get(id).map(|_| self.series(id))
     }
 
-    fn series(&self, id: MemberId) -> metrics::Peer {
+    fn series(&self, id: MemberId) -> metrics::PeerMetrics {
         metrics::get().peer(&self.0.identity.member_id.to_string(), &id.to_string())
     }
 
-    fn links_to(&self, id: MemberId, urls: &[String]) -> std::io::Result<[Link; 2]> {
-        let start = |stream| Link::start(self.call(stream, id), urls.to_vec(), Arc::clone(&self.0.inlet));
-        Ok([start(Stream::Messages)?, start(Stream::Requests)?])
+    fn links_to(&self, id: MemberId, urls: &[String]) -> std::io::Result<[PeerLink; 2]> {
+        let start = |stream| PeerLink::start(self.dial_params(stream, id), urls.to_vec(), Arc::clone(&self.0.handler));
+        Ok([start(PeerStream::Messages)?, start(PeerStream::Requests)?])
     }
 
     /// Checks a handshake. An unknown peer may be accepted as a guest: it may have been added while this member was down, or this
     /// member may have just joined.
-    fn admit(&self, hello: &Hello) -> Result<(), (Reason, String)> {
+    fn admit(&self, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
         check(self.0.identity, &self.0.members, hello)?;
         let links = self.0.links.read();
         if links.contains_key(&hello.from) {
             return Ok(());
         }
         let guests = links.values().filter(|links| links.is_guest).count();
-        let hinders = match guests {
+        let obstacle = match guests {
             _ if hello.peer_urls.is_empty() => "it does not say where it can be answered",
             GUESTS_MAX.. => "too many others that are not known either are connected",
             _ => return Ok(()),
         };
-        Err((Reason::Stranger, format!("member {} is not known here, and {hinders}", hello.from)))
+        Err((RefusalReason::Stranger, format!("member {} is not known here, and {obstacle}", hello.from)))
     }
 
     /// Checks a peer again that was accepted before this member's log had its data directory id, as just after a start. Returns
@@ -228,39 +228,39 @@ impl Peers {
     ///
     /// # Errors
     /// Why the peer is refused now.
-    fn look_again(&self, hello: &Hello) -> Result<bool, String> {
-        check(self.0.identity, &self.0.members, hello).map_err(|(_, sentence)| sentence)?;
+    fn recheck(&self, hello: &Handshake) -> Result<bool, String> {
+        check(self.0.identity, &self.0.members, hello).map_err(|(_, detail)| detail)?;
         Ok(self.0.members.get(hello.from).is_some_and(|known| known.data_dir != 0))
     }
 
     /// Registers an inbound connection. An unknown peer gets links to the URLs that it advertises.
-    fn meet(&self, hello: &Hello) {
+    fn register_inbound(&self, hello: &Handshake) {
         if let Some(known) = self.0.links.read().get(&hello.from) {
             // Two members may both advertise localhost.
-            let urls: Vec<String> = hello.peer_urls.iter().filter(|url| !self.is_at(url)).cloned().collect();
-            return known.streams.iter().for_each(|link| link.call_back(&urls));
+            let urls: Vec<String> = hello.peer_urls.iter().filter(|url| !self.advertises(url)).cloned().collect();
+            return known.streams.iter().for_each(|link| link.dial_back(&urls));
         }
         let mut links = self.0.links.write();
         // A membership change may have just added its links.
-        let Entry::Vacant(place) = links.entry(hello.from) else { return };
+        let Entry::Vacant(vacant) = links.entry(hello.from) else { return };
         match self.links_to(hello.from, &hello.peer_urls) {
-            Ok(streams) => drop(place.insert(Links { streams, is_guest: true, is_leaving: false })),
+            Ok(streams) => drop(vacant.insert(PeerLinks { streams, is_guest: true, is_leaving: false })),
             Err(error) => kuorum_base::warn!("can't start a thread for a peer connection", error = error.to_string()),
         }
     }
 
     /// Handles the end of an inbound connection. `is_last` says that the peer has no other.
-    fn caller_left(&self, from: MemberId, is_last: bool) {
+    fn inbound_closed(&self, from: MemberId, is_last: bool) {
         match self.0.links.read().get(&from) {
             Some(known) if known.is_guest && is_last => {}
             // The peer's process may have exited.
-            Some(known) => return known.streams.iter().for_each(Link::look),
+            Some(known) => return known.streams.iter().for_each(PeerLink::probe),
             None => return,
         }
         // A guest leaves nothing behind. It is registered again when it reconnects.
         let mut links = self.0.links.write();
         if links.get(&from).is_some_and(|known| known.is_guest) {
-            links.remove(&from).into_iter().for_each(Links::stop);
+            links.remove(&from).into_iter().for_each(PeerLinks::stop);
         }
     }
 
@@ -268,18 +268,18 @@ impl Peers {
     ///
     /// # Errors
     /// Why no connection could be opened.
-    pub fn converse(&self, to: MemberId) -> std::io::Result<Conversation> {
+    pub fn open_transfer(&self, to: MemberId) -> std::io::Result<TransferConnection> {
         let urls = {
             let links = self.0.links.read();
             let links = links.get(&to).ok_or_else(|| std::io::Error::other(format!("member {to} is not known")))?;
-            links.streams[Stream::Messages as usize].urls()
+            links.streams[PeerStream::Messages as usize].urls()
         };
-        let call = self.call(Stream::Snapshot, to);
+        let call = self.dial_params(PeerStream::Snapshot, to);
         let mut failure = std::io::Error::other(format!("member {to} has no peer URL"));
         for url in urls {
-            match call.url(&url) {
-                Ok((connection, _)) => return Ok(Conversation::new(connection, true)),
-                Err(Failure::Io(error) | Failure::Nobody(error) | Failure::Refused(_, error)) => {
+            match call.dial_url(&url) {
+                Ok((connection, _)) => return Ok(TransferConnection::new(connection, true)),
+                Err(DialError::Io(error) | DialError::NotListening(error) | DialError::Refused(_, error)) => {
                     failure = std::io::Error::other(error);
                 }
             }
@@ -293,7 +293,7 @@ impl Peers {
         let mut urls = own.map_or_else(Vec::new, |own| own.peer_urls);
         // Only the first start needs the flag. Later its default would point each peer to itself.
         let is_first = urls.is_empty();
-        for url in self.0.own.urls.iter().filter(|url| is_first || *url != DEFAULT_PEER_URL) {
+        for url in self.0.local.urls.iter().filter(|url| is_first || *url != DEFAULT_PEER_URL) {
             if !urls.contains(url) {
                 urls.push(url.clone());
             }
@@ -302,59 +302,59 @@ impl Peers {
     }
 
     /// Whether this member advertises a URL as its own.
-    fn is_at(&self, url: &str) -> bool {
-        self.0.own.urls.iter().any(|own| own == url)
+    fn advertises(&self, url: &str) -> bool {
+        self.0.local.urls.iter().any(|own| own == url)
     }
 
     /// The URLs at which any peer may be if members have swapped addresses, which shows in this member having a peer's URL.
     /// Otherwise there are none.
-    fn other_places(&self, others: &[Member]) -> Vec<String> {
+    fn swapped_urls(&self, others: &[Member]) -> Vec<String> {
         let known = || others.iter().flat_map(|other| &other.peer_urls);
-        if !known().any(|url| self.is_at(url)) {
+        if !known().any(|url| self.advertises(url)) {
             return Vec::new();
         }
-        self.own_urls().into_iter().chain(known().cloned()).filter(|url| !self.is_at(url)).collect()
+        self.own_urls().into_iter().chain(known().cloned()).filter(|url| !self.advertises(url)).collect()
     }
 
-    fn call(&self, stream: Stream, to: MemberId) -> Call {
-        let Identity { cluster_id: cluster, member_id: from } = self.0.identity;
-        let hello = Hello { stream, cluster, from, to, data_dir: self.0.own.data_dir, peer_urls: self.own_urls() };
-        Call { hello, credentials: self.0.own.credentials.clone() }
+    fn dial_params(&self, stream: PeerStream, to: MemberId) -> DialParams {
+        let MemberIdentity { cluster_id: cluster, member_id: from } = self.0.identity;
+        let hello = Handshake { stream, cluster, from, to, data_dir: self.0.local.data_dir, peer_urls: self.own_urls() };
+        DialParams { hello, credentials: self.0.local.credentials.clone() }
     }
 
     /// How long this peer has been connected. `None` if it is not.
     pub fn connected_for(&self, member: MemberId) -> Option<Duration> {
         let links = self.0.links.read();
-        links.get(&member).and_then(|links| links.streams[Stream::Messages as usize].connected_for())
+        links.get(&member).and_then(|links| links.streams[PeerStream::Messages as usize].connected_for())
     }
 
     /// Queues a frame. Returns false if it was dropped, because the peer is unknown or does not keep up.
     pub fn send(
         &self,
         to: MemberId,
-        stream: Stream,
+        stream: PeerStream,
         urgent: bool,
-        kind: Kind,
+        kind: FrameKind,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> bool {
         let links = self.0.links.read();
         links.get(&to).is_some_and(|links| links.streams[stream as usize].send(urgent, kind, write))
     }
 
-    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `guest` when it ends.
-    pub fn accept(&self, connection: Socket, guest: impl Send + 'static) {
-        self.0.inbound.accept(connection, guest);
+    /// Takes over a connection to the peer URL that begins with [`MAGIC`], which is still unread. Drops `permit` when it ends.
+    pub fn accept(&self, connection: PeerSocket, permit: impl Send + 'static) {
+        self.0.inbound.accept(connection, permit);
     }
 
     /// Ends every connection.
     pub fn stop(&self) {
-        self.0.inbound.end(None);
+        self.0.inbound.close(None);
         let links = std::mem::take(&mut *self.0.links.write());
-        links.into_values().for_each(Links::stop);
+        links.into_values().for_each(PeerLinks::stop);
     }
 }
 
-impl Links {
+impl PeerLinks {
     fn stop(self) {
         for link in self.streams {
             // The thread is not joined. One that is dialling would delay the stop by seconds, and it holds nothing.
@@ -364,12 +364,12 @@ impl Links {
 }
 
 /// Checks the identities in a handshake.
-fn check(identity: Identity, members: &Members, hello: &Hello) -> Result<(), (Reason, String)> {
-    let Identity { cluster_id, member_id } = identity;
+fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Result<(), (RefusalReason, String)> {
+    let MemberIdentity { cluster_id, member_id } = identity;
     let from = hello.from;
     if hello.cluster != cluster_id {
         return Err((
-            Reason::Stranger,
+            RefusalReason::Stranger,
             format!(
                 "cluster ID mismatch: member {from} belongs to cluster {}, member {member_id} to cluster {cluster_id}; give \
                  all members the same --initial-cluster, --initial-cluster-token and --restore-from, or another peer URL",
@@ -379,19 +379,19 @@ fn check(identity: Identity, members: &Members, hello: &Hello) -> Result<(), (Re
     }
     if hello.to != member_id {
         return Err((
-            Reason::Stranger,
+            RefusalReason::Stranger,
             format!("member {from} asks for member {}, but here is member {member_id}; correct its peer URL", hello.to),
         ));
     }
     if from == member_id || from.0 == 0 {
         return Err((
-            Reason::Stranger,
+            RefusalReason::Stranger,
             format!("here is member {member_id} itself; correct the peer URL at which member {from} looks for another"),
         ));
     }
     if members.was_removed(from) {
         return Err((
-            Reason::Removed,
+            RefusalReason::Removed,
             format!(
                 "member {from} has been permanently removed from cluster {cluster_id}: its data directory is of no more use; \
                  to run it again, add it anew (member add) and start it with an empty one. If `kuorum member rebuild` was cut \
@@ -403,7 +403,7 @@ fn check(identity: Identity, members: &Members, hello: &Hello) -> Result<(), (Re
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
         return Err((
-            Reason::Wiped,
+            RefusalReason::Wiped,
             format!(
                 "member {from} has another data directory than the one it joined with, so what it acknowledged is gone: \
                  remove the member from the cluster and add it anew (member remove {from}, member add)"

@@ -1,12 +1,12 @@
 //! Admission checks. A request that is malformed, too large or over quota is never proposed.
 //!
 //! Only an [`Admitted`] command can be proposed, and only this module makes one, so the type proves the checks. Their order is
-//! etcd's: space, then validity, then size. A write that admission plugins must check waits in between as [`Checked`], and is
-//! admitted with a [`Judgement`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
+//! etcd's: space, then validity, then size. A write that admission plugins must check waits in between as [`CheckedWrite`], and is
+//! admitted with a [`AdmissionStamp`]. This module refuses everything that could make apply fail. Apply repeats the checks, because
 //! entries proposed by other members have not passed through here.
 
 pub mod permission;
-pub mod shape;
+pub mod validation;
 pub mod space;
 
 use bytes::Bytes;
@@ -23,44 +23,44 @@ use kuorum_wal::EntryKind;
 use prost::Message;
 
 use crate::auth::{self, Author};
-use crate::cluster::{Change, VersionChange};
-use crate::command::{self, Command, Judgement};
+use crate::cluster::{MemberChange, VersionChange};
+use crate::command::{self, Command, AdmissionStamp};
 use crate::lease::{LeaseId, TTL_SECONDS_MAX};
-use crate::policy::epoch::Epoch;
-use crate::policy::plugins::Registry;
+use crate::policy::epoch::PolicyEpoch;
+use crate::policy::plugins::PluginRegistry;
 use crate::policy::quota::Quota;
 use crate::refusal::Refusal;
 
 /// The largest ordinary write: etcd's default request limit.
-const USUAL_BYTES_MAX: usize = 3 << 19;
+const ORDINARY_WRITE_BYTES_MAX: usize = 3 << 19;
 
 /// A command that passed every check, with its admission stamp.
-pub struct Admitted(Command, Judgement);
+pub struct Admitted(Command, AdmissionStamp);
 
 /// The keys that plugins read during an admission check, with their mod revisions.
 pub type ReadSet = Vec<ReadSetEntry>;
 
 /// A write that admission plugins check.
 #[derive(Clone, Debug)]
-pub enum Write {
+pub enum WriteRequest {
     Put(PutRequest),
     Txn(TxnRequest),
     LeaseGrant {
         grant: LeaseGrantRequest,
         /// The id that the client asked for. 0 if the server chose the id in `grant`.
-        asked_id: i64,
+        requested_id: i64,
     },
 }
 
 /// A well-formed write for which there is space.
-pub struct Checked {
+pub struct CheckedWrite {
     command: Command,
     cost_bytes: u64,
 }
 
 impl Admitted {
     /// Sets the user who requests the command. The default is anonymous.
-    pub fn by(mut self, author: Author) -> Admitted {
+    pub fn with_author(mut self, author: Author) -> Admitted {
         self.1.author = author;
         self
     }
@@ -75,15 +75,15 @@ impl Admitted {
         self.0.name()
     }
 
-    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it.
-    pub fn into_entry(self, number: u64) -> (EntryKind, Bytes) {
-        (self.0.kind(), self.0.encode(number, self.1))
+    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it.
+    pub fn into_entry(self, request_id: u64) -> (EntryKind, Bytes) {
+        (self.0.kind(), self.0.encode(request_id, self.1))
     }
 }
 
 /// This member's request limits, from its flags.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct RequestLimits {
     pub request_bytes_max: usize,
     pub txn_operations_max: usize,
     /// The backend quota, unless a cluster-wide one is set. `None` when the quota is off.
@@ -92,40 +92,40 @@ pub struct Limits {
 
 /// The admission checks that every request passes.
 #[derive(Clone)]
-pub struct Gate {
-    limits: Limits,
-    sizes: space::Sizes,
-    room: space::Room,
-    epoch: Epoch,
+pub struct Admitter {
+    limits: RequestLimits,
+    sizes: space::DiskUsage,
+    free_space: space::FreeSpace,
+    epoch: PolicyEpoch,
     quota: Quota,
 }
 
-impl Gate {
-    pub fn new(limits: Limits, sizes: space::Sizes, room: space::Room, registry: &Registry) -> Gate {
-        Gate { limits, sizes, room, epoch: registry.epoch(), quota: registry.quota().clone() }
+impl Admitter {
+    pub fn new(limits: RequestLimits, sizes: space::DiskUsage, free_space: space::FreeSpace, registry: &PluginRegistry) -> Admitter {
+        Admitter { limits, sizes, free_space, epoch: registry.epoch(), quota: registry.quota().clone() }
     }
 
-    /// Checks the space for a write, then validates it. See [`Gate::read_only_txn`] for a transaction that only reads.
+    /// Checks the space for a write, then validates it. See [`Admitter::read_only_txn`] for a transaction that only reads.
     ///
     /// # Errors
     /// `NoSpace` if the store would exceed its quota, `DiskFull` if its disk is nearly full, or else the validation error.
-    pub fn check(&self, write: Write) -> Result<Checked, Refusal> {
+    pub fn check(&self, write: WriteRequest) -> Result<CheckedWrite, Refusal> {
         let cost_bytes = match &write {
-            Write::Put(put) => space::put_cost(put),
-            Write::Txn(txn) => space::txn_cost(txn),
-            Write::LeaseGrant { .. } => space::LEASE_COST,
+            WriteRequest::Put(put) => space::put_cost(put),
+            WriteRequest::Txn(txn) => space::txn_cost(txn),
+            WriteRequest::LeaseGrant { .. } => space::LEASE_COST,
         };
         self.check_space(cost_bytes)?;
         let command = match write {
-            Write::Put(put) => {
-                shape::check_put(&put)?;
+            WriteRequest::Put(put) => {
+                validation::check_put(&put)?;
                 Command::Put(put)
             }
-            Write::Txn(txn) => {
-                shape::check_txn(&txn, self.limits.txn_operations_max)?;
+            WriteRequest::Txn(txn) => {
+                validation::check_txn(&txn, self.limits.txn_operations_max)?;
                 Command::Txn(txn)
             }
-            Write::LeaseGrant { grant, .. } => {
+            WriteRequest::LeaseGrant { grant, .. } => {
                 assert!(grant.id != 0, "the service chooses an id for a grant that names none");
                 if grant.ttl > TTL_SECONDS_MAX {
                     return Err(Refusal::LeaseTtlTooLarge);
@@ -134,41 +134,41 @@ impl Gate {
             }
         };
         self.check_size(&command)?;
-        Ok(Checked { command, cost_bytes })
+        Ok(CheckedWrite { command, cost_bytes })
     }
 
     /// A stamp with the current policy epoch and an empty read set. Take it before calling plugins, so that a policy change
     /// during the call forces another check.
-    pub fn judgement(&self) -> Judgement {
-        Judgement { epoch: self.epoch.get(), ..Judgement::default() }
+    pub fn stamp(&self) -> AdmissionStamp {
+        AdmissionStamp { epoch: self.epoch.get(), ..AdmissionStamp::default() }
     }
 
     /// Admits a write that the plugins allowed. Its cost is counted here, once, however often the check was retried.
     ///
     /// # Errors
     /// Returns `NoSpace` or `DiskFull`.
-    pub fn admit(&self, checked: Checked, judgement: Judgement) -> Result<Admitted, Refusal> {
-        let Checked { command, cost_bytes } = checked;
+    pub fn admit(&self, checked: CheckedWrite, stamp: AdmissionStamp) -> Result<Admitted, Refusal> {
+        let CheckedWrite { command, cost_bytes } = checked;
         // Other writes may have taken the space meanwhile: plugin calls can take seconds.
         self.check_space(cost_bytes)?;
-        self.room.take(cost_bytes);
-        Ok(Admitted(command, judgement))
+        self.free_space.reserve(cost_bytes);
+        Ok(Admitted(command, stamp))
     }
 
     /// Checks and admits a write without calling plugins.
     #[cfg(any(test, feature = "testing"))]
-    pub fn admit_unasked(&self, write: Write) -> Result<Admitted, Refusal> {
-        self.admit(self.check(write)?, self.judgement())
+    pub fn admit_without_plugins(&self, write: WriteRequest) -> Result<Admitted, Refusal> {
+        self.admit(self.check(write)?, self.stamp())
     }
 
     pub fn delete_range(&self, request: DeleteRangeRequest) -> Result<Admitted, Refusal> {
-        shape::check_delete(&request)?;
-        self.plain(Command::DeleteRange(request))
+        validation::check_delete(&request)?;
+        self.admit_plain(Command::DeleteRange(request))
     }
 
     /// Validates a read-only transaction, which is never proposed.
     pub fn read_only_txn(&self, request: &TxnRequest) -> Result<(), Refusal> {
-        shape::check_txn(request, self.limits.txn_operations_max)
+        validation::check_txn(request, self.limits.txn_operations_max)
     }
 
     /// Decodes a transaction from the wire. Refuses one that nests deeper than the operations limit allows, without
@@ -188,34 +188,34 @@ impl Gate {
     }
 
     pub fn compact(&self, request: CompactionRequest) -> Result<Admitted, Refusal> {
-        self.plain(Command::Compact(request))
+        self.admit_plain(Command::Compact(request))
     }
 
     pub fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<Admitted, Refusal> {
-        self.plain(Command::LeaseRevoke(request))
+        self.admit_plain(Command::LeaseRevoke(request))
     }
 
     /// Makes checkpoints of leases. The leader makes them itself, so there is nothing to check.
     pub fn lease_checkpoints(remaining: Vec<(LeaseId, i64)>) -> Admitted {
         let checkpoint = |(id, remaining_ttl): (LeaseId, i64)| LeaseCheckpoint { id: id.0, remaining_ttl };
         let checkpoints = remaining.into_iter().map(checkpoint).collect();
-        Admitted(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }), Judgement::default())
+        Admitted(Command::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }), AdmissionStamp::default())
     }
 
     /// Clears the checkpoints of leases that are about to be renewed.
-    pub fn leases_renewed(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
-        Gate::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
+    pub fn clear_checkpoints(ids: impl IntoIterator<Item = LeaseId>) -> Admitted {
+        Admitter::lease_checkpoints(ids.into_iter().map(|id| (id, 0)).collect())
     }
 
     /// Checks an alarm request. Refuses an unknown action, which crashes etcd 3.7.
     pub fn alarm(&self, request: AlarmRequest) -> Result<Admitted, Refusal> {
-        shape::check_alarm(&request)?;
-        self.plain(Command::Alarm(request))
+        validation::check_alarm(&request)?;
+        self.admit_plain(Command::Alarm(request))
     }
 
     /// Admits an RBAC change or a login. Apply validates it against the users and roles as of its entry.
-    pub fn users(&self, change: auth::change::Change) -> Result<Admitted, Refusal> {
-        self.plain(Command::Auth(Box::new(change)))
+    pub fn auth_change(&self, change: auth::change::AuthChange) -> Result<Admitted, Refusal> {
+        self.admit_plain(Command::Auth(Box::new(change)))
     }
 
     /// Admits a plugin change, which no plugin checks. Apply validates it against the plugins as of its entry. `note` names the
@@ -227,41 +227,41 @@ impl Gate {
         if let plugin_command::Change::Chunk(chunk) = &change {
             let cost_bytes = chunk.data.len() as u64;
             self.check_space(cost_bytes)?;
-            self.room.take(cost_bytes);
+            self.free_space.reserve(cost_bytes);
         }
         // Changes of plugins have their own bounds. --max-request-bytes is for clients' keys and values.
         let command = PluginCommand { change: Some(change), note };
-        Ok(Admitted(Command::Plugin(Box::new(command)), Judgement::default()))
+        Ok(Admitted(Command::Plugin(Box::new(command)), AdmissionStamp::default()))
     }
 
     /// Admits a timeline mark. The leader makes it itself, so there is nothing to check.
-    pub fn mark(mark: TimelineMark) -> Admitted {
-        Admitted(Command::Mark(mark), Judgement::default())
+    pub fn timeline_mark(mark: TimelineMark) -> Admitted {
+        Admitted(Command::Mark(mark), AdmissionStamp::default())
     }
 
     /// Admits a quota change. No plugin checks it, and it adds almost nothing to the store. Apply validates it.
     pub fn quota(change: quota_command::Change) -> Admitted {
-        Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), Judgement::default())
+        Admitted(Command::Quota(Box::new(QuotaCommand { change: Some(change) })), AdmissionStamp::default())
     }
 
     /// Admits a membership change. Apply validates it against the members as of its entry. The caller must validate its URLs.
-    pub fn membership(change: Change) -> Admitted {
-        Admitted(Command::Membership(change), Judgement::default())
+    pub fn membership(change: MemberChange) -> Admitted {
+        Admitted(Command::Membership(change), AdmissionStamp::default())
     }
 
     /// Admits a change of the cluster version or of the downgrade target. The caller must validate it.
     pub fn version(change: VersionChange) -> Admitted {
-        Admitted(Command::Version(change), Judgement::default())
+        Admitted(Command::Version(change), AdmissionStamp::default())
     }
 
     /// Admits the attributes that a member publishes at startup. They come from no client, so there is nothing to check.
     pub fn member_attributes(request: ClusterMemberAttrSetRequest) -> Admitted {
-        Admitted(Command::MemberAttributes(request), Judgement::default())
+        Admitted(Command::MemberAttributes(request), AdmissionStamp::default())
     }
 
     /// Checks a read and turns it into a query for the store.
     pub fn range(&self, request: RangeRequest) -> Result<RangeQuery, Refusal> {
-        shape::range_query(request)
+        validation::range_query(request)
     }
 
     /// The last known size of the store and its quota, in bytes. A quota of 0 means none.
@@ -281,12 +281,12 @@ impl Gate {
 
     /// Whether the WAL can take an alarm entry at all.
     pub fn can_raise_alarms(&self) -> bool {
-        !self.room.log_waits()
+        !self.free_space.is_wal_blocked()
     }
 
     /// Whether this member's disk lacks space for the largest ordinary write.
-    pub fn lacks_room(&self) -> bool {
-        !self.room.fits(self.limits.request_bytes_max.min(USUAL_BYTES_MAX) as u64)
+    pub fn is_disk_full(&self) -> bool {
+        !self.free_space.fits(self.limits.request_bytes_max.min(ORDINARY_WRITE_BYTES_MAX) as u64)
     }
 
     /// Whether this member's store has reached the quota.
@@ -295,15 +295,15 @@ impl Gate {
     }
 
     /// Whether to query the other members' free space now. True once per disk measurement.
-    pub fn may_ask_for_room(&self) -> bool {
-        self.room.may_ask()
+    pub fn may_query_peers(&self) -> bool {
+        self.free_space.may_query_peers()
     }
 
     fn check_space(&self, cost_bytes: u64) -> Result<(), Refusal> {
         if cost_bytes == 0 {
             return Ok(());
         }
-        if !self.room.fits(cost_bytes) {
+        if !self.free_space.fits(cost_bytes) {
             return Err(Refusal::DiskFull);
         }
         match self.quota_bytes() {
@@ -313,9 +313,9 @@ impl Gate {
     }
 
     /// Admits a command that no plugin checks and that adds nothing to the store.
-    fn plain(&self, command: Command) -> Result<Admitted, Refusal> {
+    fn admit_plain(&self, command: Command) -> Result<Admitted, Refusal> {
         self.check_size(&command)?;
-        Ok(Admitted(command, Judgement::default()))
+        Ok(Admitted(command, AdmissionStamp::default()))
     }
 
     fn check_size(&self, command: &Command) -> Result<(), Refusal> {
@@ -355,30 +355,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_put_that_is_judged_again_and_again_takes_its_room_once() {
-        let limits = Limits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: None };
-        let room = space::Room::default();
-        room.look(20_000, 0);
-        let gate = Gate::new(limits, space::Sizes::default(), room, &Registry::default());
+    fn a_retried_put_reserves_its_space_once() {
+        let limits = RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: None };
+        let free_space = space::FreeSpace::default();
+        free_space.update(20_000, 0);
+        let admitter = Admitter::new(limits, space::DiskUsage::default(), free_space, &PluginRegistry::default());
         let put = PutRequest { key: "k".into(), value: vec![0; 4_000].into(), ..PutRequest::default() };
-        let put = Write::Put(put);
+        let put = WriteRequest::Put(put);
         for _ in 0..100 {
-            assert!(gate.check(put.clone()).is_ok(), "a check alone reserves no space");
+            assert!(admitter.check(put.clone()).is_ok(), "a check alone reserves no space");
         }
-        assert!(gate.admit_unasked(put.clone()).is_ok());
+        assert!(admitter.admit_without_plugins(put.clone()).is_ok());
         // Three times the cost of two puts is more than the free space.
-        assert_eq!(gate.check(put).err(), Some(Refusal::DiskFull));
+        assert_eq!(admitter.check(put).err(), Some(Refusal::DiskFull));
     }
 
     #[test]
     fn what_a_defragmentation_frees_can_be_written_at_once() {
-        let limits = Limits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: Some(10_000) };
-        let sizes = space::Sizes::default();
-        let gate = Gate::new(limits, sizes.clone(), space::Room::default(), &Registry::default());
-        let put = Write::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
+        let limits = RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: Some(10_000) };
+        let sizes = space::DiskUsage::default();
+        let admitter = Admitter::new(limits, sizes.clone(), space::FreeSpace::default(), &PluginRegistry::default());
+        let put = WriteRequest::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
         sizes.set_allocated_bytes(10_000);
-        assert_eq!(gate.check(put.clone()).err(), Some(Refusal::NoSpace));
-        sizes.set_superfluous_bytes(5_000);
-        assert!(gate.check(put).is_ok());
+        assert_eq!(admitter.check(put.clone()).err(), Some(Refusal::NoSpace));
+        sizes.set_reclaimable_bytes(5_000);
+        assert!(admitter.check(put).is_ok());
     }
 }

@@ -7,7 +7,7 @@ use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use parking_lot::RwLock;
 
 /// The key of the alarms' record in the store's `sys` keyspace.
-pub const ROW: &[u8] = b"alarms";
+pub const RECORD_KEY: &[u8] = b"alarms";
 
 /// The active alarms. Cheap to clone. Only apply changes them.
 // A lock, because I/O workers and health checks read while apply writes. It is held only for a lookup.
@@ -15,7 +15,7 @@ pub const ROW: &[u8] = b"alarms";
 pub struct Alarms(Arc<RwLock<BTreeSet<(i32, u64)>>>);
 
 /// The member id of a NOSPACE alarm that a quota plugin raised.
-pub const NOBODY: u64 = 0;
+pub const NO_MEMBER: u64 = 0;
 
 impl Alarms {
     /// Raises an alarm for a member. Returns the alarm, even if it was raised before.
@@ -39,32 +39,32 @@ impl Alarms {
 
     /// Returns true when writes that need space are refused.
     pub fn no_space(&self) -> bool {
-        self.raised(AlarmType::Nospace)
+        self.is_raised(AlarmType::Nospace)
     }
 
     /// Whether CORRUPT is raised. Apply then refuses every command that concerns keys.
     pub fn corrupt(&self) -> bool {
-        self.raised(AlarmType::Corrupt)
+        self.is_raised(AlarmType::Corrupt)
     }
 
     /// Whether the alarm CORRUPT names this member.
-    pub fn names_corrupt(&self, member_id: u64) -> bool {
+    pub fn is_member_corrupt(&self, member_id: u64) -> bool {
         self.0.read().contains(&(AlarmType::Corrupt.into(), member_id))
     }
 
-    fn raised(&self, alarm: AlarmType) -> bool {
+    fn is_raised(&self, alarm: AlarmType) -> bool {
         self.0.read().iter().any(|(raised, _)| *raised == i32::from(alarm))
     }
 
     /// Encodes the alarms as their record in the store.
-    pub fn to_row(&self) -> Vec<u8> {
+    pub fn to_record(&self) -> Vec<u8> {
         let raised = self.0.read();
         raised.iter().flat_map(|(alarm, member)| [&alarm.to_be_bytes()[..], &member.to_be_bytes()].concat()).collect()
     }
 
     /// Restores the alarms from their record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, row: &[u8]) -> bool {
-        let (entries, rest) = row.as_chunks::<12>();
+    pub fn recover(&self, record: &[u8]) -> bool {
+        let (entries, rest) = record.as_chunks::<12>();
         if !rest.is_empty() {
             return false;
         }
@@ -83,12 +83,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_come_back_from_their_row() {
+    fn alarms_round_trip_through_their_record() {
         let alarms = Alarms::default();
         alarms.activate(7, AlarmType::Nospace.into());
         alarms.activate(8, AlarmType::Corrupt.into());
         let again = Alarms::default();
-        assert!(again.recover(&alarms.to_row()));
+        assert!(again.recover(&alarms.to_record()));
         assert_eq!(again.list(0), alarms.list(0));
         assert!(again.no_space() && again.corrupt());
         assert!(!again.recover(b"x"));

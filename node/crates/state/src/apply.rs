@@ -14,9 +14,9 @@ pub mod plugin;
 mod quota;
 pub mod tap;
 mod txn;
-mod unread;
+mod deferred;
 
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::{info, metrics, warn};
 use kuorum_proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
@@ -25,31 +25,31 @@ use kuorum_proto::etcdserverpb::{
     alarm_request,
 };
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{AppliedMark, Committed, Store, WriteTxn, Writer};
+use kuorum_store::mvcc::{LastApplied, CommittedBatch, Store, WriteTxn, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, LogEntry};
 
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 
-use crate::admission::{shape, space};
+use crate::admission::{validation, space};
 use crate::alarm::{self, Alarms};
 use crate::auth::Auth;
-use crate::cluster::{self, Change, Member, MemberId, Members, Reconfiguration, VERSIONS_ROW, VersionChange};
+use crate::cluster::{self, MemberChange, Member, MemberId, Members, Reconfiguration, VERSIONS_KEY, VersionChange};
 use crate::command::Command;
-use crate::lease::{LeaseId, LeaseRow, Leases, TTL_SECONDS_MAX};
-use crate::policy::plugins::{self, Registry};
+use crate::lease::{LeaseId, LeaseRecord, Leases, TTL_SECONDS_MAX};
+use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::{self, epoch, timeline};
 use crate::refusal::Refusal;
 use auth::author_of;
-use unread::Shown;
+use deferred::ResponseReads;
 
-pub use compactions::Compactions;
+pub use compactions::CompactionQueue;
 pub use txn::read_only as read_only_txn;
-pub use unread::{Asked, Unread};
+pub use deferred::{EntryOrigin, DeferredReply};
 
 /// The result of a proposal.
-pub type Answer = Result<Reply, Refusal>;
+pub type ProposalResult = Result<Reply, Refusal>;
 
 /// The response to an applied entry. Headers carry only the revision; the API layer fills in the rest.
 #[derive(Clone, PartialEq, Debug)]
@@ -68,47 +68,47 @@ pub enum Reply {
     /// An RBAC change was applied. A login returns a token.
     Auth(Option<String>),
     /// The outcome of a plugin change, and the active policy epoch after it.
-    Plugin(plugins::Outcome, u64),
+    Plugin(plugins::ChangeOutcome, u64),
     /// A response with deferred reads, which must run before it is complete.
-    Unread(Box<Unread>),
+    Deferred(Box<DeferredReply>),
 }
 
 /// Why an entry had no effect.
 #[derive(Debug)]
-enum Failure {
+enum ApplyError {
     /// Every member refuses the entry in the same way.
     Refused(Refusal),
     /// This member's store failed. If it continued, its state would diverge.
     Fatal(StorageError),
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Failure {
-        Failure::Refused(refusal)
+impl From<Refusal> for ApplyError {
+    fn from(refusal: Refusal) -> ApplyError {
+        ApplyError::Refused(refusal)
     }
 }
 
-impl From<kuorum_store::mvcc::query::BadRevision> for Failure {
-    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> Failure {
-        Failure::Refused(bad.into())
+impl From<kuorum_store::mvcc::query::BadRevision> for ApplyError {
+    fn from(bad: kuorum_store::mvcc::query::BadRevision) -> ApplyError {
+        ApplyError::Refused(bad.into())
     }
 }
 
-impl From<StorageError> for Failure {
-    fn from(error: StorageError) -> Failure {
-        Failure::Fatal(error)
+impl From<StorageError> for ApplyError {
+    fn from(error: StorageError) -> ApplyError {
+        ApplyError::Fatal(error)
     }
 }
 
 /// The replicated state and the rules that change it.
 pub struct Applier {
-    writer: Writer,
+    writer: StoreWriter,
     leases: Leases,
     alarms: Alarms,
     members: Members,
-    users: auth::Users,
+    auth_state: auth::AuthApplyState,
     /// The plugins, the policy epoch, the timeline and the quota.
-    registry: Registry,
+    registry: PluginRegistry,
     /// Whether plugins changed since the flag was last taken.
     plugins_changed: bool,
     /// Applied compactions, in order, that are not yet handed to the thread that compacts the disk.
@@ -116,26 +116,26 @@ pub struct Applier {
     /// The last ConfChange's effect on the Raft configuration, until it is taken.
     reconfiguration: Option<Reconfiguration>,
     /// The entry applied last.
-    applied: AppliedMark,
+    applied: LastApplied,
     /// The name of that entry's command, until it is taken. `None` if it has none.
     command: Option<&'static str>,
 }
 
 impl Applier {
     /// Makes an applier over the recovered state.
-    pub fn new(mut writer: Writer, leases: Leases, alarms: Alarms, members: Members, registry: Registry) -> Applier {
+    pub fn new(mut writer: StoreWriter, leases: Leases, alarms: Alarms, members: Members, registry: PluginRegistry) -> Applier {
         let (compacted, reconfiguration, plugins_changed) = (Vec::new(), None, false);
-        let (applied, command) = (AppliedMark::default(), None);
-        if !is_on(Sabotage::ForgottenLimits) {
+        let (applied, command) = (LastApplied::default(), None);
+        if !is_enabled(Failpoint::ForgottenLimits) {
             writer.set_limits(registry.quota().limits());
         }
-        let users = auth::Users { writer: Auth::default().writer(), tokens: None };
+        let auth_state = auth::AuthApplyState { writer: Auth::default().writer(), tokens: None };
         Applier {
             writer,
             leases,
             alarms,
             members,
-            users,
+            auth_state,
             registry,
             plugins_changed,
             compacted,
@@ -164,42 +164,42 @@ impl Applier {
     ///
     /// # Errors
     /// When its records can't be read, which is fatal.
-    pub fn replace(&mut self, store: &Store, writer: Writer, show: impl FnOnce()) -> Result<(), StorageError> {
+    pub fn replace(&mut self, store: &Store, writer: StoreWriter, switch_readers: impl FnOnce()) -> Result<(), StorageError> {
         self.writer = writer;
         recover(store, &self.leases, &self.alarms, &self.registry)?;
         self.writer.set_limits(self.registry.quota().limits());
-        self.users.replace(store, show)?;
-        let row = store.sys_get(cluster::MEMBERS_ROW)?.unwrap_or_default();
-        let removed = store.sys_get(cluster::REMOVED_ROW)?;
-        let versions = store.sys_get(VERSIONS_ROW)?;
-        let members = Members::from_rows(&row, removed.as_deref())
+        self.auth_state.replace(store, switch_readers)?;
+        let record = store.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
+        let removed = store.sys_get(cluster::REMOVED_KEY)?;
+        let versions = store.sys_get(VERSIONS_KEY)?;
+        let members = Members::from_records(&record, removed.as_deref())
             .and_then(|members| members.recover_versions(versions.as_deref()).map(|()| members));
-        self.members.replace(&members.map_err(|_| StorageError::Damaged { what: "the list of members" })?);
+        self.members.replace(&members.map_err(|_| StorageError::CorruptRecord { what: "the list of members" })?);
         Ok(())
     }
 
     /// Adds a record of the `sys` keyspace to the open batch.
-    pub fn sys_put(&mut self, name: &'static [u8], row: Vec<u8>) {
-        self.writer.sys_put(name, row);
+    pub fn sys_put(&mut self, name: &'static [u8], record: Vec<u8>) {
+        self.writer.sys_put(name, record);
     }
 
-    /// See [`Writer::raise`].
-    pub fn raise(&mut self, to: Revision) {
-        self.writer.raise(to);
+    /// See [`StoreWriter::raise`].
+    pub fn raise_revision(&mut self, to: Revision) {
+        self.writer.bump_revision(to);
     }
 
     /// Commits the open batch and makes it visible.
-    pub fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
-        self.users.writer.begin_commit();
+    pub fn commit(&mut self, applied: LastApplied) -> Result<CommittedBatch, StorageError> {
+        self.auth_state.writer.begin_commit();
         let committed = self.writer.commit(applied)?;
-        self.users.writer.end_commit();
+        self.auth_state.writer.end_commit();
         Ok(committed)
     }
 
     /// Writes the open batch to the store ahead of its commit, for checks that read it from there.
-    fn settle(&mut self) -> Result<(), StorageError> {
-        self.users.writer.begin_commit();
-        self.writer.settle(self.applied)
+    fn commit_early(&mut self) -> Result<(), StorageError> {
+        self.auth_state.writer.begin_commit();
+        self.writer.commit_early(self.applied)
     }
 
     /// The revision, including the open batch.
@@ -232,12 +232,12 @@ impl Applier {
             Command::DeleteRange(request) => txn::would_delete(&self.writer.txn(), request),
             Command::LeaseRevoke(request) => Ok(self.leases.has_keys(LeaseId(request.id))),
             Command::Txn(request) => {
-                if compare::is_wide(request) {
-                    self.settle()?;
+                if compare::has_range_compare(request) {
+                    self.commit_early()?;
                 }
                 txn::would_write(&self.writer.txn(), request).or_else(|failure| match failure {
-                    Failure::Refused(_) => Ok(false),
-                    Failure::Fatal(error) => Err(error),
+                    ApplyError::Refused(_) => Ok(false),
+                    ApplyError::Fatal(error) => Err(error),
                 })
             }
             Command::Compact(_)
@@ -254,15 +254,15 @@ impl Applier {
         }
     }
 
-    /// Applies one entry as part of the open batch. `asked` affects only the data returned in the response, never the state
+    /// Applies one entry as part of the open batch. `origin` affects only the data returned in the response, never the state
     /// change or a refusal.
     ///
     /// # Errors
     /// A failure of the store, which is fatal.
-    pub fn apply(&mut self, entry: LogEntry, asked: Asked) -> Result<Answer, StorageError> {
-        let applied = AppliedMark { index: entry.index, term: entry.term };
+    pub fn apply(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
+        let applied = LastApplied { index: entry.index, term: entry.term };
         let (revision, epoch) = (self.writer.revision(), self.registry.epoch().get());
-        let answer = self.answer(entry, asked)?;
+        let answer = self.apply_entry(entry, origin)?;
         let (now, epoch_now) = (self.writer.revision(), self.registry.epoch().get());
         assert!(
             now == revision || now == revision.next(),
@@ -280,7 +280,7 @@ impl Applier {
         Ok(answer)
     }
 
-    fn answer(&mut self, entry: LogEntry, asked: Asked) -> Result<Answer, StorageError> {
+    fn apply_entry(&mut self, entry: LogEntry, origin: EntryOrigin) -> Result<ProposalResult, StorageError> {
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => return Ok(Ok(Reply::Empty)),
             EntryKind::Normal => {}
@@ -306,30 +306,30 @@ impl Applier {
             }
         };
         let done = match command {
-            Command::Auth(change) => self.change_users(*change, &author_of(header), index),
-            command => self.carry_out(command, entry_bytes, Shown::new(asked)),
+            Command::Auth(change) => self.apply_auth_change(*change, &author_of(header), index),
+            command => self.execute(command, entry_bytes, ResponseReads::new(origin)),
         };
         match done {
             Ok(reply) => Ok(Ok(reply)),
-            Err(Failure::Refused(refusal)) => Ok(Err(refusal)),
-            Err(Failure::Fatal(error)) => Err(error),
+            Err(ApplyError::Refused(refusal)) => Ok(Err(refusal)),
+            Err(ApplyError::Fatal(error)) => Err(error),
         }
     }
 
-    fn carry_out(&mut self, command: Command, entry_bytes: usize, mut shown: Shown) -> Result<Reply, Failure> {
+    fn execute(&mut self, command: Command, entry_bytes: usize, mut reads: ResponseReads) -> Result<Reply, ApplyError> {
         match command {
-            Command::Put(request) => self.put(request, entry_bytes, shown),
-            Command::DeleteRange(request) => self.delete_range(&request, shown),
+            Command::Put(request) => self.put(request, entry_bytes, reads),
+            Command::DeleteRange(request) => self.delete_range(&request, reads),
             Command::Txn(request) => {
                 // A peer's entry has not passed this member's admission, so the validation is repeated.
-                shape::check_txn(&request, usize::MAX)?;
-                if compare::is_wide(&request) || (self.writer.has_limits() && quota::deletes_ranges(&request)) {
-                    self.settle()?;
+                validation::check_txn(&request, usize::MAX)?;
+                if compare::has_range_compare(&request) || (self.writer.has_limits() && quota::deletes_ranges(&request)) {
+                    self.commit_early()?;
                 }
                 metrics::get().mvcc.txns.increment(1);
-                let mut txn = self.writer.txn().within(entry_bytes);
-                let response = txn::execute(&mut txn, &self.leases, request, &mut shown)?;
-                let reply = shown.reply(&mut txn, Reply::Txn(response));
+                let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
+                let response = txn::execute(&mut txn, &self.leases, request, &mut reads)?;
+                let reply = reads.finish(&mut txn, Reply::Txn(response));
                 txn.finish();
                 Ok(reply)
             }
@@ -358,13 +358,13 @@ impl Applier {
         if is_write && self.writer.revision() >= Revision::LAST_FOR_WRITES {
             return Err(Refusal::NoRevisions);
         }
-        self.fence(command, header)?;
-        Ok(self.check_author(command, header)?)
+        self.check_stamp(command, header)?;
+        Ok(self.authorize(command, header)?)
     }
 
     /// Refuses a write whose admission stamp is stale: the policy epoch has changed, or a key that a plugin read.
-    fn fence(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
-        let is_judged = match command {
+    fn check_stamp(&mut self, command: &Command, header: &RequestHeader) -> Result<(), Refusal> {
+        let is_stamped = match command {
             Command::Put(_) | Command::Txn(_) | Command::LeaseGrant(_) => true,
             Command::DeleteRange(_)
             | Command::Compact(_)
@@ -379,13 +379,13 @@ impl Applier {
             | Command::Quota(_)
             | Command::Membership(_) => false,
         };
-        if !is_judged {
+        if !is_stamped {
             return Ok(());
         }
-        if header.policy_epoch != self.registry.epoch().get() && !is_on(Sabotage::PolicyEpochUnchecked) {
+        if header.policy_epoch != self.registry.epoch().get() && !is_enabled(Failpoint::PolicyEpochUnchecked) {
             return Err(Refusal::StalePolicy);
         }
-        if header.read_set.is_empty() || is_on(Sabotage::ReadSetUnchecked) {
+        if header.read_set.is_empty() || is_enabled(Failpoint::ReadSetUnchecked) {
             return Ok(());
         }
         let txn = self.writer.txn();
@@ -430,33 +430,33 @@ impl Applier {
         if needs_space && self.alarms.no_space() { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
-    fn put(&mut self, request: PutRequest, entry_bytes: usize, mut shown: Shown) -> Result<Reply, Failure> {
-        shape::check_put(&request)?;
-        let mut txn = self.writer.txn().within(entry_bytes);
+    fn put(&mut self, request: PutRequest, entry_bytes: usize, mut reads: ResponseReads) -> Result<Reply, ApplyError> {
+        validation::check_put(&request)?;
+        let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
         txn::check_put(&txn, &self.leases, &request)?;
         txn::check_put_limits(&txn, &request)?;
-        let response = txn::put(&mut txn, &self.leases, request, &mut shown)?;
-        let reply = shown.reply(&mut txn, Reply::Put(response));
+        let response = txn::put(&mut txn, &self.leases, request, &mut reads)?;
+        let reply = reads.finish(&mut txn, Reply::Put(response));
         txn.finish();
         Ok(reply)
     }
 
-    fn delete_range(&mut self, request: &DeleteRangeRequest, mut shown: Shown) -> Result<Reply, Failure> {
-        shape::check_delete(request)?;
+    fn delete_range(&mut self, request: &DeleteRangeRequest, mut reads: ResponseReads) -> Result<Reply, ApplyError> {
+        validation::check_delete(request)?;
         let mut txn = self.writer.txn();
-        let response = txn::delete_range(&mut txn, &self.leases, request, &mut shown);
-        let reply = shown.reply(&mut txn, Reply::DeleteRange(response));
+        let response = txn::delete_range(&mut txn, &self.leases, request, &mut reads);
+        let reply = reads.finish(&mut txn, Reply::DeleteRange(response));
         txn.finish();
         Ok(reply)
     }
 
-    fn compact(&mut self, request: &CompactionRequest) -> Result<Reply, Failure> {
+    fn compact(&mut self, request: &CompactionRequest) -> Result<Reply, ApplyError> {
         self.writer.compact(Revision(request.revision))?;
         self.compacted.push(Revision(request.revision));
         Ok(Reply::Compact(CompactionResponse { header: self.header() }))
     }
 
-    fn lease_grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Failure> {
+    fn lease_grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, ApplyError> {
         if request.id == 0 {
             return Err(Refusal::LeaseNotFound.into());
         }
@@ -464,17 +464,17 @@ impl Applier {
         if request.ttl > TTL_SECONDS_MAX {
             return Err(Refusal::LeaseTtlTooLarge.into());
         }
-        let (ttl, row) = self.leases.grant(LeaseId(request.id), request.ttl)?;
+        let (ttl, record) = self.leases.grant(LeaseId(request.id), request.ttl)?;
         let metrics = &metrics::get().lease;
         metrics.granted.increment(1);
         #[expect(clippy::cast_precision_loss, reason = "the sample of a histogram is a float")]
         metrics.ttl_seconds.record(ttl as f64);
-        self.keep(row);
+        self.save_lease(record);
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id: request.id, ttl, error: String::new() }))
     }
 
-    fn lease_revoke(&mut self, request: &LeaseRevokeRequest) -> Result<Reply, Failure> {
-        let (keys, row) = self.leases.revoke(LeaseId(request.id))?;
+    fn lease_revoke(&mut self, request: &LeaseRevokeRequest) -> Result<Reply, ApplyError> {
+        let (keys, record) = self.leases.revoke(LeaseId(request.id))?;
         metrics::get().lease.revoked.increment(1);
         let mut txn = self.writer.txn();
         for key in keys {
@@ -482,15 +482,15 @@ impl Applier {
             txn.delete_range(&key, &[]);
         }
         txn.finish();
-        self.keep(row);
+        self.save_lease(record);
         Ok(Reply::LeaseRevoke(LeaseRevokeResponse { header: self.header() }))
     }
 
     fn lease_checkpoint(&mut self, request: &LeaseCheckpointRequest) -> Reply {
         for checkpoint in &request.checkpoints {
             // A lease that was revoked meanwhile needs no checkpoint.
-            if let Some(row) = self.leases.checkpoint(LeaseId(checkpoint.id), checkpoint.remaining_ttl) {
-                self.keep(row);
+            if let Some(record) = self.leases.checkpoint(LeaseId(checkpoint.id), checkpoint.remaining_ttl) {
+                self.save_lease(record);
             }
         }
         Reply::Empty
@@ -498,14 +498,14 @@ impl Applier {
 
     fn mark(&mut self, mark: TimelineMark) -> Reply {
         let (revision, compacted) = (self.writer.revision(), self.writer.compacted());
-        if let Some(row) = self.registry.timeline().add(mark, revision, compacted) {
-            self.writer.sys_put(timeline::ROW, row);
+        if let Some(record) = self.registry.timeline().add(mark, revision, compacted) {
+            self.writer.sys_put(timeline::RECORD_KEY, record);
         }
         Reply::Empty
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) -> Result<Reply, Failure> {
-        shape::check_alarm(request)?;
+    fn alarm(&mut self, request: &AlarmRequest) -> Result<Reply, ApplyError> {
+        validation::check_alarm(request)?;
         let action = alarm_request::AlarmAction::try_from(request.action)
             .map_err(|_| Refusal::Invalid(format!("alarm action {}", request.action)))?;
         let alarms = match action {
@@ -518,12 +518,12 @@ impl Applier {
             }
         };
         if action != alarm_request::AlarmAction::Get {
-            self.writer.sys_put(alarm::ROW, self.alarms.to_row());
+            self.writer.sys_put(alarm::RECORD_KEY, self.alarms.to_record());
         }
         Ok(Reply::Alarm(AlarmResponse { header: self.header(), alarms }))
     }
 
-    fn member_attributes(&mut self, request: ClusterMemberAttrSetRequest) -> Result<Reply, Failure> {
+    fn member_attributes(&mut self, request: ClusterMemberAttrSetRequest) -> Result<Reply, ApplyError> {
         let id = MemberId(request.member_id);
         let mut member = self.members.get(id).ok_or(Refusal::MemberNotFound)?;
         let attributes = request.member_attributes.unwrap_or_default();
@@ -533,14 +533,14 @@ impl Applier {
             member.data_dir = attributes.data_dir;
         }
         self.members.put(member);
-        self.keep_members();
+        self.save_members();
         Ok(Reply::Empty)
     }
 
     fn version(&mut self, change: VersionChange) -> Reply {
         let before = self.members.versions().cluster;
-        let row = self.members.change_version(change);
-        self.writer.sys_put(VERSIONS_ROW, row);
+        let record = self.members.change_version(change);
+        self.writer.sys_put(VERSIONS_KEY, record);
         let after = self.members.versions().cluster;
         if after != before {
             info!("updated cluster version", from = before.short(), to = after.short());
@@ -549,28 +549,28 @@ impl Applier {
         Reply::Empty
     }
 
-    fn membership(&mut self, change: &Change) -> Result<Reply, Failure> {
-        if let Change::Promote(id) = change
+    fn membership(&mut self, change: &MemberChange) -> Result<Reply, ApplyError> {
+        if let MemberChange::Promote(id) = change
             && self.members.is_learner(*id)
             && !self.registry.is_prepared(*id)
         {
             return Err(Refusal::LearnerNotPrepared.into());
         }
         self.reconfiguration = Some(self.members.change(change).map_err(Refusal::from)?);
-        self.keep_members();
+        self.save_members();
         Ok(Reply::Members(self.members.list()))
     }
 
-    fn keep_members(&mut self) {
-        for (name, row) in self.members.to_rows() {
-            self.writer.sys_put(name, row);
+    fn save_members(&mut self) {
+        for (name, record) in self.members.to_records() {
+            self.writer.sys_put(name, record);
         }
     }
 
-    fn keep(&mut self, row: LeaseRow) {
-        match row.value {
-            Some(value) => self.writer.sys_put(&row.name, value),
-            None => self.writer.sys_remove(&row.name),
+    fn save_lease(&mut self, record: LeaseRecord) {
+        match record.value {
+            Some(value) => self.writer.sys_put(&record.name, value),
+            None => self.writer.sys_remove(&record.name),
         }
     }
 
@@ -583,32 +583,32 @@ impl Applier {
 ///
 /// # Errors
 /// When a record can't be read.
-pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &Registry) -> Result<(), StorageError> {
+pub fn recover(store: &Store, leases: &Leases, alarms: &Alarms, registry: &PluginRegistry) -> Result<(), StorageError> {
     leases.clear();
-    for (name, value) in store.sys_scan(Leases::row_prefix())? {
-        if !leases.recover_row(&name, &value) {
-            return Err(StorageError::Damaged { what: "a lease record" });
+    for (name, value) in store.sys_scan(Leases::record_prefix())? {
+        if !leases.recover_record(&name, &value) {
+            return Err(StorageError::CorruptRecord { what: "a lease record" });
         }
     }
     store.leased_keys(&mut |lease, key| leases.reattach(&bytes::Bytes::copy_from_slice(key), 0, lease));
-    let row = store.sys_get(alarm::ROW)?.unwrap_or_default();
-    if !alarms.recover(&row) {
-        return Err(StorageError::Damaged { what: "the alarm record" });
+    let record = store.sys_get(alarm::RECORD_KEY)?.unwrap_or_default();
+    if !alarms.recover(&record) {
+        return Err(StorageError::CorruptRecord { what: "the alarm record" });
     }
     registry.replace(plugin::read(store)?);
-    let row = store.sys_get(timeline::ROW)?.unwrap_or_default();
-    if !registry.timeline().recover(&row) {
-        return Err(StorageError::Damaged { what: "the timeline record" });
+    let record = store.sys_get(timeline::RECORD_KEY)?.unwrap_or_default();
+    if !registry.timeline().recover(&record) {
+        return Err(StorageError::CorruptRecord { what: "the timeline record" });
     }
-    let row = store.sys_get(policy::quota::ROW)?.unwrap_or_default();
-    if !registry.quota().recover(&row) {
-        return Err(StorageError::Damaged { what: "the quota record" });
+    let record = store.sys_get(policy::quota::RECORD_KEY)?.unwrap_or_default();
+    if !registry.quota().recover(&record) {
+        return Err(StorageError::CorruptRecord { what: "the quota record" });
     }
-    let row = store.sys_get(epoch::ROW)?;
-    if registry.epoch().recover(row.as_deref()) {
+    let record = store.sys_get(epoch::RECORD_KEY)?;
+    if registry.epoch().recover(record.as_deref()) {
         Ok(())
     } else {
-        Err(StorageError::Damaged { what: "the policy epoch record" })
+        Err(StorageError::CorruptRecord { what: "the policy epoch record" })
     }
 }
 
@@ -623,32 +623,32 @@ fn header_in(txn: &WriteTxn<'_>) -> Option<ResponseHeader> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::mvcc::{self, InitialState, MvccOptions};
-    use kuorum_store::storage::{Space, Storage};
+    use kuorum_store::storage::{Keyspace, Storage};
     use kuorum_wal::{Index, Term};
 
     use super::*;
-    use crate::command::Judgement;
+    use crate::command::AdmissionStamp;
 
     /// Applies a command to a store without keys at this revision.
-    fn applied_at(revision: Revision, command: Command) -> Answer {
+    fn apply_at_revision(revision: Revision, command: Command) -> ProposalResult {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
-        let (applied, none) = (AppliedMark::default(), Revision(-1));
+        let (applied, none) = (LastApplied::default(), Revision(-1));
         let state = InitialState { applied, revision, compacted: none, removed: none, written_bytes: 0 };
         let mut batch = storage.batch();
-        for (name, row) in state.to_rows() {
-            batch.put(Space::Sys, bytes::Bytes::from_static(name), row);
+        for (name, record) in state.to_records() {
+            batch.put(Keyspace::Sys, bytes::Bytes::from_static(name), record);
         }
         batch.commit().unwrap();
         let (_, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
         let members = Members::new(Vec::new());
-        let mut applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, Registry::default());
-        let data = command.encode(0, Judgement::default());
+        let mut applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
+        let data = command.encode(0, AdmissionStamp::default());
         applier
-            .apply(LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data }, Asked::Here)
+            .apply(LogEntry { term: Term::new(1), index: Index::new(1), kind: EntryKind::Normal, data }, EntryOrigin::Local)
             .unwrap()
     }
 
@@ -656,8 +656,8 @@ mod tests {
     fn writes_end_long_before_the_revisions_do() {
         let put = || Command::Put(PutRequest { key: "a".into(), ..PutRequest::default() });
         let last = Revision::LAST_FOR_WRITES;
-        assert!(applied_at(Revision(last.0 - 1), put()).is_ok());
-        assert_eq!(applied_at(last, put()), Err(Refusal::NoRevisions));
-        assert!(applied_at(last, Command::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).is_ok());
+        assert!(apply_at_revision(Revision(last.0 - 1), put()).is_ok());
+        assert_eq!(apply_at_revision(last, put()), Err(Refusal::NoRevisions));
+        assert!(apply_at_revision(last, Command::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).is_ok());
     }
 }

@@ -8,7 +8,7 @@
 //! apply -> Writer -> State, after each commit -> Auth -> the API layer
 //! ```
 //!
-//! Apply owns the [`State`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as of the last
+//! Apply owns the [`AuthState`] and changes it entry by entry ([`change`]). Other threads read it through [`Auth`], as of the last
 //! commit. Each change raises the *auth revision*. An entry names its user and the auth revision at which that user was
 //! authenticated ([`Author`]). Apply authorizes the entry again and refuses an older auth revision, so a revoked permission
 //! is never used.
@@ -19,7 +19,7 @@ mod author;
 pub mod change;
 pub mod password;
 mod permission;
-mod refused;
+mod error;
 mod role;
 #[cfg(test)]
 mod tests;
@@ -34,10 +34,10 @@ use bytes::Bytes;
 use kuorum_proto::authpb;
 use prost::Message as _;
 
-pub use author::{ANY_REVISION, Author, Rights};
-pub use permission::Access;
-pub use refused::Refused;
-pub use view::{Auth, Seen, Writer};
+pub use author::{ANY_REVISION, Author, KeyRights};
+pub use permission::KeyAccess;
+pub use error::AuthError;
+pub use view::{Auth, AuthView, AuthWriter};
 
 use self::permission::Permissions;
 use self::role::Role;
@@ -53,31 +53,31 @@ pub const NAME_BYTES_MAX: usize = 30 << 10;
 const REVISION_INITIAL: u64 = 1;
 
 /// Record keys in the store's `sys` keyspace. The name of a user or a role follows the prefix.
-const STATE_ROW: &[u8] = b"auth-state";
-const USER_ROWS: &[u8] = b"auth-user/";
-const ROLE_ROWS: &[u8] = b"auth-role/";
+const STATE_KEY: &[u8] = b"auth-state";
+const USER_PREFIX: &[u8] = b"auth-user/";
+const ROLE_PREFIX: &[u8] = b"auth-role/";
 /// The common prefix of the keys above.
-pub const ROWS: &[u8] = b"auth-";
+pub const RECORD_PREFIX: &[u8] = b"auth-";
 
 /// A record of the `sys` keyspace to write, or to remove if it has no value.
-pub type RowChange = (Vec<u8>, Option<Vec<u8>>);
+pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
 
 /// All users and roles, as of an entry.
 #[derive(Clone, PartialEq, Debug)]
-pub struct State {
+pub struct AuthState {
     is_enabled: bool,
     revision: u64,
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<Role>>,
 }
 
-impl Default for State {
-    fn default() -> State {
-        State { is_enabled: false, revision: REVISION_INITIAL, users: BTreeMap::new(), roles: BTreeMap::new() }
+impl Default for AuthState {
+    fn default() -> AuthState {
+        AuthState { is_enabled: false, revision: REVISION_INITIAL, users: BTreeMap::new(), roles: BTreeMap::new() }
     }
 }
 
-impl State {
+impl AuthState {
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
@@ -97,13 +97,13 @@ impl State {
     }
 
     /// The roles of a user, in order.
-    pub fn roles_of(&self, user: &str) -> Result<&[String], Refused> {
-        self.users.get(user).map(|user| user.roles()).ok_or(Refused::NoUser)
+    pub fn roles_of(&self, user: &str) -> Result<&[String], AuthError> {
+        self.users.get(user).map(|user| user.roles()).ok_or(AuthError::NoUser)
     }
 
     /// Returns the permissions of a role. Those of `root` are implicit, not stored.
-    pub fn permissions_of(&self, role: &str) -> Result<Vec<authpb::Permission>, Refused> {
-        let known = self.roles.get(role).ok_or(Refused::NoRole)?;
+    pub fn permissions_of(&self, role: &str) -> Result<Vec<authpb::Permission>, AuthError> {
+        let known = self.roles.get(role).ok_or(AuthError::NoRole)?;
         if role == ROOT {
             return Ok(vec![authpb::Permission {
                 perm_type: authpb::permission::Type::Readwrite.into(),
@@ -118,34 +118,34 @@ impl State {
     ///
     /// # Errors
     /// The reason why this user can't log in with a password.
-    pub fn password_of(&self, user: &str) -> Result<Bytes, Refused> {
+    pub fn password_of(&self, user: &str) -> Result<Bytes, AuthError> {
         if !self.is_enabled {
-            return Err(Refused::NotEnabled);
+            return Err(AuthError::NotEnabled);
         }
-        let user = self.users.get(user).ok_or(Refused::WrongPassword)?;
-        if user.has_no_password() { Err(Refused::PasswordOfNone) } else { Ok(user.password()) }
+        let user = self.users.get(user).ok_or(AuthError::WrongPassword)?;
+        if user.has_no_password() { Err(AuthError::PasswordOfNone) } else { Ok(user.password()) }
     }
 
     // ---- records
 
     /// Whether both states have authentication enabled and the same password for `user`.
-    pub(crate) fn has_password_of(&self, other: &State, user: &str) -> bool {
-        let password = |state: &State| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
+    pub(crate) fn has_same_password(&self, other: &AuthState, user: &str) -> bool {
+        let password = |state: &AuthState| state.users.get(user).filter(|_| state.is_enabled).map(|user| user.password());
         password(self).is_some_and(|own| password(other) == Some(own))
     }
 
-    /// Loads the state from the records whose keys begin with [`ROWS`]. `None` if one is corrupt.
-    pub fn from_rows(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
-        let mut state = State::default();
-        for (name, row) in rows {
-            if let Some(name) = name.strip_prefix(USER_ROWS) {
-                let user = User::new(authpb::User::decode(row).ok()?);
+    /// Loads the state from the records whose keys begin with [`RECORD_PREFIX`]. `None` if one is corrupt.
+    pub fn from_records(records: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<AuthState> {
+        let mut state = AuthState::default();
+        for (name, record) in records {
+            if let Some(name) = name.strip_prefix(USER_PREFIX) {
+                let user = User::new(authpb::User::decode(record).ok()?);
                 state.users.insert(String::from_utf8(name.to_vec()).ok()?, Arc::new(user));
-            } else if let Some(name) = name.strip_prefix(ROLE_ROWS) {
-                let role = Role::new(authpb::Role::decode(row).ok()?);
+            } else if let Some(name) = name.strip_prefix(ROLE_PREFIX) {
+                let role = Role::new(authpb::Role::decode(record).ok()?);
                 state.roles.insert(String::from_utf8(name.to_vec()).ok()?, Arc::new(role));
-            } else if name == STATE_ROW {
-                let (is_enabled, revision) = row.split_first()?;
+            } else if name == STATE_KEY {
+                let (is_enabled, revision) = record.split_first()?;
                 state.is_enabled = *is_enabled != 0;
                 state.revision = u64::from_be_bytes(revision.try_into().ok()?);
             } else {
@@ -162,7 +162,7 @@ impl State {
         (is_enabled, revision): (bool, u64),
         users: Vec<authpb::User>,
         roles: Vec<authpb::Role>,
-    ) -> Option<State> {
+    ) -> Option<AuthState> {
         let name_of = |name: &Bytes| {
             let name = String::from_utf8(name.to_vec()).ok()?;
             (!name.is_empty() && name.len() <= NAME_BYTES_MAX).then_some(name)
@@ -172,24 +172,24 @@ impl State {
         let users = users.into_iter().map(user).collect::<Option<_>>()?;
         let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
         // Users are linked to their roles when the records are loaded.
-        Some(State { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
+        Some(AuthState { is_enabled, revision: revision.max(REVISION_INITIAL), users, roles })
     }
 
     /// All records, in no order.
-    pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let users = self.users.iter().map(|(name, user)| (row_name(USER_ROWS, name), user.to_row()));
-        let roles = self.roles.iter().map(|(name, role)| (row_name(ROLE_ROWS, name), role.to_row()));
-        users.chain(roles).chain([(STATE_ROW.to_vec(), self.state_row())]).collect()
+    pub fn to_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let users = self.users.iter().map(|(name, user)| (record_key(USER_PREFIX, name), user.to_record()));
+        let roles = self.roles.iter().map(|(name, role)| (record_key(ROLE_PREFIX, name), role.to_record()));
+        users.chain(roles).chain([(STATE_KEY.to_vec(), self.state_record())]).collect()
     }
 
     /// The users and the roles in etcd's encoding, by name.
     pub fn to_etcd(&self) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
-        let users = self.users.iter().map(|(name, user)| (name.clone().into_bytes(), user.to_row()));
-        let roles = self.roles.iter().map(|(name, role)| (name.clone().into_bytes(), role.to_row()));
+        let users = self.users.iter().map(|(name, user)| (name.clone().into_bytes(), user.to_record()));
+        let roles = self.roles.iter().map(|(name, role)| (name.clone().into_bytes(), role.to_record()));
         [users.collect(), roles.collect()]
     }
 
-    fn state_row(&self) -> Vec<u8> {
+    fn state_record(&self) -> Vec<u8> {
         [&[u8::from(self.is_enabled)][..], &self.revision.to_be_bytes()].concat()
     }
 
@@ -204,6 +204,6 @@ impl State {
     }
 }
 
-fn row_name(prefix: &[u8], name: &str) -> Vec<u8> {
+fn record_key(prefix: &[u8], name: &str) -> Vec<u8> {
     [prefix, name.as_bytes()].concat()
 }

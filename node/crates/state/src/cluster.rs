@@ -17,8 +17,8 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
-pub use change::{Change, FOUNDING_TERM, RESTORED_TERM, Reconfiguration, Refused, founding_entries};
-pub use version::{VERSIONS_ROW, Version, VersionChange, Versions};
+pub use change::{MemberChange, BOOTSTRAP_TERM, RESTORED_TERM, Reconfiguration, MembershipError, bootstrap_entries};
+pub use version::{VERSIONS_KEY, EtcdVersion, VersionChange, ClusterVersions};
 
 use kuorum_wal::{Index, SnapshotMark, Term};
 
@@ -43,22 +43,22 @@ impl fmt::Display for ClusterId {
 }
 
 /// The key of the member list in the store's `sys` keyspace.
-pub const MEMBERS_ROW: &[u8] = b"members";
+pub const MEMBERS_KEY: &[u8] = b"members";
 /// The key of the ids of removed members. The record is missing until the first removal.
-pub const REMOVED_ROW: &[u8] = b"removed";
-/// The key of the store's [`Identity`]. It is written with the first member list and never changed.
-pub const IDENTITY_ROW: &[u8] = b"identity";
+pub const REMOVED_KEY: &[u8] = b"removed";
+/// The key of the store's [`MemberIdentity`]. It is written with the first member list and never changed.
+pub const IDENTITY_KEY: &[u8] = b"identity";
 
 /// The owner of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Identity {
+pub struct MemberIdentity {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,
 }
 
-impl Identity {
+impl MemberIdentity {
     /// Encodes the identity as its record in the store.
-    pub fn to_row(self) -> Vec<u8> {
+    pub fn to_record(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("ids are always JSON")
     }
 }
@@ -98,10 +98,10 @@ impl ClusterId {
         ClusterId(id_of(&[&bytes]))
     }
 
-    /// The id of a cluster restored from a snapshot, which `figures` identify. A member restored from another snapshot, or from
+    /// The id of a cluster restored from a snapshot, which `fingerprint` identify. A member restored from another snapshot, or from
     /// none, gets another cluster id and is refused.
-    pub fn restored(self, figures: [u64; 3]) -> ClusterId {
-        let bytes: Vec<u8> = [self.0].into_iter().chain(figures).flat_map(u64::to_be_bytes).collect();
+    pub fn restored(self, fingerprint: [u64; 3]) -> ClusterId {
+        let bytes: Vec<u8> = [self.0].into_iter().chain(fingerprint).flat_map(u64::to_be_bytes).collect();
         ClusterId(id_of(&[&bytes]))
     }
 }
@@ -148,7 +148,7 @@ struct MemberList {
     members: Vec<Member>,
     /// Removed members. Their ids never come back.
     removed: BTreeSet<MemberId>,
-    versions: Versions,
+    versions: ClusterVersions,
 }
 
 impl MemberList {
@@ -174,21 +174,21 @@ impl Members {
     }
 
     /// Reads the members from their records.
-    pub fn from_rows(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
+    pub fn from_records(members: &[u8], removed: Option<&[u8]>) -> serde_json::Result<Members> {
         let found = Members::new(serde_json::from_slice(members)?);
-        if let Some(row) = removed {
-            found.0.write().removed = serde_json::from_slice(row)?;
+        if let Some(record) = removed {
+            found.0.write().removed = serde_json::from_slice(record)?;
         }
         Ok(found)
     }
 
     /// Loads the versions from their record, if there is one.
-    pub fn recover_versions(&self, row: Option<&[u8]>) -> serde_json::Result<()> {
-        self.0.write().versions = row.map_or(Ok(Versions::default()), serde_json::from_slice)?;
+    pub fn recover_versions(&self, record: Option<&[u8]>) -> serde_json::Result<()> {
+        self.0.write().versions = record.map_or(Ok(ClusterVersions::default()), serde_json::from_slice)?;
         Ok(())
     }
 
-    pub fn versions(&self) -> Versions {
+    pub fn versions(&self) -> ClusterVersions {
         self.0.read().versions
     }
 
@@ -196,16 +196,16 @@ impl Members {
     pub fn change_version(&self, change: VersionChange) -> Vec<u8> {
         let versions = &mut self.0.write().versions;
         versions.change(change);
-        versions.to_row()
+        versions.to_record()
     }
 
     /// Encodes the members as keys and values for the store's `sys` keyspace.
-    pub fn to_rows(&self) -> [(&'static [u8], Vec<u8>); 2] {
+    pub fn to_records(&self) -> [(&'static [u8], Vec<u8>); 2] {
         let list = self.0.read();
         let always = "member ids and texts are always JSON";
         let members = serde_json::to_vec(&list.members).expect(always);
         let removed = serde_json::to_vec(&list.removed).expect(always);
-        [(MEMBERS_ROW, members), (REMOVED_ROW, removed)]
+        [(MEMBERS_KEY, members), (REMOVED_KEY, removed)]
     }
 
     /// Every member, sorted by id.
@@ -219,7 +219,7 @@ impl Members {
     }
 
     /// Makes the Raft snapshot metadata for a store that has these members at this entry.
-    pub fn mark(&self, index: Index, term: Term) -> SnapshotMark {
+    pub fn snapshot_mark(&self, index: Index, term: Term) -> SnapshotMark {
         let list = self.0.read();
         let ids = |is_learner: bool| {
             let members = list.members.iter().filter(|member| member.is_learner == is_learner);
@@ -265,22 +265,22 @@ impl Members {
     }
 
     /// Applies a change, or refuses an invalid one. Every member decides alike.
-    pub fn change(&self, change: &Change) -> Result<Reconfiguration, Refused> {
+    pub fn change(&self, change: &MemberChange) -> Result<Reconfiguration, MembershipError> {
         self.0.write().change(change)
     }
 }
 
 /// This member's fields of every response header.
-pub struct Facts {
+pub struct HeaderFields {
     pub cluster_id: ClusterId,
     pub member_id: MemberId,
     /// The current term. The raft thread writes it, and everyone reads it.
     raft_term: AtomicU64,
 }
 
-impl Facts {
-    pub fn new(cluster_id: ClusterId, member_id: MemberId) -> Facts {
-        Facts { cluster_id, member_id, raft_term: AtomicU64::new(0) }
+impl HeaderFields {
+    pub fn new(cluster_id: ClusterId, member_id: MemberId) -> HeaderFields {
+        HeaderFields { cluster_id, member_id, raft_term: AtomicU64::new(0) }
     }
 
     pub fn set_raft_term(&self, term: Term) {

@@ -23,7 +23,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, decode_varint, skip_field};
 
 use crate::auth::{self, Author};
-use crate::cluster::{Change, VersionChange};
+use crate::cluster::{MemberChange, VersionChange};
 
 /// How deep transactions may nest on the wire. The default `max-txn-ops` admits far less, because each level costs at least one
 /// operation. A stack of [`TXN_STACK_BYTES`] holds far more.
@@ -37,13 +37,13 @@ pub const TXN_STACK_BYTES: usize = 16 << 20;
 const TXN_TAG: u32 = 6;
 /// The field number of `header` in `InternalRaftRequest`. In an entry with a transaction it is the last field.
 const HEADER_TAG: u32 = 100;
-/// The first byte of an entry with an `ID`, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
+/// The first byte of an entry with an `ID_PREFIX`, which is field 1 of `InternalRaftRequest`, a varint. prost writes fields
 /// in the order of their numbers.
-const NUMBER_KEY: u8 = 1 << 3;
+const ID_KEY: u8 = 1 << 3;
 
 /// The state on which a command's admission depends. Apply refuses the command if any of it has changed.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Judgement {
+pub struct AdmissionStamp {
     /// The policy epoch. 0 if no policy was ever active, and for commands that no plugin checks.
     pub epoch: u64,
     /// The keys that plugins read, with their mod revisions at that time.
@@ -53,10 +53,10 @@ pub struct Judgement {
 }
 
 #[cfg(test)]
-impl Judgement {
+impl AdmissionStamp {
     /// A stamp with this epoch and an empty read set.
-    pub fn under(epoch: u64) -> Judgement {
-        Judgement { epoch, ..Judgement::default() }
+    pub fn with_epoch(epoch: u64) -> AdmissionStamp {
+        AdmissionStamp { epoch, ..AdmissionStamp::default() }
     }
 }
 
@@ -76,7 +76,7 @@ pub enum Command {
     /// Sets the cluster version or the downgrade target.
     Version(VersionChange),
     /// An RBAC change or a login. It is rare, and boxed like the next variant.
-    Auth(Box<auth::change::Change>),
+    Auth(Box<auth::change::AuthChange>),
     /// A change of the plugins. It is rare, and boxed so that the other variants stay small.
     Plugin(Box<PluginCommand>),
     /// A timeline mark: the leader's record of which revision was current at which time.
@@ -84,7 +84,7 @@ pub enum Command {
     /// A quota change, or a quota plugin's decision. Boxed like plugin changes.
     Quota(Box<QuotaCommand>),
     /// A membership change. Its entry is a ConfChange, because Raft must see it.
-    Membership(Change),
+    Membership(MemberChange),
 }
 
 /// The reason why an entry's bytes are no command. Every member gets the same error, so the entry counts as applied
@@ -115,13 +115,13 @@ impl From<prost::DecodeError> for DecodeError {
 }
 
 impl Command {
-    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it. 0 for none.
-    pub fn encode(self, number: u64, judgement: Judgement) -> Bytes {
+    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it. 0 for none.
+    pub fn encode(self, request_id: u64, stamp: AdmissionStamp) -> Bytes {
         if let Command::Membership(change) = self {
-            return change.encode(number);
+            return change.encode(request_id);
         }
-        let Judgement { epoch: policy_epoch, read_set, author: Author { user: username, revision: auth_revision } } =
-            judgement;
+        let AdmissionStamp { epoch: policy_epoch, read_set, author: Author { user: username, revision: auth_revision } } =
+            stamp;
         let mut header = RequestHeader { username, auth_revision, policy_epoch, read_set, ..RequestHeader::default() };
         let command = match self {
             Command::Plugin(change) => {
@@ -139,7 +139,7 @@ impl Command {
             command => Some(command),
         };
         let header = (header != RequestHeader::default()).then_some(header);
-        let mut request = InternalRaftRequest { header, id: number, ..InternalRaftRequest::default() };
+        let mut request = InternalRaftRequest { header, id: request_id, ..InternalRaftRequest::default() };
         let Some(command) = command else { return request.encode_to_vec().into() };
         match command {
             Command::Put(put) => request.put = Some(put),
@@ -200,7 +200,7 @@ impl Command {
     pub fn decode(kind: EntryKind, payload: Bytes) -> Result<(RequestHeader, Command), DecodeError> {
         match kind {
             EntryKind::Normal => Command::decode_normal(payload),
-            EntryKind::ConfChange => match Change::decode(&payload) {
+            EntryKind::ConfChange => match MemberChange::decode(&payload) {
                 Ok(change) => Ok((RequestHeader::default(), Command::Membership(change))),
                 Err(what) => Err(DecodeError::Malformed(what)),
             },
@@ -236,7 +236,7 @@ impl Command {
             Command::Version(VersionChange::from_cluster(&request).map_err(|_| DecodeError::Unknown)?)
         } else if let Some(request) = request.downgrade_info_set {
             Command::Version(VersionChange::from_downgrade(&request).map_err(|_| DecodeError::Unknown)?)
-        } else if let Some(change) = auth::change::Change::take_from(&mut request) {
+        } else if let Some(change) = auth::change::AuthChange::take_from(&mut request) {
             Command::Auth(Box::new(change))
         } else if let Some(change) = header.plugin.take() {
             Command::Plugin(change)
@@ -254,7 +254,7 @@ impl Command {
 /// Decodes the payload's header and transaction if it holds nothing else. prost would stop at a smaller depth.
 fn sole_txn(payload: &Bytes) -> Result<Option<(RequestHeader, TxnRequest)>, DecodeError> {
     let mut rest = payload.clone();
-    take_number(&mut rest)?;
+    take_request_id(&mut rest)?;
     if !rest.has_remaining() {
         return Ok(None);
     }
@@ -278,13 +278,13 @@ fn sole_txn(payload: &Bytes) -> Result<Option<(RequestHeader, TxnRequest)>, Deco
 }
 
 /// The request id in a payload, if it has one.
-pub fn number(payload: &Bytes) -> Option<u64> {
-    take_number(&mut payload.clone()).ok().flatten()
+pub fn request_id(payload: &Bytes) -> Option<u64> {
+    take_request_id(&mut payload.clone()).ok().flatten()
 }
 
 /// Removes the request id from the front of a payload.
-fn take_number(payload: &mut Bytes) -> Result<Option<u64>, DecodeError> {
-    if payload.first() != Some(&NUMBER_KEY) {
+fn take_request_id(payload: &mut Bytes) -> Result<Option<u64>, DecodeError> {
+    if payload.first() != Some(&ID_KEY) {
         return Ok(None);
     }
     payload.advance(1);
@@ -432,7 +432,7 @@ mod tests {
             for epoch in [0, 3] {
                 let command = Command::Txn(nested(depth));
                 let (header, decoded) =
-                    Command::decode(EntryKind::Normal, command.clone().encode(9, Judgement::under(epoch))).unwrap();
+                    Command::decode(EntryKind::Normal, command.clone().encode(9, AdmissionStamp::with_epoch(epoch))).unwrap();
                 assert_eq!((header.policy_epoch, decoded), (epoch, command), "nested {depth} deep");
             }
         }
@@ -484,7 +484,7 @@ mod tests {
     fn a_command_with_an_epoch_keeps_it() {
         let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
         let (header, command) =
-            Command::decode(EntryKind::Normal, Command::Put(put.clone()).encode(0, Judgement::under(7))).unwrap();
+            Command::decode(EntryKind::Normal, Command::Put(put.clone()).encode(0, AdmissionStamp::with_epoch(7))).unwrap();
         assert_eq!((header.policy_epoch, command), (7, Command::Put(put)));
     }
 
@@ -492,8 +492,8 @@ mod tests {
     fn a_change_of_plugins_survives_the_log() {
         let chunk = PluginChunk { number: 3, data: "bytes".into(), ..PluginChunk::default() };
         let change = PluginCommand { change: Some(plugin_command::Change::Chunk(chunk)), note: None };
-        let encoded = Command::Plugin(Box::new(change.clone())).encode(5, Judgement::default());
-        assert_eq!(number(&encoded), Some(5));
+        let encoded = Command::Plugin(Box::new(change.clone())).encode(5, AdmissionStamp::default());
+        assert_eq!(request_id(&encoded), Some(5));
         let (_, command) = Command::decode(EntryKind::Normal, encoded).unwrap();
         assert_eq!(command, Command::Plugin(Box::new(change)));
     }
@@ -502,7 +502,7 @@ mod tests {
     fn a_mark_survives_the_log() {
         let mark = Command::Mark(TimelineMark { revision: 7, at_ms: 1_700_000_000_000 });
         let (header, command) =
-            Command::decode(EntryKind::Normal, mark.clone().encode(0, Judgement::default())).unwrap();
+            Command::decode(EntryKind::Normal, mark.clone().encode(0, AdmissionStamp::default())).unwrap();
         assert_eq!((header, command), (RequestHeader::default(), mark));
     }
 
@@ -513,14 +513,14 @@ mod tests {
             let bytes = Bytes::from(bytes);
             for kind in [EntryKind::Normal, EntryKind::ConfChange, EntryKind::ConfChangeV2] {
                 if let Ok((_, command)) = Command::decode(kind, bytes.clone()) {
-                    drop(command.encode(0, Judgement::default()));
+                    drop(command.encode(0, AdmissionStamp::default()));
                 }
             }
         }
 
         #[test]
         fn mutated_commands_are_decoded_or_refused(at: proptest::sample::Index, byte: u8, cut: proptest::sample::Index) {
-            let mut bytes = Command::Txn(nested(9)).encode(0, Judgement::under(5)).to_vec();
+            let mut bytes = Command::Txn(nested(9)).encode(0, AdmissionStamp::with_epoch(5)).to_vec();
             let at = at.index(bytes.len());
             bytes[at] = byte;
             bytes.truncate(cut.index(bytes.len()) + 1);
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn no_bytes_make_the_decoder_panic() {
-        let seed = Command::Txn(nested(3)).encode(u64::MAX, Judgement::default());
+        let seed = Command::Txn(nested(3)).encode(u64::MAX, AdmissionStamp::default());
         for at in 0..seed.len() {
             for flip in [0x01, 0x80, 0xff] {
                 let mut bytes = seed.to_vec();

@@ -12,7 +12,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_store::mvcc::key_ranges::KeySet;
 use kuorum_wal::Term;
 use parking_lot::Mutex;
@@ -22,27 +22,27 @@ use crate::refusal::Refusal;
 /// The largest TTL of a lease in seconds (etcd: lease.MaxLeaseTTL).
 pub(crate) const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// The age from which a quorum's confirmation of leadership reduces the TTL that a renewal reports. An election takes longer.
-const PROOF_FRESH_MS: u64 = 500;
+const CONFIRMATION_FRESH_MS: u64 = 500;
 
-/// Seconds to subtract from a renewed TTL when leadership was confirmed `proof_age_ms` ago. Another member may lead by now,
+/// Seconds to subtract from a renewed TTL when leadership was confirmed `confirmed_ago_ms` ago. Another member may lead by now,
 /// and it counts the TTL from its own election.
-pub fn seconds_lost(proof_age_ms: u64) -> i64 {
-    let seconds = if proof_age_ms < PROOF_FRESH_MS { 0 } else { proof_age_ms.div_ceil(1_000) };
+pub fn ttl_reduction(confirmed_ago_ms: u64) -> i64 {
+    let seconds = if confirmed_ago_ms < CONFIRMATION_FRESH_MS { 0 } else { confirmed_ago_ms.div_ceil(1_000) };
     i64::try_from(seconds).unwrap_or(i64::MAX)
 }
 
 /// How many leases one expiry check returns for revocation (etcd: half of defaultLeaseRevokeRate, twice a second).
 const EXPIRED_MAX: usize = 500;
 /// How many leases are handled under one hold of the lock. Apply and renewals wait some hundred microseconds for it.
-const LOCKED_MAX: usize = 512;
+const LEASES_PER_LOCK: usize = 512;
 /// How long a revocation may take before the leader proposes it again (etcd: defaultExpiredleaseRetryInterval).
 const REVOKE_RETRY_MS: u64 = 3_000;
 /// How many keys of a lease are listed under one hold of the lock. That takes a tenth of a millisecond.
-const KEYS_AT_ONCE: usize = 2_048;
+const KEYS_PER_LOCK: usize = 2_048;
 /// How many checkpoints one check makes (etcd: maxLeaseCheckpointBatchSize).
 pub const CHECKPOINTS_MAX: usize = 1_000;
 /// The key prefix of lease records in the store's `sys` keyspace. The id follows, big-endian.
-const ROW_PREFIX: &[u8] = b"lease/";
+const RECORD_PREFIX: &[u8] = b"lease/";
 
 /// The id of a lease. Never 0 for a real lease, because a key with lease 0 has none.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -62,16 +62,16 @@ pub enum Renewal {
     /// The lease now runs for its TTL, in seconds.
     Renewed(i64),
     /// A checkpoint of 0 must be applied first.
-    TakeBackFirst,
+    ClearCheckpointFirst,
     /// The lease has expired. Its keys stay until the revocation is applied, or until the next leader restarts the lease.
-    RanOut,
+    Expired,
     /// No lease has this id.
-    Gone,
+    NotFound,
 }
 
 /// A changed lease record of the `sys` keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LeaseRow {
+pub struct LeaseRecord {
     pub name: Vec<u8>,
     /// `None` removes the record.
     pub value: Option<Vec<u8>>,
@@ -108,13 +108,13 @@ struct Lease {
     /// The expiry time. `None` until the lease has started.
     expiry_ms: Option<u64>,
     /// The time of the lease's entry in the schedule.
-    look_ms: Option<u64>,
+    check_ms: Option<u64>,
     /// Orders leases that expire in the same millisecond. The one that was granted or renewed later expires later.
     start: u64,
     /// The time of the next checkpoint.
     checkpoint_ms: Option<u64>,
     /// True from when a checkpoint is handed out for proposal until a renewal clears it.
-    is_noted: bool,
+    has_checkpoint: bool,
     /// True when the lease has expired and awaits its revocation. This is local, not replicated state.
     expired: bool,
 }
@@ -134,36 +134,36 @@ impl Leases {
     // ---- applied commands
 
     /// Grants a lease. Returns the granted TTL and the lease's record.
-    pub fn grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<(i64, LeaseRow), Refusal> {
+    pub fn grant(&self, id: LeaseId, ttl_seconds: i64) -> Result<(i64, LeaseRecord), Refusal> {
         let mut lessor = self.0.lock();
         if lessor.leases.contains_key(&id) {
             return Err(Refusal::LeaseExists);
         }
         let ttl_seconds = ttl_seconds.max(lessor.ttl_seconds_min);
         lessor.insert(id, ttl_seconds, 0);
-        Ok((ttl_seconds, row(id, Some((ttl_seconds, 0)))))
+        Ok((ttl_seconds, record(id, Some((ttl_seconds, 0)))))
     }
 
     /// Revokes a lease. Returns its attached keys, in key order.
-    pub fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRow), Refusal> {
+    pub fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRecord), Refusal> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         lessor.unstarted.remove(&lease.start);
         if let Some(checkpoint_ms) = lease.checkpoint_ms {
             lessor.checkpoints.remove(&(checkpoint_ms, id));
         }
-        if let Some(look_ms) = lease.look_ms {
-            lessor.schedule.remove(&(look_ms, id));
+        if let Some(check_ms) = lease.check_ms {
+            lessor.schedule.remove(&(check_ms, id));
         }
-        Ok((lease.keys.into_iter().collect(), row(id, None)))
+        Ok((lease.keys.into_iter().collect(), record(id, None)))
     }
 
     /// Records the remaining TTL of a lease for the next leader.
-    pub fn checkpoint(&self, id: LeaseId, remaining_ttl_seconds: i64) -> Option<LeaseRow> {
+    pub fn checkpoint(&self, id: LeaseId, remaining_ttl_seconds: i64) -> Option<LeaseRecord> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.get_mut(&id)?;
         lease.remaining_ttl_seconds = remaining_ttl_seconds;
-        Some(row(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
+        Some(record(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
     }
 
     pub fn exists(&self, id: LeaseId) -> bool {
@@ -210,15 +210,15 @@ impl Leases {
     }
 
     /// Loads a lease from its record. Returns false if the record is not a lease.
-    pub(crate) fn recover_row(&self, name: &[u8], value: &[u8]) -> bool {
-        let Some(granted) = Granted::from_row(name, value) else { return false };
+    pub(crate) fn recover_record(&self, name: &[u8], value: &[u8]) -> bool {
+        let Some(granted) = StoredLease::from_record(name, value) else { return false };
         self.0.lock().insert(granted.id, granted.ttl_seconds, granted.remaining_ttl_seconds);
         true
     }
 
-    /// The key prefix of the records for [`Leases::recover_row`].
-    pub fn row_prefix() -> &'static [u8] {
-        ROW_PREFIX
+    /// The key prefix of the records for [`Leases::recover_record`].
+    pub fn record_prefix() -> &'static [u8] {
+        RECORD_PREFIX
     }
 
     // ---- expiry, on the leader
@@ -226,49 +226,49 @@ impl Leases {
     /// Starts the leases that do not run yet. Returns the expired leases to revoke, oldest first. `term` is this leader's term.
     /// In a new term every lease restarts, because another leader may have renewed it meanwhile.
     pub fn expire(&self, now_ms: u64, term: Term) -> Vec<LeaseId> {
-        self.0.lock().lead(term);
+        self.0.lock().enter_term(term);
         let mut expired = Vec::new();
-        while self.0.lock().look(now_ms, term, &mut expired) {}
+        while self.0.lock().check_expiry(now_ms, term, &mut expired) {}
         expired
     }
 
     /// Extends every lease. A leader does this after it stalled, because no client could renew a lease meanwhile.
-    pub fn extend(&self, stood_still_ms: u64) {
+    pub fn extend(&self, stalled_ms: u64) {
         let mut lessor = self.0.lock();
         for lease in lessor.leases.values_mut().filter(|lease| !lease.expired) {
-            lease.expiry_ms = lease.expiry_ms.map(|expiry_ms| expiry_ms.saturating_add(stood_still_ms));
+            lease.expiry_ms = lease.expiry_ms.map(|expiry_ms| expiry_ms.saturating_add(stalled_ms));
         }
     }
 
     /// Returns the leases whose checkpoint is due, with their remaining time in whole seconds, rounded up.
     pub fn checkpoints_due(&self, now_ms: u64, term: Term) -> Vec<(LeaseId, i64)> {
         let mut lessor = self.0.lock();
-        lessor.lead(term);
+        lessor.enter_term(term);
         let due: Vec<(u64, LeaseId)> =
             lessor.checkpoints.iter().take_while(|(at, _)| *at <= now_ms).take(CHECKPOINTS_MAX).copied().collect();
-        let mut noted = Vec::with_capacity(due.len());
+        let mut checkpoints = Vec::with_capacity(due.len());
         for (_, id) in due {
             let expiry_ms = lessor.leases.get(&id).and_then(|lease| lease.expiry_ms);
             lessor.schedule_checkpoint(id, now_ms);
             if let Some(left_ms) = expiry_ms.and_then(|expiry| expiry.checked_sub(now_ms)).filter(|left| *left > 0) {
                 if let Some(lease) = lessor.leases.get_mut(&id) {
-                    lease.is_noted = true;
+                    lease.has_checkpoint = true;
                 }
-                noted.push((id, i64::try_from(left_ms.div_ceil(1_000)).unwrap_or(i64::MAX)));
+                checkpoints.push((id, i64::try_from(left_ms.div_ceil(1_000)).unwrap_or(i64::MAX)));
             }
         }
-        noted
+        checkpoints
     }
 
     /// Renews leases. Returns the result for each, in order. A lease with a checkpoint must get a checkpoint of 0
     /// first, because the next leader would start the lease with that remaining time.
     pub fn keep_alive(&self, ids: &[LeaseId], now_ms: u64, term: Term) -> Vec<Renewal> {
         let mut renewals = Vec::with_capacity(ids.len());
-        for ids in ids.chunks(LOCKED_MAX) {
+        for ids in ids.chunks(LEASES_PER_LOCK) {
             let mut lessor = self.0.lock();
-            lessor.lead(term);
+            lessor.enter_term(term);
             // Starts the older leases first, so that they also end first.
-            lessor.start_granted(now_ms);
+            lessor.start_unstarted(now_ms);
             renewals.extend(ids.iter().map(|id| lessor.renew(*id, now_ms)));
         }
         renewals
@@ -276,7 +276,7 @@ impl Leases {
 
     pub fn time_to_live(&self, id: LeaseId, now_ms: u64, term: Term) -> Option<LeaseInfo> {
         let mut lessor = self.0.lock();
-        lessor.lead(term);
+        lessor.enter_term(term);
         lessor.leases.get(&id).map(|lease| lease.info(now_ms))
     }
 
@@ -288,22 +288,22 @@ impl Leases {
             let known = keys.len();
             // Releases the lock between batches, because writes wait for it.
             let lessor = self.0.lock();
-            keys.extend(lessor.leases.get(&id)?.keys.range((from, Bound::Unbounded)).take(KEYS_AT_ONCE).cloned());
+            keys.extend(lessor.leases.get(&id)?.keys.range((from, Bound::Unbounded)).take(KEYS_PER_LOCK).cloned());
             drop(lessor);
-            if keys.len() < known + KEYS_AT_ONCE {
+            if keys.len() < known + KEYS_PER_LOCK {
                 return Some(keys);
             }
         }
     }
 
     /// Whether `ranges` hold the keys of all leases.
-    pub fn have_keys_within(&self, ranges: &impl KeySet) -> bool {
+    pub fn all_keys_within(&self, ranges: &impl KeySet) -> bool {
         self.0.lock().leases.values().all(|lease| lease.is_within(ranges))
     }
 
     /// Returns every lease, sorted by expiry. Only the leader knows that order.
     pub fn list(&self, now_ms: u64) -> Vec<LeaseId> {
-        let end = |lease: &Lease| lease.expiry_ms.unwrap_or_else(|| lease.end_from(now_ms));
+        let end = |lease: &Lease| lease.expiry_ms.unwrap_or_else(|| lease.expiry_from(now_ms));
         let mut leases: Vec<(u64, u64, LeaseId)> =
             self.0.lock().leases.iter().map(|(id, lease)| (end(lease), lease.start, *id)).collect();
         leases.sort_unstable();
@@ -332,10 +332,10 @@ impl Lessor {
             remaining_ttl_seconds,
             keys: BTreeSet::new(),
             expiry_ms: None,
-            look_ms: None,
+            check_ms: None,
             start: self.starts,
             checkpoint_ms: None,
-            is_noted: false,
+            has_checkpoint: false,
             expired: false,
         };
         self.leases.insert(id, lease);
@@ -343,7 +343,7 @@ impl Lessor {
     }
 
     /// Begins a new term. Forgets the times that an older term computed.
-    fn lead(&mut self, term: Term) {
+    fn enter_term(&mut self, term: Term) {
         if self.term == term {
             return;
         }
@@ -351,25 +351,25 @@ impl Lessor {
         self.schedule.clear();
         self.checkpoints.clear();
         for lease in self.leases.values_mut() {
-            (lease.expiry_ms, lease.look_ms, lease.checkpoint_ms, lease.expired) = (None, None, None, false);
+            (lease.expiry_ms, lease.check_ms, lease.checkpoint_ms, lease.expired) = (None, None, None, false);
             // An earlier leader's checkpoint is in the log by now, or will never be.
-            lease.is_noted = false;
+            lease.has_checkpoint = false;
         }
         self.unstarted = self.leases.iter().map(|(id, lease)| (lease.start, *id)).collect();
     }
 
     /// Starts a batch of unstarted leases, or checks a batch for expiry. Returns true if more remain.
-    fn look(&mut self, now_ms: u64, term: Term, expired: &mut Vec<LeaseId>) -> bool {
+    fn check_expiry(&mut self, now_ms: u64, term: Term, expired: &mut Vec<LeaseId>) -> bool {
         // A renewal may have begun the next term meanwhile.
         if self.term != term {
             return false;
         }
         if !self.unstarted.is_empty() {
-            self.start_granted(now_ms);
+            self.start_unstarted(now_ms);
             return true;
         }
-        for _ in 0..LOCKED_MAX {
-            let due = self.schedule.first().filter(|(look_ms, _)| *look_ms <= now_ms && expired.len() < EXPIRED_MAX);
+        for _ in 0..LEASES_PER_LOCK {
+            let due = self.schedule.first().filter(|(check_ms, _)| *check_ms <= now_ms && expired.len() < EXPIRED_MAX);
             let Some((_, id)) = due.copied() else { return false };
             self.schedule.pop_first();
             let Some(lease) = self.leases.get_mut(&id) else { continue };
@@ -383,7 +383,7 @@ impl Lessor {
                     now_ms + REVOKE_RETRY_MS
                 }
             };
-            lease.look_ms = Some(next_ms);
+            lease.check_ms = Some(next_ms);
             self.schedule.insert((next_ms, id));
         }
         let (scheduled, leases) = (self.schedule.len(), self.leases.len());
@@ -392,8 +392,8 @@ impl Lessor {
     }
 
     /// Starts some of the leases that do not run yet, oldest first.
-    fn start_granted(&mut self, now_ms: u64) {
-        for _ in 0..LOCKED_MAX {
+    fn start_unstarted(&mut self, now_ms: u64) {
+        for _ in 0..LEASES_PER_LOCK {
             let Some((_, id)) = self.unstarted.pop_first() else { return };
             // A lease that was renewed meanwhile runs already.
             if self.leases.get(&id).is_some_and(|lease| lease.expiry_ms.is_none()) {
@@ -403,15 +403,15 @@ impl Lessor {
     }
 
     fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
-        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Gone };
+        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::NotFound };
         // An expired lease stays expired, even while its revocation is in flight. Its holder must not continue.
         if lease.expired || lease.expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms) {
-            return if is_on(Sabotage::GoneBeforeItsKeys) { Renewal::Gone } else { Renewal::RanOut };
+            return if is_enabled(Failpoint::GoneBeforeItsKeys) { Renewal::NotFound } else { Renewal::Expired };
         }
         // Covers a checkpoint that is still in flight, because apply would see it after the renewal.
-        if std::mem::take(&mut lease.is_noted) || lease.remaining_ttl_seconds != 0 {
+        if std::mem::take(&mut lease.has_checkpoint) || lease.remaining_ttl_seconds != 0 {
             self.schedule_checkpoint(id, now_ms);
-            return Renewal::TakeBackFirst;
+            return Renewal::ClearCheckpointFirst;
         }
         let ttl = lease.ttl_seconds;
         self.unstarted.remove(&lease.start);
@@ -424,15 +424,15 @@ impl Lessor {
     /// Starts the lease's time from now, or restarts it.
     fn start(&mut self, id: LeaseId, now_ms: u64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
-        let expiry_ms = lease.end_from(now_ms);
+        let expiry_ms = lease.expiry_from(now_ms);
         lease.expiry_ms = Some(expiry_ms);
-        if lease.look_ms.is_none_or(|look_ms| look_ms > expiry_ms) {
-            if let Some(look_ms) = lease.look_ms.replace(expiry_ms) {
-                self.schedule.remove(&(look_ms, id));
+        if lease.check_ms.is_none_or(|check_ms| check_ms > expiry_ms) {
+            if let Some(check_ms) = lease.check_ms.replace(expiry_ms) {
+                self.schedule.remove(&(check_ms, id));
             }
             self.schedule.insert((expiry_ms, id));
         }
-        assert!(lease.look_ms <= lease.expiry_ms, "lease {} expires before its scheduled check", id.0);
+        assert!(lease.check_ms <= lease.expiry_ms, "lease {} expires before its scheduled check", id.0);
         self.schedule_checkpoint(id, now_ms);
     }
 
@@ -453,16 +453,16 @@ impl Lessor {
 
 impl Lease {
     /// The expiry time of the lease if it starts now.
-    fn end_from(&self, now_ms: u64) -> u64 {
+    fn expiry_from(&self, now_ms: u64) -> u64 {
         let seconds = if self.remaining_ttl_seconds > 0 { self.remaining_ttl_seconds } else { self.ttl_seconds };
-        let second_ms = if is_on(Sabotage::EarlyLeaseExpiry) { 500 } else { 1_000 };
+        let second_ms = if is_enabled(Failpoint::EarlyLeaseExpiry) { 500 } else { 1_000 };
         now_ms.saturating_add(u64::try_from(seconds).unwrap_or(0).saturating_mul(second_ms))
     }
 
     fn is_within(&self, ranges: &impl KeySet) -> bool {
         let mut rest = Bound::Unbounded;
         while let Some(key) = self.keys.range::<[u8], _>((rest, Bound::Unbounded)).next() {
-            match ranges.end_around(key) {
+            match ranges.containing_end(key) {
                 None => return false,
                 Some(None) => return true,
                 Some(Some(end)) => rest = Bound::Included(end),
@@ -472,7 +472,7 @@ impl Lease {
     }
 
     fn info(&self, now_ms: u64) -> LeaseInfo {
-        let expiry_ms = self.expiry_ms.unwrap_or_else(|| self.end_from(now_ms));
+        let expiry_ms = self.expiry_ms.unwrap_or_else(|| self.expiry_from(now_ms));
         let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         // Truncates to whole seconds, like etcd. etcd's clock is finer, so part of a millisecond has always passed: hence the 1.
         let remaining_ttl_seconds = (ms(expiry_ms) - ms(now_ms) - 1) / 1_000;
@@ -480,31 +480,31 @@ impl Lease {
     }
 }
 
-fn row(id: LeaseId, value: Option<(i64, i64)>) -> LeaseRow {
-    let name = [ROW_PREFIX, &id.0.to_be_bytes()].concat();
-    LeaseRow { name, value: value.map(|(ttl, remaining)| [ttl.to_be_bytes(), remaining.to_be_bytes()].concat()) }
+fn record(id: LeaseId, value: Option<(i64, i64)>) -> LeaseRecord {
+    let name = [RECORD_PREFIX, &id.0.to_be_bytes()].concat();
+    LeaseRecord { name, value: value.map(|(ttl, remaining)| [ttl.to_be_bytes(), remaining.to_be_bytes()].concat()) }
 }
 
 /// A lease as stored in its record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Granted {
+pub struct StoredLease {
     pub id: LeaseId,
     pub ttl_seconds: i64,
     /// The remaining time from the last checkpoint. 0 for none.
     pub remaining_ttl_seconds: i64,
 }
 
-impl Granted {
-    pub fn from_row(name: &[u8], value: &[u8]) -> Option<Granted> {
-        let id = name.strip_prefix(ROW_PREFIX)?.try_into().ok()?;
+impl StoredLease {
+    pub fn from_record(name: &[u8], value: &[u8]) -> Option<StoredLease> {
+        let id = name.strip_prefix(RECORD_PREFIX)?.try_into().ok()?;
         let (ttl, remaining) = value.split_first_chunk::<8>()?;
         let number = |bytes: &[u8]| bytes.try_into().ok().map(i64::from_be_bytes);
         let (ttl_seconds, remaining_ttl_seconds) = (i64::from_be_bytes(*ttl), number(remaining)?);
-        Some(Granted { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
+        Some(StoredLease { id: LeaseId(i64::from_be_bytes(id)), ttl_seconds, remaining_ttl_seconds })
     }
 
-    pub fn to_row(self) -> LeaseRow {
-        row(self.id, Some((self.ttl_seconds, self.remaining_ttl_seconds)))
+    pub fn to_record(self) -> LeaseRecord {
+        record(self.id, Some((self.ttl_seconds, self.remaining_ttl_seconds)))
     }
 }
 
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_runs_from_the_first_look_at_the_clock() {
+    fn a_lease_starts_at_the_first_expiry_check() {
         let leases = granted(5);
         assert_eq!(leases.expire(100_000, TERM), []);
         assert_eq!(leases.expire(104_999, TERM), []);
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_revocation_is_asked_for_again() {
+    fn a_lost_revocation_is_retried() {
         let leases = granted(5);
         leases.expire(0, TERM);
         assert_eq!(leases.expire(5_000, TERM), [A]);
@@ -564,19 +564,19 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_ran_out_is_not_renewed() {
+    fn an_expired_lease_is_not_renewed() {
         let leases = granted(5);
         leases.expire(0, TERM);
         assert_eq!(renew(&leases, 4_000, TERM), Renewal::Renewed(5));
         assert_eq!(leases.expire(8_999, TERM), []);
-        assert_eq!(renew(&leases, 9_000, TERM), Renewal::RanOut);
+        assert_eq!(renew(&leases, 9_000, TERM), Renewal::Expired);
         assert_eq!(leases.expire(9_000, TERM), [A]);
-        assert_eq!(renew(&leases, 9_001, TERM), Renewal::RanOut);
+        assert_eq!(renew(&leases, 9_001, TERM), Renewal::Expired);
         assert_eq!(leases.time_to_live(A, 9_001, TERM).unwrap().remaining_ttl_seconds, 0);
         assert_eq!(leases.time_to_live(A, 10_100, TERM).unwrap().remaining_ttl_seconds, -1);
         // The holder hears that the lease is gone only after its keys are.
         leases.revoke(A).unwrap();
-        assert_eq!(renew(&leases, 9_002, TERM), Renewal::Gone);
+        assert_eq!(renew(&leases, 9_002, TERM), Renewal::NotFound);
     }
 
     #[test]
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_stood_still_gives_its_clients_the_time_back() {
+    fn a_stalled_leader_extends_its_leases() {
         let leases = granted(5);
         leases.grant(LeaseId(11), 2).unwrap();
         leases.expire(0, TERM);
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_of_a_long_lease_is_noted_and_never_less_than_is_left() {
+    fn checkpoints_round_the_remaining_ttl_up() {
         let leases = Leases::with_checkpoints(2, 10_000);
         leases.grant(A, 25).unwrap();
         leases.grant(LeaseId(11), 10).unwrap();
@@ -653,7 +653,7 @@ mod tests {
         assert_eq!(leases.checkpoints_due(19_000, TERM), [(A, 15)]);
         // This checkpoint would be applied after the renewal, so the caller must first propose a checkpoint of 0. No
         // new checkpoint is given out meanwhile.
-        assert_eq!(renew(&leases, 19_100, TERM), Renewal::TakeBackFirst);
+        assert_eq!(renew(&leases, 19_100, TERM), Renewal::ClearCheckpointFirst);
         leases.checkpoint(A, 15);
         assert_eq!(leases.checkpoints_due(29_099, TERM), []);
         leases.checkpoint(A, 0);
@@ -675,7 +675,7 @@ mod tests {
         assert_eq!(leases.expire(60_000, Term::new(3)), []);
         assert_eq!(leases.time_to_live(A, 60_000, Term::new(3)).unwrap().remaining_ttl_seconds, 4);
         assert_eq!(leases.expire(65_000, Term::new(3)), [A]);
-        assert_eq!(renew(&leases, 65_000, Term::new(3)), Renewal::RanOut);
+        assert_eq!(renew(&leases, 65_000, Term::new(3)), Renewal::Expired);
         assert_eq!(renew(&leases, 65_000, Term::new(4)), Renewal::Renewed(5));
     }
 
@@ -701,9 +701,9 @@ mod tests {
         let mut ranges = KeyRanges::default();
         ranges.insert(KeyRange::Span(b"a", b"c"));
         ranges.insert(KeyRange::One(b"x"));
-        assert!(leases.has_keys(A) && !leases.has_keys_within(A, &ranges) && !leases.have_keys_within(&ranges));
+        assert!(leases.has_keys(A) && !leases.has_keys_within(A, &ranges) && !leases.all_keys_within(&ranges));
         ranges.insert(KeyRange::One(b"c"));
-        assert!(leases.has_keys_within(A, &ranges) && leases.have_keys_within(&ranges));
+        assert!(leases.has_keys_within(A, &ranges) && leases.all_keys_within(&ranges));
         leases.reattach(&"y".into(), 0, 10);
         assert!(!leases.has_keys_within(A, &ranges));
         ranges.insert(KeyRange::From(b"c"));
@@ -712,19 +712,19 @@ mod tests {
     }
 
     #[test]
-    fn rows_bring_leases_back_with_what_was_left_of_them() {
+    fn leases_are_recovered_with_their_remaining_ttl() {
         let leases = granted(1);
-        let row = leases.checkpoint(A, 30).unwrap();
+        let record = leases.checkpoint(A, 30).unwrap();
         let again = Leases::new(2);
-        assert!(again.recover_row(&row.name, row.value.as_deref().unwrap()));
-        assert!(!again.recover_row(b"members", b"[]"));
+        assert!(again.recover_record(&record.name, record.value.as_deref().unwrap()));
+        assert!(!again.recover_record(b"members", b"[]"));
         again.expire(0, TERM);
         assert_eq!(again.time_to_live(A, 0, TERM).unwrap().remaining_ttl_seconds, 29);
         assert_eq!(again.time_to_live(A, 0, TERM).unwrap().granted_ttl_seconds, 2);
     }
 
     #[test]
-    fn the_least_ttl_is_etcds() {
+    fn the_minimum_ttl_is_etcds() {
         assert_eq!(ttl_seconds_min(10, 100), 2);
     }
 }

@@ -30,7 +30,7 @@ pub enum Refusal {
     /// Kuorum's own check of a field; the sentence names the field and what is allowed.
     Invalid(String),
     /// The file is not a plugin, or is granted a capability that it does not import. The text gives details.
-    UnfitPlugin(String),
+    InvalidPlugin(String),
     /// The plugin is not signed by a key that this member trusts. The text gives details.
     NotTrusted(String),
 
@@ -49,9 +49,9 @@ pub enum Refusal {
     LeaseExists,
     LeaseTtlTooLarge,
     /// An internal request of the election or lock service was refused.
-    InTurn(Box<Refusal>),
+    ConcurrencyRequest(Box<Refusal>),
     /// An election or lock request failed.
-    NoTurn(NoTurn),
+    Concurrency(ConcurrencyError),
     /// The node ended a watch that a request depends on, for this reason.
     WatchCancelled(String),
     MemberNotFound,
@@ -74,19 +74,19 @@ pub enum Refusal {
     NotEnoughStarted,
 
     /// The memory budget for unread responses is exhausted.
-    NoRoom,
+    BudgetExhausted,
     /// All permits for an expensive kind of stream are taken.
-    NoPlace,
+    NoStreamSlot,
     /// The stream was the slowest, and lost its permit to a waiting one.
-    PlaceLost,
+    StreamSlotLost,
     /// The response is too large to buffer for its client.
-    AnswerTooLarge,
+    ResponseTooLarge,
     /// The response exceeds the maximum message size.
-    UnsendableAnswer {
+    UnsendableResponse {
         bytes: usize,
     },
     /// The write was applied, but the data that it returns exceeds the size limit of a response.
-    ShownTooLarge,
+    WriteResponseTooLarge,
 
     // The cluster's condition.
     TooManyRequests,
@@ -110,12 +110,12 @@ pub enum Refusal {
     /// A plugin denied the request.
     Denied(Box<Denial>),
     /// An enforced plugin returned no verdict.
-    Unjudged(Box<Unjudged>),
+    NoVerdict(Box<NoVerdict>),
 
     /// Authentication or RBAC refused the request.
-    Auth(auth::Refused),
+    Auth(auth::AuthError),
     /// A plugin change was refused. Boxed, because it is larger than all other variants.
-    Plugin(Box<plugins::Refused>),
+    Plugin(Box<plugins::PluginChangeError>),
 
     /// Not in this release; the sentence says what is missing.
     Unimplemented(&'static str),
@@ -125,9 +125,9 @@ pub enum Refusal {
 
 /// The reason why an election or a lock can't go on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoTurn {
+pub enum ConcurrencyError {
     /// The request has no leader key.
-    LeaderUnnamed,
+    MissingLeaderKey,
     /// The candidate has resigned, or its lease has expired.
     NotLeader,
     NoLeader,
@@ -156,7 +156,7 @@ pub enum DenialCode {
 
 /// Why a plugin returned no verdict.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unjudged {
+pub struct NoVerdict {
     pub plugin: String,
     /// `None` while this member is still preparing the plugin.
     pub failure: Option<String>,
@@ -171,30 +171,30 @@ impl From<query::BadRevision> for Refusal {
     }
 }
 
-impl From<auth::Refused> for Refusal {
-    fn from(refused: auth::Refused) -> Refusal {
+impl From<auth::AuthError> for Refusal {
+    fn from(refused: auth::AuthError) -> Refusal {
         Refusal::Auth(refused)
     }
 }
 
-impl From<cluster::Refused> for Refusal {
-    fn from(refused: cluster::Refused) -> Refusal {
+impl From<cluster::MembershipError> for Refusal {
+    fn from(refused: cluster::MembershipError) -> Refusal {
         match refused {
-            cluster::Refused::MemberNotFound => Refusal::MemberNotFound,
-            cluster::Refused::MemberExists => Refusal::MemberExists,
-            cluster::Refused::MemberNotLearner => Refusal::MemberNotLearner,
-            cluster::Refused::PeerUrlExists => Refusal::PeerUrlExists,
-            cluster::Refused::TooManyLearners => Refusal::TooManyLearners,
-            cluster::Refused::LastVoter => Refusal::NotEnoughStarted,
-            cluster::Refused::NoVersion => Refusal::WrongDowngradeVersion,
-            cluster::Refused::WrongTarget => Refusal::InvalidDowngradeTarget,
-            cluster::Refused::DowngradeInProcess => Refusal::DowngradeInProcess,
+            cluster::MembershipError::MemberNotFound => Refusal::MemberNotFound,
+            cluster::MembershipError::MemberExists => Refusal::MemberExists,
+            cluster::MembershipError::MemberNotLearner => Refusal::MemberNotLearner,
+            cluster::MembershipError::PeerUrlExists => Refusal::PeerUrlExists,
+            cluster::MembershipError::TooManyLearners => Refusal::TooManyLearners,
+            cluster::MembershipError::LastVoter => Refusal::NotEnoughStarted,
+            cluster::MembershipError::NoVersion => Refusal::WrongDowngradeVersion,
+            cluster::MembershipError::WrongTarget => Refusal::InvalidDowngradeTarget,
+            cluster::MembershipError::DowngradeInProcess => Refusal::DowngradeInProcess,
         }
     }
 }
 
-impl From<plugins::Refused> for Refusal {
-    fn from(refused: plugins::Refused) -> Refusal {
+impl From<plugins::PluginChangeError> for Refusal {
+    fn from(refused: plugins::PluginChangeError) -> Refusal {
         Refusal::Plugin(Box::new(refused))
     }
 }

@@ -8,9 +8,9 @@
 //! The thread works in *turns* of bounded length. However many requests wait, it notifies watchers of new changes after a few.
 //! A stream's requests are bounded, because it reads the next one only when few wait ([`WatchRequests::wait_ready`]).
 //!
-//! Four bounds hold. [`Options::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes are
-//! not passed on, and watchers catch up from the store. [`Options::recent_bytes_max`] limits the recent changes that
-//! are kept. [`Options::stream_bytes_max`] limits the bytes that wait for one client, and [`Options::budget`] those
+//! Four bounds hold. [`WatchOptions::feed_bytes_max`] limits the changes that wait for the thread. Past it the changes are
+//! not passed on, and watchers catch up from the store. [`WatchOptions::recent_bytes_max`] limits the recent changes that
+//! are kept. [`WatchOptions::stream_bytes_max`] limits the bytes that wait for one client, and [`WatchOptions::budget`] those
 //! that wait for all clients.
 
 #[cfg(feature = "testing")]
@@ -38,23 +38,23 @@ use std::time::{Duration, Instant};
 use kuorum_proto::etcdserverpb::WatchCreateRequest;
 use prost::Message as _;
 
-use self::core::{Core, Counts, Event};
-pub use self::encode::Response;
+use self::core::{WatchCore, WatchCounts, WatchInput};
+pub use self::encode::EncodedWatchResponse;
 use kuorum_base::budget::Budget;
 use kuorum_base::clock::now_ms;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{Committed, Store};
+use kuorum_store::mvcc::{CommittedBatch, Store};
 
-use crate::cluster::Facts;
-use crate::watch::outbox::{Outbox, Taken};
+use crate::cluster::HeaderFields;
+use crate::watch::outbox::{Outbox, PolledResponse};
 
 /// How long the watch thread sleeps without work. This is also the precision of progress notifications.
 const TICK: Duration = Duration::from_millis(100);
 
 /// How often the thread finds the slowest watcher and frees memory. With a million watchers that takes about 10 ms.
-const LOOK_MS: u64 = 1_000;
+const SWEEP_MS: u64 = 1_000;
 
 /// How many requests one turn handles. They take a millisecond or two, and changes wait for them. Tests use 2, so
 /// that they reach the bound.
@@ -62,7 +62,7 @@ const REQUESTS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } e
 
 /// Bounds and intervals of the watch thread.
 #[derive(Clone)]
-pub struct Options {
+pub struct WatchOptions {
     /// The size at which a response is split, if the watcher asked for fragments.
     pub fragment_bytes: usize,
     pub progress_interval_ms: u64,
@@ -76,8 +76,8 @@ pub struct Options {
     pub budget: Budget,
 }
 
-struct Queue {
-    events: Inbox<Message>,
+struct WatchQueue {
+    events: Inbox<WatchMessage>,
     /// Bytes of the changes that wait in `events`.
     waiting_bytes: AtomicUsize,
     next_stream: AtomicU64,
@@ -85,24 +85,24 @@ struct Queue {
     slowest: AtomicI64,
 }
 
-enum Message {
-    Event(Event),
-    Request(Request),
-    Changes(Committed, usize),
+enum WatchMessage {
+    Event(WatchInput),
+    StreamRequest(StreamRequest),
+    Changes(CommittedBatch, usize),
     Stop,
 }
 
 /// A client's request on its stream.
-struct Request {
+struct StreamRequest {
     stream: u64,
     /// Bytes of memory that the request holds.
     bytes: usize,
-    event: Event,
+    event: WatchInput,
 }
 
-impl Queue {
-    fn new() -> Queue {
-        Queue {
+impl WatchQueue {
+    fn new() -> WatchQueue {
+        WatchQueue {
             events: Inbox::new(),
             waiting_bytes: AtomicUsize::new(0),
             next_stream: AtomicU64::new(0),
@@ -113,27 +113,27 @@ impl Queue {
 
 /// Opens streams. Cheap to clone.
 #[derive(Clone)]
-pub struct Hub {
-    queue: Arc<Queue>,
+pub struct WatchHub {
+    queue: Arc<WatchQueue>,
     unread_bytes_max: usize,
 }
 
 /// Apply's handle for sending committed changes to the watch thread.
-pub struct Feed {
-    queue: Arc<Queue>,
+pub struct WatchFeed {
+    queue: Arc<WatchQueue>,
     bytes_max: usize,
 }
 
 /// The running watch thread.
-pub struct Running {
-    queue: Arc<Queue>,
+pub struct WatchThread {
+    queue: Arc<WatchQueue>,
     thread: JoinHandle<()>,
 }
 
-impl Running {
+impl WatchThread {
     /// Closes every stream and ends the thread.
     pub fn stop(self) {
-        self.queue.events.push(Message::Stop);
+        self.queue.events.push(WatchMessage::Stop);
         self.thread.join().expect("the watch thread does not panic: it has no input that it trusts");
     }
 }
@@ -141,101 +141,101 @@ impl Running {
 /// Starts the watch thread.
 pub fn start(
     store: Store,
-    facts: Arc<Facts>,
-    options: Options,
+    header_fields: Arc<HeaderFields>,
+    options: WatchOptions,
     started: Instant,
-) -> std::io::Result<(Hub, Feed, Running)> {
-    let (hub, feed, queue) = ways_in(&options);
+) -> std::io::Result<(WatchHub, WatchFeed, WatchThread)> {
+    let (hub, feed, queue) = channels(&options);
     let (made, is_made) = crossbeam_channel::bounded::<()>(0);
     let thread = std::thread::Builder::new().name("watch".into()).spawn({
         let queue = Arc::clone(&queue);
         move || {
-            let mut turns = Turns::new(queue, Core::new(store, facts, options));
+            let mut watch_loop = WatchLoop::new(queue, WatchCore::new(store, header_fields, options));
             drop(made);
-            while turns.take(TICK, || now_ms(started)) {
-                show(turns.core.counts());
+            while watch_loop.run_turn(TICK, || now_ms(started)) {
+                set_gauges(watch_loop.core.counts());
             }
         }
     })?;
     // The core begins at the store's revision, so no commit may precede its creation. This returns when the sender is dropped.
     is_made.recv().ok();
-    Ok((hub, feed, Running { queue, thread }))
+    Ok((hub, feed, WatchThread { queue, thread }))
 }
 
 /// Makes the watch loop without its thread, for the simulation.
 #[cfg(any(test, feature = "testing"))]
-pub fn in_turns(store: Store, facts: Arc<Facts>, options: Options) -> (Hub, Feed, Turns) {
-    let (hub, feed, queue) = ways_in(&options);
-    (hub, feed, Turns::new(queue, Core::new(store, facts, options)))
+pub fn without_thread(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> (WatchHub, WatchFeed, WatchLoop) {
+    let (hub, feed, queue) = channels(&options);
+    (hub, feed, WatchLoop::new(queue, WatchCore::new(store, header_fields, options)))
 }
 
-fn ways_in(options: &Options) -> (Hub, Feed, Arc<Queue>) {
-    let queue = Arc::new(Queue::new());
-    let hub = Hub { queue: Arc::clone(&queue), unread_bytes_max: options.stream_bytes_max };
-    let feed = Feed { queue: Arc::clone(&queue), bytes_max: options.feed_bytes_max };
+fn channels(options: &WatchOptions) -> (WatchHub, WatchFeed, Arc<WatchQueue>) {
+    let queue = Arc::new(WatchQueue::new());
+    let hub = WatchHub { queue: Arc::clone(&queue), unread_bytes_max: options.stream_bytes_max };
+    let feed = WatchFeed { queue: Arc::clone(&queue), bytes_max: options.feed_bytes_max };
     (hub, feed, queue)
 }
 
 /// The loop of the watch thread, driven turn by turn.
-pub struct Turns {
-    queue: Arc<Queue>,
-    core: Core,
+pub struct WatchLoop {
+    queue: Arc<WatchQueue>,
+    core: WatchCore,
     /// Requests that wait for a turn.
-    requests: VecDeque<Request>,
+    requests: VecDeque<StreamRequest>,
     /// True when the next turn has work and must not wait for messages.
-    more: bool,
-    next_look_ms: u64,
+    has_work: bool,
+    next_sweep_ms: u64,
 }
 
-impl Turns {
-    fn new(queue: Arc<Queue>, core: Core) -> Turns {
-        Turns { queue, core, requests: VecDeque::new(), more: false, next_look_ms: 0 }
+impl WatchLoop {
+    fn new(queue: Arc<WatchQueue>, core: WatchCore) -> WatchLoop {
+        WatchLoop { queue, core, requests: VecDeque::new(), has_work: false, next_sweep_ms: 0 }
     }
 
     /// Takes one turn. Reads the messages that have arrived, and waits for them if there is no other work. Returns
     /// false after a stop.
-    pub fn take(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
+    pub fn run_turn(&mut self, wait: Duration, now_ms: impl FnOnce() -> u64) -> bool {
         let mut messages = Vec::new();
-        self.queue.events.take(&mut messages, if self.more { Duration::ZERO } else { wait });
-        let mut answered = 0;
+        self.queue.events.take(&mut messages, if self.has_work { Duration::ZERO } else { wait });
+        let mut handled = 0;
         for message in messages {
             match message {
-                Message::Event(event) => self.core.handle(event),
-                Message::Request(request) => {
+                WatchMessage::Event(event) => self.core.handle(event),
+                WatchMessage::StreamRequest(request) => {
                     self.requests.push_back(request);
-                    answered += usize::from(answered < REQUESTS_PER_TURN && self.answer_next());
+                    handled += usize::from(handled < REQUESTS_PER_TURN && self.handle_next());
                 }
-                Message::Changes(committed, bytes) => {
+                WatchMessage::Changes(committed, bytes) => {
                     self.queue.waiting_bytes.fetch_sub(bytes, Ordering::AcqRel);
-                    let Committed { revision, compacted, changes } = committed;
+                    let CommittedBatch { revision, compacted, changes } = committed;
                     metrics::get().watch.events.increment(changes.len() as u64);
-                    self.core.handle(Event::Published { revision, compacted, changes });
+                    self.core.handle(WatchInput::Published { revision, compacted, changes });
                 }
-                Message::Stop => {
+                WatchMessage::Stop => {
                     self.core.close_all();
                     return false;
                 }
             }
         }
-        while answered < REQUESTS_PER_TURN && self.answer_next() {
-            answered += 1;
+        while handled < REQUESTS_PER_TURN && self.handle_next() {
+            handled += 1;
         }
         let now_ms = now_ms();
-        self.core.handle(Event::Tick { now_ms });
-        if now_ms >= self.next_look_ms {
-            self.next_look_ms = now_ms + LOOK_MS;
+        self.core.handle(WatchInput::Tick { now_ms });
+        if now_ms >= self.next_sweep_ms {
+            self.next_sweep_ms = now_ms + SWEEP_MS;
             let slowest = self.core.slowest().map_or(0, |revision| revision.0);
             self.queue.slowest.store(slowest, Ordering::Relaxed);
-            self.core.look_for_memory();
+            self.core.free_memory();
         }
-        self.more = self.core.take_turn() || !self.requests.is_empty();
+        self.has_work = self.core.run_turn() || !self.requests.is_empty();
         true
     }
 
     /// Handles the oldest request. Returns false if there is none. A request of a closed stream costs next to
     /// nothing.
-    fn answer_next(&mut self) -> bool {
-        let Some(Request { stream, bytes, event }) = self.requests.pop_front() else {
+    fn handle_next(&mut self) -> bool {
+        let Some(StreamRequest { stream, bytes, event }) = self.requests.pop_front() else {
             self.requests.shrink_to(REQUESTS_PER_TURN);
             return false;
         };
@@ -247,44 +247,44 @@ impl Turns {
     /// Returns true when a turn would find work, whatever the time.
     #[cfg(any(test, feature = "testing"))]
     pub fn is_due(&self) -> bool {
-        self.more || !self.queue.events.is_empty()
+        self.has_work || !self.queue.events.is_empty()
     }
 }
 
 #[expect(clippy::cast_precision_loss, reason = "gauges are floats, and counts stay far below 2^53")]
-fn show(counts: Counts) {
+fn set_gauges(counts: WatchCounts) {
     let metrics = &metrics::get().watch;
     metrics.streams.set(counts.streams as f64);
     metrics.watchers.set(counts.watchers as f64);
     metrics.slow_watchers.set(counts.slow_watchers as f64);
 }
 
-impl Feed {
+impl WatchFeed {
     /// Passes committed changes on to the watch thread. Never waits for a client.
-    pub fn publish(&mut self, committed: Committed) {
+    pub fn publish(&mut self, committed: CommittedBatch) {
         let size = |change: &kuorum_store::mvcc::query::Change| change.kv.key.len() + change.kv.value.len() + 64;
         let bytes: usize = committed.changes.iter().map(size).sum();
         let waiting = self.queue.waiting_bytes.load(Ordering::Acquire);
         // A batch without changes costs no memory, so it always passes. Above all, a compaction must not unsync every watcher.
         if bytes > 0 && waiting > 0 && waiting + bytes > self.bytes_max {
-            let Committed { revision, compacted, .. } = committed;
-            self.queue.events.push(Message::Event(Event::Skipped { revision, compacted }));
+            let CommittedBatch { revision, compacted, .. } = committed;
+            self.queue.events.push(WatchMessage::Event(WatchInput::Skipped { revision, compacted }));
             return;
         }
         self.queue.waiting_bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.queue.events.push(Message::Changes(committed, bytes));
+        self.queue.events.push(WatchMessage::Changes(committed, bytes));
     }
 }
 
-impl Feed {
+impl WatchFeed {
     /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
     pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
-        self.queue.events.push(Message::Event(Event::Replaced { store, revision, compacted }));
+        self.queue.events.push(WatchMessage::Event(WatchInput::Replaced { store, revision, compacted }));
     }
 }
 
-impl Hub {
+impl WatchHub {
     /// The lowest revision that an unsynced watcher needs, up to a second old. `None` when all are synced.
     pub fn slowest_watcher(&self) -> Option<Revision> {
         let slowest = self.queue.slowest.load(Ordering::Relaxed);
@@ -295,7 +295,7 @@ impl Hub {
     pub fn open(&self) -> (WatchRequests, WatchResponses) {
         let stream = self.queue.next_stream.fetch_add(1, Ordering::Relaxed);
         let outbox = Outbox::default();
-        self.queue.events.push(Message::Event(Event::Open { stream, outbox: outbox.clone() }));
+        self.queue.events.push(WatchMessage::Event(WatchInput::Open { stream, outbox: outbox.clone() }));
         let requests = WatchRequests {
             queue: Arc::clone(&self.queue),
             stream,
@@ -309,7 +309,7 @@ impl Hub {
 /// The client's side of a stream, which makes requests. Dropping it leaves the stream open, because a client without
 /// further requests still wants its events.
 pub struct WatchRequests {
-    queue: Arc<Queue>,
+    queue: Arc<WatchQueue>,
     stream: u64,
     outbox: Outbox,
     unread_bytes_max: usize,
@@ -324,45 +324,45 @@ impl WatchRequests {
 
     pub fn create(&self, request: WatchCreateRequest) {
         let bytes = request.encoded_len();
-        self.ask(Event::Create { stream: self.stream, request }, bytes);
+        self.send(WatchInput::Create { stream: self.stream, request }, bytes);
     }
 
     /// Refuses a create request, in order with the stream's other responses.
     pub fn refuse(&self, reason: String) {
         let bytes = reason.len();
-        self.ask(Event::Refuse { stream: self.stream, reason }, bytes);
+        self.send(WatchInput::Refuse { stream: self.stream, reason }, bytes);
     }
 
     pub fn cancel(&self, id: i64) {
-        self.ask(Event::Cancel { stream: self.stream, id }, 0);
+        self.send(WatchInput::Cancel { stream: self.stream, id }, 0);
     }
 
-    pub fn ask_progress(&self) {
-        self.ask(Event::Progress { stream: self.stream }, 0);
+    pub fn request_progress(&self) {
+        self.send(WatchInput::Progress { stream: self.stream }, 0);
     }
 
     /// Reports that the client has half-closed the stream. The stream ends with its last watcher.
-    pub fn end(&self) {
-        self.ask(Event::AskedAll { stream: self.stream }, 0);
+    pub fn half_close(&self) {
+        self.send(WatchInput::HalfClosed { stream: self.stream }, 0);
     }
 
-    fn ask(&self, event: Event, more_bytes: usize) {
-        let bytes = size_of::<Message>() + more_bytes;
+    fn send(&self, event: WatchInput, more_bytes: usize) {
+        let bytes = size_of::<WatchMessage>() + more_bytes;
         self.outbox.add_request(bytes);
-        self.queue.events.push(Message::Request(Request { stream: self.stream, bytes, event }));
+        self.queue.events.push(WatchMessage::StreamRequest(StreamRequest { stream: self.stream, bytes, event }));
     }
 }
 
 /// The server's side of a stream, which yields the responses in order. Dropping it ends the stream's watchers.
 pub struct WatchResponses {
-    queue: Arc<Queue>,
+    queue: Arc<WatchQueue>,
     stream: u64,
     outbox: Outbox,
 }
 
 impl WatchResponses {
     /// Waits for the next response. Returns `None` when the stream has ended or the node stops.
-    pub async fn next(&mut self) -> Option<Response> {
+    pub async fn next(&mut self) -> Option<EncodedWatchResponse> {
         loop {
             let taken = self.outbox.next().await?;
             if let Some(response) = self.unpack(taken) {
@@ -377,14 +377,14 @@ impl WatchResponses {
     }
 
     /// Returns the next response if there is one already.
-    pub fn next_now(&mut self) -> Option<Response> {
+    pub fn next_now(&mut self) -> Option<EncodedWatchResponse> {
         let taken = self.outbox.take();
         self.unpack(taken)
     }
 
-    fn unpack(&self, taken: Taken) -> Option<Response> {
+    fn unpack(&self, taken: PolledResponse) -> Option<EncodedWatchResponse> {
         if taken.resumes {
-            self.queue.events.push(Message::Event(Event::Drained { stream: self.stream }));
+            self.queue.events.push(WatchMessage::Event(WatchInput::Drained { stream: self.stream }));
         }
         taken.response
     }
@@ -393,18 +393,18 @@ impl WatchResponses {
 impl Drop for WatchResponses {
     fn drop(&mut self) {
         self.outbox.abandon();
-        self.queue.events.push(Message::Event(Event::Close { stream: self.stream }));
+        self.queue.events.push(WatchMessage::Event(WatchInput::Close { stream: self.stream }));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use kuorum_store::mvcc::filter::Floor;
-    use kuorum_store::mvcc::query::{Change, ChangeKind, Previous};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::query::{Change, ChangeKind, PreviousVersion};
     use kuorum_store::mvcc::revision::ChangeId;
-    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
-    use kuorum_store::storage::memory::Memory;
+    use kuorum_store::storage::memory::MemoryEngine;
     use kuorum_wal::{Index, Term};
 
     use super::*;
@@ -412,18 +412,18 @@ mod tests {
     use futures::FutureExt as _;
     use futures::executor::block_on;
 
-    fn committed(revision: i64, value_bytes: usize) -> Committed {
+    fn committed(revision: i64, value_bytes: usize) -> CommittedBatch {
         let id = ChangeId { main: Revision(revision), sub: 0 };
         let kv = kuorum_proto::mvccpb::KeyValue { value: vec![b'v'; value_bytes].into(), ..Default::default() };
-        let change = Change { id, kind: ChangeKind::Put, kv, previous: Previous::Absent };
+        let change = Change { id, kind: ChangeKind::Put, kv, previous: PreviousVersion::Absent };
         let changes = if value_bytes == 0 { Vec::new() } else { vec![change] };
-        Committed { revision: Revision(revision), compacted: Revision(-1), changes }
+        CommittedBatch { revision: Revision(revision), compacted: Revision(-1), changes }
     }
 
     #[test]
     fn changes_past_the_bound_are_not_passed_on_while_others_wait() {
-        let queue = Arc::new(Queue::new());
-        let mut feed = Feed { queue: Arc::clone(&queue), bytes_max: 1_000 };
+        let queue = Arc::new(WatchQueue::new());
+        let mut feed = WatchFeed { queue: Arc::clone(&queue), bytes_max: 1_000 };
         // The first batch passes whatever its size, and a batch without changes always passes.
         for (revision, bytes) in [(2, 5_000), (3, 10), (3, 0)] {
             feed.publish(committed(revision, bytes));
@@ -431,9 +431,9 @@ mod tests {
         let mut messages = Vec::new();
         queue.events.take(&mut messages, Duration::ZERO);
         let [
-            Message::Changes(first, bytes),
-            Message::Event(Event::Skipped { revision, .. }),
-            Message::Changes(last, 0),
+            WatchMessage::Changes(first, bytes),
+            WatchMessage::Event(WatchInput::Skipped { revision, .. }),
+            WatchMessage::Changes(last, 0),
         ] = &messages[..]
         else {
             panic!("{} messages of other kinds", messages.len());
@@ -443,29 +443,29 @@ mod tests {
         feed.publish(committed(4, 10));
         let mut messages = Vec::new();
         queue.events.take(&mut messages, Duration::ZERO);
-        assert!(matches!(messages[..], [Message::Changes(..)]));
+        assert!(matches!(messages[..], [WatchMessage::Changes(..)]));
     }
 
     #[test]
-    fn what_a_new_store_commits_before_watchers_hear_of_it_comes_once() {
-        let floor = Floor::new();
-        let storage = Storage::in_memory(&Memory::default(), floor.filters());
+    fn a_commit_right_after_a_store_swap_is_delivered_once() {
+        let floor = CompactionFloor::new();
+        let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
         let options = MvccOptions::new(std::path::PathBuf::new(), 3);
         let (store, mut writer, _) = mvcc::open(storage, floor, options).unwrap();
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(2)));
-        let (hub, mut feed, mut turns) = in_turns(store.clone(), facts, model::options());
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
+        let (hub, mut feed, mut watch_loop) = without_thread(store.clone(), header_fields, model::options());
         let (requests, mut responses) = hub.open();
         requests.create(WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() });
-        turns.take(Duration::ZERO, || 0);
+        watch_loop.run_turn(Duration::ZERO, || 0);
         feed.replace_store(store);
         let mut txn = writer.txn();
         txn.put("a".into(), "1".into(), 0);
         txn.finish();
-        let committed = writer.commit(AppliedMark { index: Index::new(1), term: Term::new(1) }).unwrap();
+        let committed = writer.commit(LastApplied { index: Index::new(1), term: Term::new(1) }).unwrap();
         // The watch thread gets a turn between the two.
-        turns.take(Duration::ZERO, || 0);
+        watch_loop.run_turn(Duration::ZERO, || 0);
         feed.publish(committed);
-        turns.take(Duration::ZERO, || 0);
+        watch_loop.run_turn(Duration::ZERO, || 0);
         let mut next = || responses.next().now_or_never().flatten().map(|response| response.decode());
         assert!(next().unwrap().created);
         assert_eq!(next().unwrap().events.len(), 1);
@@ -476,12 +476,12 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the thread wants to know when the process started")]
     fn a_stream_gets_what_is_committed_until_the_node_stops() {
         let directory = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
         let options = MvccOptions::new(directory.path().join("index"), 3);
         let (store, mut writer, _) = mvcc::open(storage, floor, options).unwrap();
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(2)));
-        let (hub, mut feed, running) = start(store, facts, model::options(), Instant::now()).unwrap();
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
+        let (hub, mut feed, running) = start(store, header_fields, model::options(), Instant::now()).unwrap();
         let (requests, mut responses) = hub.open();
         block_on(requests.wait_ready());
         requests.create(WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() });
@@ -491,11 +491,11 @@ mod tests {
             let mut txn = writer.txn();
             txn.put("a".into(), format!("{index}").into(), 0);
             txn.finish();
-            feed.publish(writer.commit(AppliedMark { index: Index::new(index), term: Term::new(1) }).unwrap());
+            feed.publish(writer.commit(LastApplied { index: Index::new(index), term: Term::new(1) }).unwrap());
             let response = next().unwrap();
             assert_eq!(response.events[0].kv.as_ref().unwrap().mod_revision, response.header.unwrap().revision);
         }
-        requests.ask_progress();
+        requests.request_progress();
         assert_eq!(next().unwrap().header.unwrap().revision, 4);
         running.stop();
         assert_eq!(next(), None);

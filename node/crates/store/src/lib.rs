@@ -2,10 +2,10 @@
 //!
 //! Owns revisions, the key index, history, compaction and HashKV ([`mvcc`]), on top of the storage engine ([`storage`]). No
 //! other crate names fjall. The applied index commits in one batch with the data. The store is not synced on commit: after a
-//! crash, the caller replays entries from the applied index. [`sorted`] is an external sort, for hashes and snapshots.
+//! crash, the caller replays entries from the applied index. [`external_sort`] is an external sort, for hashes and snapshots.
 //!
 //! Knows nothing of requests, Raft, the WAL, users or watchers. To this crate a lease is a number.
 
 pub mod mvcc;
-pub mod sorted;
+pub mod external_sort;
 pub mod storage;

@@ -10,7 +10,7 @@
 //!   key index now:      b -> 5.0 created 3 version 2,   c -> 5.1 created 5 version 1
 //! ```
 //!
-//! The apply thread owns the only [`Writer`]. Any thread reads through [`Store`]. Readers see whole batches: the writer keeps
+//! The apply thread owns the only [`StoreWriter`]. Any thread reads through [`Store`]. Readers see whole batches: the writer keeps
 //! a batch's changes in an overlay until the engine has them, and then publishes the key index and the revision together.
 //! Nothing here awaits, reads a clock or draws a random number.
 
@@ -18,7 +18,7 @@ pub mod compaction;
 mod current;
 mod export;
 pub mod filter;
-pub mod found;
+pub mod sink;
 pub mod hash;
 pub mod history;
 pub mod key_index;
@@ -27,17 +27,17 @@ pub mod key_ranges;
 pub mod limits;
 mod loader;
 mod long_scan;
-pub mod meter;
-pub mod moment;
-mod older;
+pub mod read_budget;
+pub mod batch_view;
+mod historical_read;
 mod overlay;
-mod past;
+mod conversion;
 mod pin;
 pub mod query;
 pub mod range;
 mod replay;
 pub mod revision;
-pub mod row;
+pub mod record;
 mod selection;
 pub(crate) mod startup;
 pub mod store;
@@ -53,21 +53,21 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 pub use current::CurrentStore;
-pub use export::{Export, import};
+pub use export::{StoreExport, import};
 pub use history::HistoryLimit;
-pub use limits::{Limits, OverLimit, PrefixLimit};
-pub use meter::Meter;
-pub use moment::Moment;
-pub use past::{InitialState, Past};
-pub use pin::Pin;
+pub use limits::{PrefixLimits, OverLimit, PrefixLimit};
+pub use read_budget::ReadBudget;
+pub use batch_view::BatchView;
+pub use conversion::{InitialState, ExportedVersion};
+pub use pin::RevisionPin;
 #[cfg(any(test, feature = "testing"))]
 pub use startup::open;
-pub use startup::{DumpedIndex, open_with};
-pub use store::{KvHash, Sizes, Store};
+pub use startup::{LoadedCheckpoint, open_with};
+pub use store::{KvHash, StoreSizes, Store};
 #[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
 pub use write_txn::WriteTxn;
-pub use writer::{Committed, Writer};
+pub use writer::{CommittedBatch, StoreWriter};
 
 use kuorum_base::position::{Index, Term};
 
@@ -77,9 +77,9 @@ use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
     /// The file of the index checkpoint.
-    pub index_dump: PathBuf,
+    pub checkpoint_path: PathBuf,
     /// Records that a compaction removes between two pauses (etcd: --compaction-batch-limit).
-    pub compaction_rows_max: usize,
+    pub compaction_records_max: usize,
     /// The size of the cache for current values of hot keys.
     pub value_cache_bytes: u64,
     /// The size of the engine's block cache, in a store made by [`import`].
@@ -87,24 +87,24 @@ pub struct MvccOptions {
 }
 
 impl MvccOptions {
-    pub fn new(index_dump: PathBuf, compaction_rows_max: usize) -> MvccOptions {
+    pub fn new(checkpoint_path: PathBuf, compaction_records_max: usize) -> MvccOptions {
         MvccOptions {
-            index_dump,
-            compaction_rows_max,
+            checkpoint_path,
+            compaction_records_max,
             value_cache_bytes: value_cache::CACHE_BYTES,
             block_cache_bytes: BLOCK_CACHE_BYTES,
         }
     }
 
     /// The directory for the external sort's temporary files.
-    fn sorting_dir(&self) -> &Path {
-        self.index_dump.parent().unwrap_or(Path::new("."))
+    fn sort_dir(&self) -> &Path {
+        self.checkpoint_path.parent().unwrap_or(Path::new("."))
     }
 }
 
 /// The last Raft log entry that is applied to the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct AppliedMark {
+pub struct LastApplied {
     pub index: Index,
     pub term: Term,
 }
@@ -114,10 +114,10 @@ pub struct AppliedMark {
 pub enum ReadError {
     /// The revision is compacted or in the future. Every member would refuse it alike.
     Refused(query::BadRevision),
-    /// The read may have to scan more than its [`Meter`] allows.
-    Large,
-    /// The result takes more memory than its [`Meter`] allows.
-    TooLarge,
+    /// The read may have to scan more than its [`ReadBudget`] allows.
+    OverBudget,
+    /// The result takes more memory than its [`ReadBudget`] allows.
+    ResultTooLarge,
     Storage(StorageError),
 }
 
@@ -134,8 +134,8 @@ impl fmt::Display for ReadError {
             ReadError::Refused(query::BadRevision::Future { current }) => {
                 write!(f, "past the current revision {current}")
             }
-            ReadError::Large => write!(f, "the read exceeds its scan budget"),
-            ReadError::TooLarge => write!(f, "the result is too large for one response"),
+            ReadError::OverBudget => write!(f, "the read exceeds its scan budget"),
+            ReadError::ResultTooLarge => write!(f, "the result is too large for one response"),
             ReadError::Storage(error) => error.fmt(f),
         }
     }

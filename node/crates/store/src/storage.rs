@@ -1,26 +1,26 @@
 //! The storage interface: keyspaces of records, atomic batches and views. Only this module and its children name fjall.
 //!
-//! Records are opaque bytes here. `mvcc::row` encodes them, and `mvcc::filter` says which versions an LSM compaction may drop.
+//! Records are opaque bytes here. `mvcc::record` encodes them, and `mvcc::filter` says which versions an LSM compaction may drop.
 //! A batch is not synced, since the WAL makes a write durable. Periodic calls of [`Storage::persist`] keep WAL replay short.
 //!
 //! The types here dispatch to one of two engines: `fjall_engine`, or the simulation's `memory`. They wrap enums and not trait
 //! objects. A release build has only fjall's variant, so the dispatch costs nothing. The other modules but `error` serve fjall.
 
-mod closing;
-mod damage;
+mod sealing;
+mod corruption;
 mod error;
 mod filters;
 mod fjall_engine;
 mod flusher;
 mod foreign;
-mod helper;
+mod engine_thread;
 mod journal;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod memtables;
 mod merging;
-mod rewriting;
-mod shortening;
+mod major_compaction;
+mod journal_trim;
 mod tables;
 mod write_back;
 
@@ -38,11 +38,11 @@ use self::fjall_engine::{FjallBatch, FjallEngine, FjallView};
 /// The size of the block cache. Each scan of a large store fills it. The page cache holds the blocks too, compressed.
 pub(crate) const BLOCK_CACHE_BYTES: u64 = 32 << 20;
 /// The longest record key. fjall panics on a longer one, even in a lookup.
-const ROW_KEY_BYTES_MAX: usize = u16::MAX as usize;
+const RECORD_KEY_BYTES_MAX: usize = u16::MAX as usize;
 
 /// The keyspaces of the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Space {
+pub enum Keyspace {
     /// Versions of keys, in key order, newest first.
     Kv,
     /// Changes, in revision order.
@@ -51,28 +51,28 @@ pub enum Space {
     Sys,
 }
 
-impl Space {
-    pub const ALL: [Space; 3] = [Space::Kv, Space::Rev, Space::Sys];
+impl Keyspace {
+    pub const ALL: [Keyspace; 3] = [Keyspace::Kv, Keyspace::Rev, Keyspace::Sys];
 }
 
 /// One record: key and value.
-pub type Row = (Bytes, Bytes);
+pub type Record = (Bytes, Bytes);
 type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// Decides which records an LSM compaction drops. Each compaction gets a new filter, which sees its records in key order.
-pub trait RowFilter: Send {
+pub trait RecordFilter: Send {
     /// Whether to drop the record.
-    fn drops(&mut self, key: &[u8], value: &[u8]) -> bool;
+    fn should_drop(&mut self, key: &[u8], value: &[u8]) -> bool;
 }
 
-/// Makes a [`RowFilter`] for [`Space::Kv`]. It is a callback, since the rule belongs to `mvcc`, the layer above.
-pub type MakeRowFilter = Arc<dyn Fn() -> Box<dyn RowFilter> + Send + Sync + std::panic::RefUnwindSafe>;
+/// Makes a [`RecordFilter`] for [`Keyspace::Kv`]. It is a callback, since the rule belongs to `mvcc`, the layer above.
+pub type FilterFactory = Arc<dyn Fn() -> Box<dyn RecordFilter> + Send + Sync + std::panic::RefUnwindSafe>;
 
 #[derive(Clone)]
 enum Engine {
     Fjall(Arc<FjallEngine>),
     #[cfg(any(test, feature = "testing"))]
-    Memory(memory::Memory),
+    Memory(memory::MemoryEngine),
 }
 
 enum EngineBatch {
@@ -119,40 +119,40 @@ pub struct Storage(Engine);
 
 impl Storage {
     /// Opens or creates the store in a directory of its own.
-    pub fn open(path: &Path, make_filter: MakeRowFilter) -> Result<Storage, StorageError> {
+    pub fn open(path: &Path, make_filter: FilterFactory) -> Result<Storage, StorageError> {
         Ok(Storage(Engine::Fjall(FjallEngine::open(path, make_filter)?)))
     }
 
-    /// Creates a store from records that are sorted by [`Space::ALL`] and then by key. Durable on return.
+    /// Creates a store from records that are sorted by [`Keyspace::ALL`] and then by key. Durable on return.
     /// Returns `Damaged` for unsorted records. After any error, the directory is unusable.
-    pub fn fill(
+    pub fn bulk_load(
         path: &Path,
-        make_filter: MakeRowFilter,
+        make_filter: FilterFactory,
         block_cache_bytes: u64,
-        next: &mut dyn FnMut() -> Result<Option<(Space, Row)>, StorageError>,
+        next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
     ) -> Result<Storage, StorageError> {
         let engine = FjallEngine::start(path, make_filter, block_cache_bytes)?;
         engine.ingest(next)?;
         Ok(Storage(Engine::Fjall(engine)))
     }
 
-    pub fn batch(&self) -> Batch {
-        Batch(dispatch!(Engine => EngineBatch, &self.0, |engine| engine.batch()))
+    pub fn batch(&self) -> WriteBatch {
+        WriteBatch(dispatch!(Engine => EngineBatch, &self.0, |engine| engine.batch()))
     }
 
     /// A view of all keyspaces as of the last commit. Drop it soon, since it keeps old tables alive.
-    pub fn view(&self) -> View {
-        View(dispatch!(Engine => EngineView, &self.0, |engine| engine.view()))
+    pub fn view(&self) -> StorageView {
+        StorageView(dispatch!(Engine => EngineView, &self.0, |engine| engine.view()))
     }
 
     /// Like [`Storage::view`], but never shows a part of a running commit. Waits for a gap between two commits.
-    pub(crate) fn view_between_commits(&self) -> View {
-        self.fjall().map_or_else(|| self.view(), |engine| View(EngineView::Fjall(engine.view_between_commits())))
+    pub(crate) fn view_between_commits(&self) -> StorageView {
+        self.fjall().map_or_else(|| self.view(), |engine| StorageView(EngineView::Fjall(engine.view_between_commits())))
     }
 
     /// The newest value under this key.
-    pub fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if key.len() > ROW_KEY_BYTES_MAX {
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if key.len() > RECORD_KEY_BYTES_MAX {
             return Ok(None);
         }
         dispatch!(Engine, &self.0, |engine| engine.get(keyspace, key))
@@ -184,22 +184,22 @@ impl Storage {
     }
 
     /// Fails if the disk has less free space than this. fjall takes no more writes once one has met a full disk.
-    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        self.fjall().map_or(Ok(()), |engine| engine.check_room(needed_bytes))
+    pub fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        self.fjall().map_or(Ok(()), |engine| engine.check_free_space(needed_bytes))
     }
 
-    /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `Rotten` for a corrupt table.
+    /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.check_tables(pause))
     }
 
     /// Whether a read met corruption since the last call.
-    pub fn take_suspicion(&self) -> bool {
+    pub fn take_corruption_flag(&self) -> bool {
         self.fjall().is_some_and(|engine| engine.saw_corruption.swap(false, Ordering::Relaxed))
     }
 
     /// The number of the running commit, if there is one.
-    pub fn commit_under_way(&self) -> Option<u64> {
+    pub fn running_commit(&self) -> Option<u64> {
         self.fjall()?.running_commit()
     }
 
@@ -219,14 +219,14 @@ impl Storage {
 }
 
 /// Records that are written atomically.
-pub struct Batch(EngineBatch);
+pub struct WriteBatch(EngineBatch);
 
-impl Batch {
-    pub fn put(&mut self, keyspace: Space, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+impl WriteBatch {
+    pub fn put(&mut self, keyspace: Keyspace, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         dispatch!(EngineBatch, &mut self.0, |batch| batch.put(keyspace, key.into(), value.into()));
     }
 
-    pub fn remove(&mut self, keyspace: Space, key: impl Into<Bytes>) {
+    pub fn remove(&mut self, keyspace: Keyspace, key: impl Into<Bytes>) {
         dispatch!(EngineBatch, &mut self.0, |batch| batch.remove(keyspace, key.into()));
     }
 
@@ -238,51 +238,51 @@ impl Batch {
 }
 
 /// All keyspaces as of one commit.
-pub struct View(EngineView);
+pub struct StorageView(EngineView);
 
-impl View {
-    pub fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if key.len() > ROW_KEY_BYTES_MAX {
+impl StorageView {
+    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if key.len() > RECORD_KEY_BYTES_MAX {
             return Ok(None);
         }
         dispatch!(EngineView, &self.0, |view| view.get(keyspace, key))
     }
 
     /// All records of a keyspace, in key order. The iterator outlives the view. Unlike the view, it pins no later writes.
-    pub fn all(&self, keyspace: Space) -> Box<dyn Iterator<Item = Result<Row, StorageError>> + Send> {
+    pub fn all(&self, keyspace: Keyspace) -> Box<dyn Iterator<Item = Result<Record, StorageError>> + Send> {
         dispatch!(EngineView, &self.0, |view| Box::new(view.all(keyspace)))
     }
 
     /// The records between the bounds, in key order. Bounds may be longer than any record key.
     pub fn scan(
         &self,
-        keyspace: Space,
+        keyspace: Keyspace,
         bounds: KeyBounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = Result<Row, StorageError>> + use<> {
+    ) -> impl DoubleEndedIterator<Item = Result<Record, StorageError>> + use<> {
         dispatch!(EngineView => EngineScan, &self.0, |view| view.scan(keyspace, shorten_bounds(bounds)))
     }
 }
 
-/// Equivalent bounds of at most [`ROW_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long one.
+/// Equivalent bounds of at most [`RECORD_KEY_BYTES_MAX`]. A key that equals the shortened bound sorts below the long one.
 fn shorten_bounds<'a>((low, high): KeyBounds<'a>) -> KeyBounds<'a> {
-    let cut = |bound: Bound<&'a [u8]>| match bound {
+    let shorten = |bound: Bound<&'a [u8]>| match bound {
         Bound::Included(key) | Bound::Excluded(key) => {
-            key.get(..ROW_KEY_BYTES_MAX + 1).map(|key| &key[..key.len() - 1])
+            key.get(..RECORD_KEY_BYTES_MAX + 1).map(|key| &key[..key.len() - 1])
         }
         Bound::Unbounded => None,
     };
-    (cut(low).map_or(low, Bound::Excluded), cut(high).map_or(high, Bound::Included))
+    (shorten(low).map_or(low, Bound::Excluded), shorten(high).map_or(high, Bound::Included))
 }
 
-impl<I: Iterator<Item = Result<Row, StorageError>>> Iterator for EngineScan<I> {
-    type Item = Result<Row, StorageError>;
+impl<I: Iterator<Item = Result<Record, StorageError>>> Iterator for EngineScan<I> {
+    type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         dispatch!(EngineScan, self, |scan| scan.next())
     }
 }
 
-impl<I: DoubleEndedIterator<Item = Result<Row, StorageError>>> DoubleEndedIterator for EngineScan<I> {
+impl<I: DoubleEndedIterator<Item = Result<Record, StorageError>>> DoubleEndedIterator for EngineScan<I> {
     fn next_back(&mut self) -> Option<Self::Item> {
         dispatch!(EngineScan, self, |scan| scan.next_back())
     }
@@ -295,7 +295,7 @@ pub mod tests {
     use lsm_tree::AbstractTree as _;
 
     use super::*;
-    use crate::mvcc::filter::Floor;
+    use crate::mvcc::filter::CompactionFloor;
 
     /// Bytes that can't be compressed.
     pub struct Noise(pub u32);
@@ -313,11 +313,11 @@ pub mod tests {
     #[test]
     fn a_flushed_memtable_is_freed_when_asked_and_not_before() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
+        let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
         let commit = |key: &'static str| {
             let mut batch = storage.batch();
-            batch.put(Space::Kv, key, "1");
-            batch.put(Space::Rev, key, "1");
+            batch.put(Keyspace::Kv, key, "1");
+            batch.put(Keyspace::Rev, key, "1");
             batch.commit().unwrap();
         };
         commit("a");
@@ -328,22 +328,22 @@ pub mod tests {
         storage.rewrite(u64::MAX).unwrap();
         assert!(storage.free_memtables() >= 2);
         assert_eq!(storage.free_memtables(), 0);
-        assert_eq!(storage.get(Space::Kv, b"a").unwrap().unwrap(), "1");
+        assert_eq!(storage.get(Keyspace::Kv, b"a").unwrap().unwrap(), "1");
     }
 
     #[test]
-    fn rows_are_counted_once_on_their_way_to_a_table() {
-        const ROW_BYTES: usize = 1 << 20;
+    fn records_are_counted_once_during_a_flush() {
+        const RECORD_BYTES: usize = 1 << 20;
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
+        let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
         let empty = storage.allocated_bytes();
         let mut noise = Noise(1);
         for key in ["a", "b", "c", "d"] {
             let mut batch = storage.batch();
-            batch.put(Space::Rev, key, noise.bytes(ROW_BYTES));
+            batch.put(Keyspace::Rev, key, noise.bytes(RECORD_BYTES));
             batch.commit().unwrap();
         }
-        let grown = || (storage.allocated_bytes() - empty) / ROW_BYTES as u64;
+        let grown = || (storage.allocated_bytes() - empty) / RECORD_BYTES as u64;
         assert_eq!(grown(), 4);
         let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
         let tree = &inner.rev.tree;
@@ -355,14 +355,14 @@ pub mod tests {
     }
 
     #[test]
-    fn rows_are_sought_by_bounds_longer_than_any_key() {
+    fn scans_accept_bounds_longer_than_any_key() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(&dir.path().join("store"), Floor::new().filters()).unwrap();
-        let longest = vec![b'm'; ROW_KEY_BYTES_MAX];
+        let storage = Storage::open(&dir.path().join("store"), CompactionFloor::new().filters()).unwrap();
+        let longest = vec![b'm'; RECORD_KEY_BYTES_MAX];
         let keys = [b"a".to_vec(), longest.clone(), b"n".to_vec()];
         let mut batch = storage.batch();
         for key in &keys {
-            batch.put(Space::Kv, key.clone(), "1");
+            batch.put(Keyspace::Kv, key.clone(), "1");
         }
         batch.commit().unwrap();
         let view = storage.view();
@@ -371,50 +371,50 @@ pub mod tests {
         let ends = [&below, &above, &longest, &keys[0], &keys[2]];
         let bounds = ends.map(|key| [Bound::Included(&key[..]), Bound::Excluded(&key[..])]).concat();
         for (low, high) in bounds.iter().flat_map(|low| bounds.iter().map(|high| (*low, *high))) {
-            let found: Vec<Bytes> = view.scan(Space::Kv, (low, high)).map(|row| row.unwrap().0).collect();
+            let found: Vec<Bytes> = view.scan(Keyspace::Kv, (low, high)).map(|record| record.unwrap().0).collect();
             let within = |key: &&Vec<u8>| RangeBounds::<[u8]>::contains(&(low, high), &key[..]);
             assert_eq!(found, keys.iter().filter(within).collect::<Vec<_>>());
         }
-        assert!(view.get(Space::Kv, &longest).unwrap().is_some());
-        assert_eq!(view.get(Space::Kv, &below).unwrap(), None);
-        assert_eq!(storage.get(Space::Kv, &below).unwrap(), None);
+        assert!(view.get(Keyspace::Kv, &longest).unwrap().is_some());
+        assert_eq!(view.get(Keyspace::Kv, &below).unwrap(), None);
+        assert_eq!(storage.get(Keyspace::Kv, &below).unwrap(), None);
     }
 
     #[test]
-    fn what_a_crash_left_half_made_is_made_anew() {
+    fn a_half_created_store_is_created_again() {
         let dir = tempfile::tempdir().unwrap();
-        let (half, whole) = (dir.path().join("store.new"), dir.path().join("store"));
-        fs::create_dir_all(half.join("keyspaces")).unwrap();
-        fs::write(half.join("0.jnl"), "").unwrap();
-        let storage = Storage::open(&whole, Floor::new().filters()).unwrap();
+        let (temporary, whole) = (dir.path().join("store.new"), dir.path().join("store"));
+        fs::create_dir_all(temporary.join("keyspaces")).unwrap();
+        fs::write(temporary.join("0.jnl"), "").unwrap();
+        let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
         let mut batch = storage.batch();
-        batch.put(Space::Sys, "a", "1");
+        batch.put(Keyspace::Sys, "a", "1");
         batch.commit().unwrap();
         storage.persist().unwrap();
         drop(storage);
-        assert!(!half.exists());
-        let storage = Storage::open(&whole, Floor::new().filters()).unwrap();
-        assert_eq!(storage.get(Space::Sys, b"a").unwrap().unwrap(), "1");
+        assert!(!temporary.exists());
+        let storage = Storage::open(&whole, CompactionFloor::new().filters()).unwrap();
+        assert_eq!(storage.get(Keyspace::Sys, b"a").unwrap().unwrap(), "1");
     }
 
     #[test]
-    fn what_does_not_belong_in_the_store_is_named() {
+    fn foreign_entries_are_refused_by_name() {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
-        drop(Storage::open(&store, Floor::new().filters()).unwrap());
+        drop(Storage::open(&store, CompactionFloor::new().filters()).unwrap());
         for foreign in ["x.jnl", "7.jnl", "keyspaces/backup", "keyspaces/9", "keyspaces/1/tables/old"] {
             let path = store.join(foreign);
             fs::create_dir(&path).unwrap();
-            let error = Storage::open(&store, Floor::new().filters()).err().unwrap().to_string();
+            let error = Storage::open(&store, CompactionFloor::new().filters()).err().unwrap().to_string();
             assert_eq!(error, format!("{}: not a part of the store; move it elsewhere", path.display()));
             fs::remove_dir(&path).unwrap();
         }
         fs::write(store.join("x.jnl"), "").unwrap();
-        assert!(Storage::open(&store, Floor::new().filters()).is_err());
+        assert!(Storage::open(&store, CompactionFloor::new().filters()).is_err());
         fs::remove_file(store.join("x.jnl")).unwrap();
         // Plain files elsewhere do no harm.
         fs::write(store.join("notes"), "").unwrap();
         fs::write(store.join("keyspaces/notes"), "").unwrap();
-        Storage::open(&store, Floor::new().filters()).unwrap();
+        Storage::open(&store, CompactionFloor::new().filters()).unwrap();
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kuorum_base::files::{removal, room};
+use kuorum_base::files::{removal, disk_reserve};
 
 /// One directory. `sync_dir` makes a name durable. A file's own sync does not.
 pub trait Disk: Send + Sync {
@@ -133,7 +133,7 @@ impl Disk for FileDisk {
     }
 
     fn left_bytes(&self) -> u64 {
-        room::left_bytes(&self.path)
+        disk_reserve::available_bytes(&self.path)
     }
 }
 
@@ -191,6 +191,6 @@ impl DiskFile for File {
     }
 
     fn let_go(self: Arc<Self>) {
-        removal::let_go(self);
+        removal::free_in_background(self);
     }
 }

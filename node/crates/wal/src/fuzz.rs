@@ -53,10 +53,10 @@ fn check_segment(segment: Vec<u8>) -> bool {
 /// Re-encodes the well-formed records at the front, with valid checksums.
 fn with_checksums(mut input: &[u8]) -> Vec<u8> {
     let mut encoder = Encoder::default();
-    while let Some(shape) = record::outline(input).filter(|shape| shape.end <= input.len()) {
-        let data = &input[shape.data_start..shape.data_end];
-        encoder.frame(shape.kind, (shape.kind != RecordKind::Crc).then_some((data, &[])));
-        input = &input[shape.end..];
+    while let Some(layout) = record::frame_layout(input).filter(|layout| layout.end <= input.len()) {
+        let data = &input[layout.data_start..layout.data_end];
+        encoder.frame(layout.kind, (layout.kind != RecordKind::Crc).then_some((data, &[])));
+        input = &input[layout.end..];
     }
     [&encoder.buffer, input].concat()
 }

@@ -1,7 +1,7 @@
 //! The write-ahead log (WAL): the durable Raft log, in etcd's file format.
 //!
 //! Owns the segments in `<data-dir>/member/wal`, their recovery after a crash, and the list of entries that apply refused
-//! ([`Refused`]). One thread writes through [`Log`]. A [`Reader`] works on any thread. Recovery truncates only records that
+//! ([`RefusedEntries`]). One thread writes through [`Log`]. A [`Reader`] works on any thread. Recovery truncates only records that
 //! nobody can have acknowledged, and refuses all other corruption.
 //!
 //! Knows nothing of Raft beyond the shape of entries, hard states and snapshot marks, and nothing of the store. It reaches its
@@ -30,6 +30,6 @@ pub use log::{AppendStats, Log, LogOptions};
 pub use mem_disk::MemDisk;
 pub use payload::{EntryKind, HardState, LogEntry, Metadata, SnapshotMark};
 pub use reader::{Position, Reader};
-pub use recovery::{Passed, Recovered, TornTail};
-pub use refused::{Opening, Refused};
+pub use recovery::{SkippedItem, Recovered, TornTail};
+pub use refused::{RefusedOptions, RefusedEntries};
 pub use segment::TMP_NAME;

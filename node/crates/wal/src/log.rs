@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::record::Encoder;
-use super::recovery::{self, Passed, Recent, Recovered};
+use super::recovery::{self, SkippedItem, EntryLimit, Recovered};
 use super::segment::{SegmentName, TMP_NAME};
 use super::{
     Disk, DiskFile, EntryKind, HardState, Index, LogEntry, LogError, Metadata, Position, Reader, SnapshotMark,
@@ -16,10 +16,10 @@ use super::{
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Bytes after the last record that are zero-filled at a time, and the largest batch for which that is done. Larger batches take
 /// so long to write that their sync gains little.
-const FILLED_AHEAD_BYTES: u64 = 192 << 10;
-const FILLED_FOR_BYTES_MAX: usize = 64 << 10;
+const ZERO_FILL_BYTES: u64 = 192 << 10;
+const ZERO_FILL_BATCH_BYTES_MAX: usize = 64 << 10;
 /// The largest WAL that is retained for lagging members. Each start of this member reads all of it.
-const KEPT_BYTES_MAX: u64 = 8 << 30;
+const RETAINED_BYTES_MAX: u64 = 8 << 30;
 /// Segments that one release removes at most. Each takes a sync of the directory, and appends wait for that.
 const RELEASED_MAX: usize = 32;
 /// Capacity that the buffer keeps between appends. A larger append frees its memory afterwards.
@@ -102,7 +102,7 @@ impl Log {
         encoder.metadata(&metadata);
         encoder.snapshot(&SnapshotMark::default());
         let name = SegmentName { sequence: 0, first_index: Index::new(0) };
-        let file = make_segment(&*disk, &options, &name, &encoder.buffer)?;
+        let file = create_segment(&*disk, &options, &name, &encoder.buffer)?;
         let log = Self {
             end: encoder.buffer.len() as u64,
             filled: 0,
@@ -132,17 +132,17 @@ impl Log {
     /// Reads a WAL without changing anything. Of the entries up to `applied`, the result holds only the newest that fit into
     /// `bytes_max`.
     pub fn read_behind(disk: &dyn Disk, applied: Index, bytes_max: u64) -> Result<Recovered, LogError> {
-        Log::read_passing(disk, applied, bytes_max, &mut |_| {})
+        Log::read_visiting(disk, applied, bytes_max, &mut |_| {})
     }
 
     /// Like [`Log::read_behind`], and calls `visit` with everything that the result leaves out.
-    pub fn read_passing(
+    pub fn read_visiting(
         disk: &dyn Disk,
         applied: Index,
         bytes_max: u64,
-        visit: &mut dyn FnMut(Passed<'_>),
+        visit: &mut dyn FnMut(SkippedItem<'_>),
     ) -> Result<Recovered, LogError> {
-        recovery::recover(disk, Some(Recent { applied, bytes_max, visit })).map(|resume| resume.recovered)
+        recovery::recover(disk, Some(EntryLimit { applied, bytes_max, visit })).map(|resume| resume.recovered)
     }
 
     /// Opens the WAL for appending. Truncates a torn tail. Refuses a corrupt WAL, and then changes nothing.
@@ -152,7 +152,7 @@ impl Log {
         let file = Arc::clone(file);
         let torn = resume.recovered.torn_tail.as_ref();
         recovery::clean_tail(&*file, &name.to_string(), resume.synced, resume.end, torn)?;
-        let is_reserved = reserve(&*file, &options, resume.end)?;
+        let is_reserved = preallocate_rest(&*file, &options, resume.end)?;
         let mut names = BTreeMap::new();
         let mut files = BTreeMap::new();
         for (sequence, (name, file)) in resume.segments {
@@ -192,7 +192,7 @@ impl Log {
         hard_state: Option<&HardState>,
         sync: bool,
     ) -> Result<AppendStats, LogError> {
-        self.make_ready()?;
+        self.prepare_append()?;
         self.start_batch();
         let sequence = self.sequence();
         let mut positions = Vec::with_capacity(entries.len());
@@ -236,7 +236,7 @@ impl Log {
     /// and the commit index on disk may lag behind.
     pub fn mark_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), LogError> {
         assert!(mark.index >= self.mark_index, "snapshot mark {} after {}", mark.index, self.mark_index);
-        self.make_ready()?;
+        self.prepare_append()?;
         self.start_batch();
         self.encoder.snapshot(mark);
         let mut state = self.hard_state;
@@ -274,10 +274,10 @@ impl Log {
 
     /// Unlinks the oldest segments whose entries are all at or below `index`, and returns their number. Keeps the last segment
     /// and the segment of the newest mark. Removes a few dozen at most, and the next call continues. Retains the entries that
-    /// [`Reader::keep_behind`] asks for, unless the WAL is too long.
+    /// [`Reader::retain_after`] asks for, unless the WAL is too long.
     pub fn release_to(&mut self, index: Index) -> Result<usize, LogError> {
         assert!(index <= self.mark_index, "log released to {index} beyond the snapshot mark {}", self.mark_index);
-        let kept = self.reader.kept().filter(|kept| *kept < index && !self.is_too_long());
+        let kept = self.reader.retained().filter(|kept| *kept < index && !self.is_too_long());
         self.released = self.released.max(kept.unwrap_or(index));
         let needed = self.released.next();
         let keeps_needed = |(sequence, name): (&u64, &SegmentName)| {
@@ -300,10 +300,10 @@ impl Log {
         Ok(released.len())
     }
 
-    /// Whether the WAL is larger than [`KEPT_BYTES_MAX`], or than the spare space on its disk.
+    /// Whether the WAL is larger than [`RETAINED_BYTES_MAX`], or than the spare space on its disk.
     pub fn is_too_long(&self) -> bool {
         let bytes = self.names.len() as u64 * self.options.segment_bytes;
-        bytes > KEPT_BYTES_MAX.min(self.disk.left_bytes())
+        bytes > RETAINED_BYTES_MAX.min(self.disk.left_bytes())
     }
 
     pub fn reader(&self) -> Reader {
@@ -315,13 +315,13 @@ impl Log {
     }
 
     /// Truncates the rest of a failed write, and starts a new segment if the last one is full. Both must succeed before a write.
-    fn make_ready(&mut self) -> Result<(), LogError> {
+    fn prepare_append(&mut self) -> Result<(), LogError> {
         match self.tail {
             TailState::Unknown => return Err(LogError::Stopped),
-            TailState::Dirty => self.take_back()?,
+            TailState::Dirty => self.truncate_failed_write()?,
             TailState::Synced | TailState::Unsynced => {}
         }
-        if self.end >= self.options.segment_bytes { self.cut() } else { Ok(()) }
+        if self.end >= self.options.segment_bytes { self.rotate() } else { Ok(()) }
     }
 
     fn start_batch(&mut self) {
@@ -336,11 +336,11 @@ impl Log {
     }
 
     fn write_batch(&mut self) -> Result<u64, LogError> {
-        self.fill_ahead();
+        self.zero_fill_ahead();
         if let Err(source) = self.file.write_at(&self.encoder.buffer, self.end) {
             let error = LogError::io("write", &self.name(), self.end, source);
             self.tail = TailState::Dirty;
-            if self.take_back().is_err() {
+            if self.truncate_failed_write().is_err() {
                 // The caller gets the error of the write itself. Later calls retry the truncation, and fail until it works.
             }
             return Err(error);
@@ -353,10 +353,10 @@ impl Log {
     }
 
     /// Zero-fills the file ahead of the next records, unless that range is already filled.
-    fn fill_ahead(&mut self) {
+    fn zero_fill_ahead(&mut self) {
         let end = self.end + self.encoder.buffer.len() as u64;
-        let filled = (end + FILLED_AHEAD_BYTES).min(self.options.segment_bytes);
-        if self.encoder.buffer.len() > FILLED_FOR_BYTES_MAX || end <= self.filled || filled <= end {
+        let filled = (end + ZERO_FILL_BYTES).min(self.options.segment_bytes);
+        if self.encoder.buffer.len() > ZERO_FILL_BATCH_BYTES_MAX || end <= self.filled || filled <= end {
             return;
         }
         // A failure only makes syncs slower.
@@ -365,7 +365,7 @@ impl Log {
     }
 
     /// Truncates the bytes that a failed write may have left. That drops the preallocated space, so later writes extend the file.
-    fn take_back(&mut self) -> Result<(), LogError> {
+    fn truncate_failed_write(&mut self) -> Result<(), LogError> {
         self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &self.name(), self.end, source))?;
         // The disk may be full. The remaining space is for records and not for zero-filling.
         self.filled = u64::MAX;
@@ -377,7 +377,7 @@ impl Log {
 
     /// Rotates to the next segment, in etcd's order: truncates and syncs the old segment, writes the new one's header, and then
     /// renames it.
-    fn cut(&mut self) -> Result<(), LogError> {
+    fn rotate(&mut self) -> Result<(), LogError> {
         let name = self.name();
         self.file.truncate(self.end).map_err(|source| LogError::io("truncate", &name, self.end, source))?;
         self.tail = TailState::Unsynced;
@@ -389,7 +389,7 @@ impl Log {
             self.encoder.state(&self.hard_state);
         }
         let next = SegmentName { sequence: self.sequence() + 1, first_index: self.last_index.next() };
-        let file = make_segment(&*self.disk, &self.options, &next, &self.encoder.buffer)?;
+        let file = create_segment(&*self.disk, &self.options, &next, &self.encoder.buffer)?;
         self.reader.segments.write().insert(next.sequence, (next.first_index, Arc::clone(&file)));
         self.names.insert(next.sequence, next);
         self.file = file;
@@ -417,15 +417,15 @@ impl Log {
 }
 
 /// Writes the header of a segment under a temporary name. Renames the file once the header is durable.
-fn make_segment(
+fn create_segment(
     disk: &dyn Disk,
     options: &LogOptions,
     name: &SegmentName,
-    head: &[u8],
+    header: &[u8],
 ) -> Result<Arc<dyn DiskFile>, LogError> {
     let file = disk.create(TMP_NAME).map_err(|source| LogError::io("create", TMP_NAME, 0, source))?;
     let filled = file.preallocate(options.segment_bytes).map_err(|source| ("preallocate", source));
-    let written = filled.and_then(|()| file.write_at(head, 0).map_err(|source| ("write", source)));
+    let written = filled.and_then(|()| file.write_at(header, 0).map_err(|source| ("write", source)));
     if let Err((op, source)) = written {
         // Frees the space. If that fails too, the next segment overwrites the file.
         return match disk.remove(TMP_NAME) {
@@ -444,7 +444,7 @@ fn make_segment(
 }
 
 /// Preallocates the rest of a segment that recovery has truncated. Returns false on a full disk, which the next append reports.
-fn reserve(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Result<bool, LogError> {
+fn preallocate_rest(file: &dyn DiskFile, options: &LogOptions, end: u64) -> Result<bool, LogError> {
     if end >= options.segment_bytes {
         return Ok(true);
     }

@@ -17,7 +17,7 @@ use super::disk::{Disk, DiskFile};
 #[derive(Clone, Default)]
 pub struct MemDisk {
     // A lock, because the WAL, its readers and the test that injects faults all hold the disk.
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<DiskState>>,
     /// Locked while the disk hangs.
     hanging: Arc<Mutex<()>>,
 }
@@ -28,11 +28,11 @@ struct MemFile {
 }
 
 #[derive(Default)]
-struct State {
+struct DiskState {
     inodes: Vec<Inode>,
     live: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
-    journal: Vec<Change>,
+    journal: Vec<DiskChange>,
     capacity_bytes: Option<u64>,
     sync_failures: u32,
     syncs: u64,
@@ -47,7 +47,7 @@ struct Inode {
     settled: usize,
 }
 
-enum Change {
+enum DiskChange {
     Write { inode: usize, offset: usize, bytes: Vec<u8> },
     Resize { inode: usize, size: usize },
     Link { name: String, inode: usize },
@@ -67,7 +67,7 @@ impl MemDisk {
         for mut change in std::mem::take(&mut state.journal) {
             let cost = change.cost();
             if budget < cost {
-                if let Change::Write { bytes, .. } = &mut change {
+                if let DiskChange::Write { bytes, .. } = &mut change {
                     bytes.truncate(budget);
                     state.make_durable(&change);
                 }
@@ -84,7 +84,7 @@ impl MemDisk {
 
     /// The cost in bytes of all changes that a crash could lose now.
     pub fn unsynced_bytes(&self) -> usize {
-        self.state.lock().journal.iter().map(Change::cost).sum()
+        self.state.lock().journal.iter().map(DiskChange::cost).sum()
     }
 
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
@@ -148,7 +148,7 @@ impl MemDisk {
     }
 }
 
-impl Change {
+impl DiskChange {
     fn cost(&self) -> usize {
         match self {
             Self::Write { bytes, .. } => bytes.len(),
@@ -164,21 +164,21 @@ impl Change {
     }
 }
 
-impl State {
-    fn make_durable(&mut self, change: &Change) {
+impl DiskState {
+    fn make_durable(&mut self, change: &DiskChange) {
         match change {
-            Change::Write { inode, offset, bytes } => write(&mut self.inodes[*inode].durable, *offset, bytes),
-            Change::Resize { inode, size } => self.inodes[*inode].durable.resize(*size, 0),
-            Change::Link { name, inode } => {
+            DiskChange::Write { inode, offset, bytes } => write(&mut self.inodes[*inode].durable, *offset, bytes),
+            DiskChange::Resize { inode, size } => self.inodes[*inode].durable.resize(*size, 0),
+            DiskChange::Link { name, inode } => {
                 self.durable.insert(name.clone(), *inode);
             }
-            Change::Unlink { name } => {
+            DiskChange::Unlink { name } => {
                 self.durable.remove(name);
             }
         }
     }
 
-    fn sync_where(&mut self, is_synced: impl Fn(&Change) -> bool) {
+    fn sync_where(&mut self, is_synced: impl Fn(&DiskChange) -> bool) {
         let (synced, kept): (Vec<_>, Vec<_>) = std::mem::take(&mut self.journal).into_iter().partition(is_synced);
         for change in &synced {
             self.make_durable(change);
@@ -188,18 +188,18 @@ impl State {
 
     fn link(&mut self, name: &str, inode: usize) {
         self.live.insert(name.to_owned(), inode);
-        self.journal.push(Change::Link { name: name.to_owned(), inode });
+        self.journal.push(DiskChange::Link { name: name.to_owned(), inode });
     }
 
     fn unlink(&mut self, name: &str) -> io::Result<usize> {
         let inode = self.live.remove(name).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-        self.journal.push(Change::Unlink { name: name.to_owned() });
+        self.journal.push(DiskChange::Unlink { name: name.to_owned() });
         Ok(inode)
     }
 
     fn resize(&mut self, inode: usize, size: usize) {
         self.inodes[inode].live.resize(size, 0);
-        self.journal.push(Change::Resize { inode, size });
+        self.journal.push(DiskChange::Resize { inode, size });
     }
 
     fn used(&self) -> usize {
@@ -207,7 +207,7 @@ impl State {
     }
 
     /// The greatest size that the file can have before the disk is full.
-    fn room(&self, inode: usize) -> usize {
+    fn size_max(&self, inode: usize) -> usize {
         let Some(capacity) = self.capacity_bytes else { return usize::MAX };
         let free = usize::try_from(capacity).unwrap_or(usize::MAX).saturating_sub(self.used());
         self.inodes[inode].live.len().saturating_add(free)
@@ -257,7 +257,7 @@ impl Disk for MemDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        self.state.lock().sync_where(|change| matches!(change, Change::Link { .. } | Change::Unlink { .. }));
+        self.state.lock().sync_where(|change| matches!(change, DiskChange::Link { .. } | DiskChange::Unlink { .. }));
         Ok(())
     }
 
@@ -285,9 +285,9 @@ impl DiskFile for MemFile {
         drop(self.disk.hanging.lock());
         let mut state = self.disk.state.lock();
         let offset = position(offset);
-        let fits = state.room(self.inode).saturating_sub(offset).min(bytes.len());
+        let fits = state.size_max(self.inode).saturating_sub(offset).min(bytes.len());
         write(&mut state.inodes[self.inode].live, offset, &bytes[..fits]);
-        state.journal.push(Change::Write { inode: self.inode, offset, bytes: bytes[..fits].to_vec() });
+        state.journal.push(DiskChange::Write { inode: self.inode, offset, bytes: bytes[..fits].to_vec() });
         state.writes += 1;
         if fits < bytes.len() { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
@@ -300,8 +300,8 @@ impl DiskFile for MemFile {
             state.sync_failures -= 1;
             return Err(io::Error::other("injected sync failure"));
         }
-        if let Some(Change::Write { offset, .. }) =
-            state.journal.iter().rfind(|change| matches!(change, Change::Write { inode, .. } if *inode == self.inode))
+        if let Some(DiskChange::Write { offset, .. }) =
+            state.journal.iter().rfind(|change| matches!(change, DiskChange::Write { inode, .. } if *inode == self.inode))
         {
             state.inodes[self.inode].settled = *offset;
         }
@@ -317,7 +317,7 @@ impl DiskFile for MemFile {
     fn preallocate(&self, size: u64) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         let size = position(size);
-        if size > state.room(self.inode) {
+        if size > state.size_max(self.inode) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if size > state.inodes[self.inode].live.len() {

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use super::disk::DiskFile;
 use super::error::LogError;
 use super::record::{self, RecordKind};
-use super::segment::{Found, Scanner, read};
+use super::segment::{ScanResult, SegmentScanner, read};
 use super::{Index, LogEntry};
 
 /// Bytes that [`Reader::read_from`] reads at a time, or one larger entry.
@@ -42,21 +42,21 @@ pub struct Reader {
     /// The last entry that [`Reader::read_from`] found, and its position.
     last: Option<(Index, Position)>,
     /// The WAL is asked to retain all entries after this one.
-    kept: Arc<Mutex<Option<Index>>>,
+    retained: Arc<Mutex<Option<Index>>>,
 }
 
 impl Reader {
     pub(super) fn new(segments: Segments) -> Self {
-        Self { segments: Arc::new(RwLock::new(segments)), last: None, kept: Arc::default() }
+        Self { segments: Arc::new(RwLock::new(segments)), last: None, retained: Arc::default() }
     }
 
     /// Asks the WAL to retain the entries after this index. Replaces any earlier request. `None` retains nothing.
-    pub fn keep_behind(&self, index: Option<Index>) {
-        *self.kept.lock() = index;
+    pub fn retain_after(&self, index: Option<Index>) {
+        *self.retained.lock() = index;
     }
 
-    pub(super) fn kept(&self) -> Option<Index> {
-        *self.kept.lock()
+    pub(super) fn retained(&self) -> Option<Index> {
+        *self.retained.lock()
     }
 
     /// Finds the committed entries from `first` to `last`. Of several with one index the last counts, as in recovery. The
@@ -70,18 +70,18 @@ impl Reader {
         loop {
             // Checked before the read: a segment that has a successor is complete.
             let has_next = self.segments.read().contains_key(&(segment + 1));
-            let shape = match scanner.look()? {
-                Found::Record(shape) => shape,
+            let shape = match scanner.peek()? {
+                ScanResult::Record(shape) => shape,
                 // The writer may be appending a record there.
-                Found::End | Found::Damage(_) if !has_next => return Ok(found),
-                Found::End | Found::Damage(_) => {
+                ScanResult::End | ScanResult::Invalid(_) if !has_next => return Ok(found),
+                ScanResult::End | ScanResult::Invalid(_) => {
                     // The scanner may have seen the segment before it was complete.
                     let mut again = self.scan(segment, scanner.chain)?;
                     again.offset = scanner.offset;
-                    scanner = match again.look()? {
-                        Found::Record(_) => again,
-                        Found::Damage(damage) => return Err(corrupt(again.name, again.offset, damage)),
-                        Found::End => {
+                    scanner = match again.peek()? {
+                        ScanResult::Record(_) => again,
+                        ScanResult::Invalid(damage) => return Err(corrupt(again.name, again.offset, damage)),
+                        ScanResult::End => {
                             segment += 1;
                             self.scan(segment, again.chain)?
                         }
@@ -100,7 +100,7 @@ impl Reader {
             if state.is_some_and(|state| state.commit >= last) && first + found.len() as u64 > last {
                 return Ok(found);
             }
-            scanner.step(&shape);
+            scanner.advance(&shape);
         }
     }
 
@@ -112,7 +112,7 @@ impl Reader {
         let mut frame = vec![0; len as usize];
         let count = read(&*file, &name, &mut frame, offset)?;
         let shape =
-            record::shape(&frame[..count]).filter(|shape| shape.kind == RecordKind::Entry && shape.end == count);
+            record::layout(&frame[..count]).filter(|shape| shape.kind == RecordKind::Entry && shape.end == count);
         let data = shape.map(|shape| (&frame[shape.data_start..shape.data_end], shape.crc));
         let entry = data
             .filter(|(data, crc)| crc32c_append(chain, data) == *crc)
@@ -131,39 +131,39 @@ impl Reader {
         last: Index,
         is_valid: impl Fn(&LogEntry) -> bool,
     ) -> Result<Vec<LogEntry>, LogError> {
-        let (mut segment, mut scanner) = self.start_before(first)?;
+        let (mut segment, mut scanner) = self.seek_before(first)?;
         let (mut found, mut bytes, mut next) = (Vec::new(), 0, first);
         while next <= last && bytes < CHUNK_BYTES {
-            let shape = match scanner.look()? {
-                Found::Record(shape) => shape,
-                Found::End => {
+            let shape = match scanner.peek()? {
+                ScanResult::Record(shape) => shape,
+                ScanResult::End => {
                     segment += 1;
                     scanner = self.scan(segment, scanner.chain)?;
                     continue;
                 }
-                Found::Damage(damage) => return Err(corrupt(scanner.name, scanner.offset, damage)),
+                ScanResult::Invalid(damage) => return Err(corrupt(scanner.name, scanner.offset, damage)),
             };
             let is_entry = shape.kind == RecordKind::Entry;
             let entry = if is_entry { record::decode_entry(scanner.data(&shape)) } else { None };
             if let Some(entry) = entry.filter(|entry| entry.index == next && is_valid(entry)) {
-                let place = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end);
-                self.last = Some((next, place));
+                let position = Position::of(segment, scanner.offset, scanner.chain.unwrap_or(0), shape.end);
+                self.last = Some((next, position));
                 (next, bytes) = (next.next(), bytes + shape.end);
                 found.push(entry);
             }
-            scanner.step(&shape);
+            scanner.advance(&shape);
         }
         Ok(found)
     }
 
     /// Positions a scanner at the last entry found, or at the newest segment that starts at or before this index.
-    fn start_before(&self, index: Index) -> Result<(u64, Scanner), LogError> {
+    fn seek_before(&self, index: Index) -> Result<(u64, SegmentScanner), LogError> {
         let segment = self.segment_of(index)?;
-        let resumed = self.last.filter(|(last, place)| *last < index && place.segment >= segment);
-        let Some((_, place)) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
-        let mut scanner = self.scan(place.segment, Some(place.chain))?;
-        scanner.offset = place.offset;
-        Ok((place.segment, scanner))
+        let resumed = self.last.filter(|(last, position)| *last < index && position.segment >= segment);
+        let Some((_, position)) = resumed else { return Ok((segment, self.scan(segment, None)?)) };
+        let mut scanner = self.scan(position.segment, Some(position.chain))?;
+        scanner.offset = position.offset;
+        Ok((position.segment, scanner))
     }
 
     /// The newest segment that starts at or before this index.
@@ -172,8 +172,8 @@ impl Reader {
         newest.ok_or(LogError::Released { segment: 0 })
     }
 
-    fn scan(&self, segment: u64, chain: Option<u32>) -> Result<Scanner, LogError> {
-        Scanner::new(self.file(segment)?, format!("segment {segment}"), chain)
+    fn scan(&self, segment: u64, chain: Option<u32>) -> Result<SegmentScanner, LogError> {
+        SegmentScanner::new(self.file(segment)?, format!("segment {segment}"), chain)
     }
 
     fn file(&self, segment: u64) -> Result<Arc<dyn DiskFile>, LogError> {

@@ -60,68 +60,68 @@ impl Encoder {
     }
 
     pub(super) fn metadata(&mut self, metadata: &Metadata) {
-        let mut head = Short::default();
-        head.field(1, metadata.node_id);
-        head.field(2, metadata.cluster_id);
+        let mut header = FieldBuffer::default();
+        header.field(1, metadata.node_id);
+        header.field(2, metadata.cluster_id);
         // Field 3 is Kuorum's own, and etcd's tools ignore it.
         if metadata.data_dir != 0 {
-            head.field(3, metadata.data_dir);
+            header.field(3, metadata.data_dir);
         }
-        self.frame(RecordKind::Metadata, Some((head.bytes(), &[])));
+        self.frame(RecordKind::Metadata, Some((header.bytes(), &[])));
     }
 
     pub(super) fn entry(&mut self, entry: &LogEntry) {
-        let mut head = Short::default();
-        head.field(1, entry.kind as u64);
-        head.field(2, entry.term.get());
-        head.field(3, entry.index.get());
+        let mut header = FieldBuffer::default();
+        header.field(1, entry.kind as u64);
+        header.field(2, entry.term.get());
+        header.field(3, entry.index.get());
         if !entry.data.is_empty() {
-            head.push(4 << 3 | 2);
-            head.varint(entry.data.len() as u64);
+            header.push(4 << 3 | 2);
+            header.varint(entry.data.len() as u64);
         }
-        self.frame(RecordKind::Entry, Some((head.bytes(), &entry.data)));
+        self.frame(RecordKind::Entry, Some((header.bytes(), &entry.data)));
     }
 
     pub(super) fn state(&mut self, state: &HardState) {
-        let mut head = Short::default();
-        head.field(1, state.term.get());
-        head.field(2, state.vote);
-        head.field(3, state.commit.get());
-        self.frame(RecordKind::State, Some((head.bytes(), &[])));
+        let mut header = FieldBuffer::default();
+        header.field(1, state.term.get());
+        header.field(2, state.vote);
+        header.field(3, state.commit.get());
+        self.frame(RecordKind::State, Some((header.bytes(), &[])));
     }
 
     pub(super) fn snapshot(&mut self, mark: &SnapshotMark) {
-        let mut head = Short::default();
-        head.field(1, mark.index.get());
-        head.field(2, mark.term.get());
+        let mut header = FieldBuffer::default();
+        header.field(1, mark.index.get());
+        header.field(2, mark.term.get());
         let mut members = Vec::new();
         for (field, ids) in [(1_u8, &mark.voters), (2, &mark.learners)] {
             for id in ids {
-                let mut short = Short::default();
-                short.field(field, *id);
-                members.extend_from_slice(short.bytes());
+                let mut id_field = FieldBuffer::default();
+                id_field.field(field, *id);
+                members.extend_from_slice(id_field.bytes());
             }
         }
         if mark.index > Index::new(0) || !members.is_empty() {
             // etcd refuses a mark above 0 without a conf state.
-            head.push(3 << 3 | 2);
-            head.varint(members.len() as u64);
+            header.push(3 << 3 | 2);
+            header.varint(members.len() as u64);
         }
-        self.frame(RecordKind::Snapshot, Some((head.bytes(), &members)));
+        self.frame(RecordKind::Snapshot, Some((header.bytes(), &members)));
     }
 
     /// Writes one frame. `data` comes in two parts so that a payload is copied only once, straight into the buffer.
     pub(super) fn frame(&mut self, kind: RecordKind, data: Option<(&[u8], &[u8])>) {
-        let mut head = Short::default();
-        head.field(1, kind as u64);
+        let mut header = FieldBuffer::default();
+        header.field(1, kind as u64);
         let (first, second) = data.unwrap_or_default();
         self.chain = crc32c_append(crc32c_append(self.chain, first), second);
-        head.field(2, u64::from(self.chain));
+        header.field(2, u64::from(self.chain));
         if data.is_some() {
-            head.push(3 << 3 | 2);
-            head.varint((first.len() + second.len()) as u64);
+            header.push(3 << 3 | 2);
+            header.varint((first.len() + second.len()) as u64);
         }
-        let length = head.len + first.len() + second.len();
+        let length = header.len + first.len() + second.len();
         let padding = length.wrapping_neg() % FRAME_ALIGN;
         let mut field = length as u64;
         if padding > 0 {
@@ -129,7 +129,7 @@ impl Encoder {
         }
         self.buffer.reserve(LENGTH_BYTES + length + padding);
         self.buffer.extend_from_slice(&field.to_le_bytes());
-        self.buffer.extend_from_slice(head.bytes());
+        self.buffer.extend_from_slice(header.bytes());
         self.buffer.extend_from_slice(first);
         self.buffer.extend_from_slice(second);
         self.buffer.resize(self.buffer.len() + padding, 0);
@@ -137,18 +137,18 @@ impl Encoder {
 }
 
 /// The few fixed fields before a payload, built on the stack.
-struct Short {
+struct FieldBuffer {
     bytes: [u8; 4 * (1 + VARINT_BYTES_MAX)],
     len: usize,
 }
 
-impl Default for Short {
+impl Default for FieldBuffer {
     fn default() -> Self {
         Self { bytes: [0; 4 * (1 + VARINT_BYTES_MAX)], len: 0 }
     }
 }
 
-impl Short {
+impl FieldBuffer {
     fn push(&mut self, byte: u8) {
         self.bytes[self.len] = byte;
         self.len += 1;
@@ -174,7 +174,7 @@ impl Short {
 
 /// The layout of a well-formed frame. Offsets count from its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct FrameLayout {
     pub(super) kind: RecordKind,
     pub(super) crc: u32,
     pub(super) data_start: usize,
@@ -197,32 +197,32 @@ pub(super) fn frame_bytes(field: u64) -> Option<usize> {
 }
 
 /// Checks the structure of the frame at the start of `bytes`, but not its crc. `bytes` may end within an entry's payload.
-pub(super) fn shape(bytes: &[u8]) -> Option<Shape> {
-    let shape = outline(bytes)?;
-    let held = &bytes[shape.data_start.min(bytes.len())..shape.data_end.min(bytes.len())];
-    let is_formed = match shape.kind {
-        RecordKind::Entry => entry_head(held, shape.data_end - shape.data_start).is_some(),
+pub(super) fn layout(bytes: &[u8]) -> Option<FrameLayout> {
+    let layout = frame_layout(bytes)?;
+    let held = &bytes[layout.data_start.min(bytes.len())..layout.data_end.min(bytes.len())];
+    let is_well_formed = match layout.kind {
+        RecordKind::Entry => entry_header(held, layout.data_end - layout.data_start).is_some(),
         RecordKind::Metadata => decode_metadata(held).is_some(),
         RecordKind::State => decode_state(held).is_some(),
         RecordKind::Snapshot => decode_snapshot(held).is_some(),
         RecordKind::Crc => true,
     };
-    is_formed.then_some(shape)
+    is_well_formed.then_some(layout)
 }
 
 /// Checks the structure of a frame without its data. The length of the frame and the lengths in the record must agree.
-pub(super) fn outline(bytes: &[u8]) -> Option<Shape> {
+pub(super) fn frame_layout(bytes: &[u8]) -> Option<FrameLayout> {
     let (length, padding) = frame_length(length_field(bytes)?)?;
     let record_end = LENGTH_BYTES.checked_add(length)?;
     let record = &bytes[..record_end.min(bytes.len())];
-    let mut fields = Cursor { bytes: record, at: LENGTH_BYTES };
+    let mut fields = FieldReader { bytes: record, at: LENGTH_BYTES };
     fields.tag(1, 0)?;
     let kind = RecordKind::from_number(fields.varint()?)?;
     fields.tag(2, 0)?;
     let crc = u32::try_from(fields.varint()?).ok()?;
     if kind == RecordKind::Crc {
         let end = record_end.checked_add(padding)?;
-        return (fields.at == record_end).then_some(Shape {
+        return (fields.at == record_end).then_some(FrameLayout {
             kind,
             crc,
             data_start: record_end,
@@ -235,7 +235,7 @@ pub(super) fn outline(bytes: &[u8]) -> Option<Shape> {
     if fields.at.checked_add(data)? != record_end {
         return None;
     }
-    Some(Shape { kind, crc, data_start: fields.at, data_end: record_end, end: record_end.checked_add(padding)? })
+    Some(FrameLayout { kind, crc, data_start: fields.at, data_end: record_end, end: record_end.checked_add(padding)? })
 }
 
 pub(super) fn length_field(bytes: &[u8]) -> Option<u64> {
@@ -243,7 +243,7 @@ pub(super) fn length_field(bytes: &[u8]) -> Option<u64> {
 }
 
 /// The fields before an entry's payload.
-pub(super) struct EntryHead {
+pub(super) struct EntryHeader {
     pub(super) kind: EntryKind,
     pub(super) term: Term,
     pub(super) index: Index,
@@ -251,10 +251,10 @@ pub(super) struct EntryHead {
 }
 
 /// Reads the header of an entry of `length` bytes. `data` may end within the payload.
-pub(super) fn entry_head(data: &[u8], length: usize) -> Option<EntryHead> {
-    let mut fields = Cursor { bytes: data, at: 0 };
-    let mut head =
-        EntryHead { kind: EntryKind::Normal, term: Term::new(0), index: Index::new(0), payload_start: length };
+pub(super) fn entry_header(data: &[u8], length: usize) -> Option<EntryHeader> {
+    let mut fields = FieldReader { bytes: data, at: 0 };
+    let mut header =
+        EntryHeader { kind: EntryKind::Normal, term: Term::new(0), index: Index::new(0), payload_start: length };
     let mut last = 0;
     while fields.at < length {
         let tag = fields.varint()?;
@@ -263,40 +263,40 @@ pub(super) fn entry_head(data: &[u8], length: usize) -> Option<EntryHead> {
         }
         last = tag >> 3;
         match (tag >> 3, tag & 7) {
-            (1, 0) => head.kind = EntryKind::from_number(fields.varint()?)?,
-            (2, 0) => head.term = Term::new(fields.varint()?),
-            (3, 0) => head.index = Index::new(fields.varint()?),
+            (1, 0) => header.kind = EntryKind::from_number(fields.varint()?)?,
+            (2, 0) => header.term = Term::new(fields.varint()?),
+            (3, 0) => header.index = Index::new(fields.varint()?),
             (4, 2) => {
                 let payload = usize::try_from(fields.varint()?).ok()?;
-                head.payload_start = fields.at;
-                return (fields.at.checked_add(payload)? == length).then_some(head);
+                header.payload_start = fields.at;
+                return (fields.at.checked_add(payload)? == length).then_some(header);
             }
             (_, _) => return None,
         }
     }
-    (fields.at == length).then_some(head)
+    (fields.at == length).then_some(header)
 }
 
 pub(super) fn decode_entry(data: &[u8]) -> Option<LogEntry> {
-    let head = entry_head(data, data.len())?;
-    let payload = Bytes::copy_from_slice(&data[head.payload_start..]);
-    Some(LogEntry { term: head.term, index: head.index, kind: head.kind, data: payload })
+    let header = entry_header(data, data.len())?;
+    let payload = Bytes::copy_from_slice(&data[header.payload_start..]);
+    Some(LogEntry { term: header.term, index: header.index, kind: header.kind, data: payload })
 }
 
 pub(super) fn decode_metadata(data: &[u8]) -> Option<Metadata> {
-    let [node_id, cluster_id, data_dir] = Cursor { bytes: data, at: 0 }.numbers()?;
+    let [node_id, cluster_id, data_dir] = FieldReader { bytes: data, at: 0 }.numbers()?;
     Some(Metadata { node_id, cluster_id, data_dir })
 }
 
 pub(super) fn decode_state(data: &[u8]) -> Option<HardState> {
-    let [term, vote, commit] = Cursor { bytes: data, at: 0 }.numbers()?;
+    let [term, vote, commit] = FieldReader { bytes: data, at: 0 }.numbers()?;
     Some(HardState { term: Term::new(term), vote, commit: Index::new(commit) })
 }
 
 /// Reads a mark. `None` for a joint configuration, which neither etcd nor Kuorum makes.
 pub(super) fn decode_snapshot(data: &[u8]) -> Option<SnapshotMark> {
     let mut mark = SnapshotMark::default();
-    let mut fields = Cursor { bytes: data, at: 0 };
+    let mut fields = FieldReader { bytes: data, at: 0 };
     let mut last = 0;
     while fields.at < data.len() {
         let tag = fields.varint()?;
@@ -318,7 +318,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Option<SnapshotMark> {
 }
 
 fn decode_members(members: &[u8], mark: &mut SnapshotMark) -> Option<()> {
-    let mut fields = Cursor { bytes: members, at: 0 };
+    let mut fields = FieldReader { bytes: members, at: 0 };
     while fields.at < members.len() {
         let tag = fields.varint()?;
         match (tag >> 3, tag & 7) {
@@ -326,7 +326,7 @@ fn decode_members(members: &[u8], mark: &mut SnapshotMark) -> Option<()> {
             (2, 0) => mark.learners.push(fields.varint()?),
             (field @ (1 | 2), 2) => {
                 let packed = fields.slice()?;
-                let mut ids = Cursor { bytes: packed, at: 0 };
+                let mut ids = FieldReader { bytes: packed, at: 0 };
                 while ids.at < packed.len() {
                     let id = ids.varint()?;
                     if field == 1 { mark.voters.push(id) } else { mark.learners.push(id) }
@@ -341,12 +341,12 @@ fn decode_members(members: &[u8], mark: &mut SnapshotMark) -> Option<()> {
 }
 
 /// Reads protobuf fields and checks every bound.
-struct Cursor<'a> {
+struct FieldReader<'a> {
     bytes: &'a [u8],
     at: usize,
 }
 
-impl<'a> Cursor<'a> {
+impl<'a> FieldReader<'a> {
     /// Reads a varint. `None` unless it has its shortest form.
     fn varint(&mut self) -> Option<u64> {
         let mut value = 0;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use super::disk::{Disk, DiskFile};
 use super::error::LogError;
 use super::reader::Position;
-use super::record::{self, RecordKind, Shape};
-use super::segment::{Found, Scanner, SegmentName, read};
-use super::tail::{self, Newest, TailDamage};
+use super::record::{self, RecordKind, FrameLayout};
+use super::segment::{ScanResult, SegmentScanner, SegmentName, read};
+use super::tail::{self, NewestSeen, TailKind};
 use super::{EntryKind, HardState, Index, LogEntry, Metadata, SnapshotMark, TMP_NAME, Term};
 
 /// Zeros read after the last byte in use. A small record that ends in zeros is then classified as a whole.
@@ -50,7 +50,7 @@ pub struct TornTail {
 }
 
 /// The state that the WAL needs to resume writing.
-pub(super) struct Resume {
+pub(super) struct ResumeState {
     pub(super) recovered: Recovered,
     pub(super) segments: BTreeMap<u64, (SegmentName, Arc<dyn DiskFile>)>,
     pub(super) end: u64,
@@ -62,18 +62,18 @@ pub(super) struct Resume {
 }
 
 /// Limits how many applied entries recovery holds in memory.
-pub(super) struct Recent<'a> {
+pub(super) struct EntryLimit<'a> {
     /// Entries up to this index are applied.
     pub(super) applied: Index,
     /// The memory for the newest applied entries.
     pub(super) bytes_max: u64,
     /// Receives everything that is not held.
-    pub(super) visit: &'a mut dyn FnMut(Passed<'_>),
+    pub(super) visit: &'a mut dyn FnMut(SkippedItem<'_>),
 }
 
 /// An item that recovery has read and left out of its result.
 #[derive(Clone, Copy)]
-pub enum Passed<'a> {
+pub enum SkippedItem<'a> {
     /// An entry that [`Recovered`] does not hold. Entries come in their order.
     Entry(&'a LogEntry),
     /// A confirmed mark. It follows the entries up to it.
@@ -81,20 +81,20 @@ pub enum Passed<'a> {
 }
 
 /// Reads the whole WAL and changes nothing.
-pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent<'_>>) -> Result<Resume, LogError> {
+pub(super) fn recover(disk: &dyn Disk, recent: Option<EntryLimit<'_>>) -> Result<ResumeState, LogError> {
     let (names, foreign) = list(disk)?;
-    let mut replay = Replay { recent, ..Replay::default() };
+    let mut replay = WalReplay { recent, ..WalReplay::default() };
     let mut segments = BTreeMap::new();
     let (mut chain, mut end, mut torn_tail) = (None, 0, None);
     for (position, name) in names.iter().enumerate() {
         let file_name = name.to_string();
         let file = disk.open(&file_name).map_err(|source| LogError::io("open", &file_name, 0, source))?;
-        let mut scanner = Scanner::new(Arc::clone(&file), file_name, chain)?;
+        let mut scanner = SegmentScanner::new(Arc::clone(&file), file_name, chain)?;
         let damage = replay.segment(&mut scanner, name.sequence)?;
         match (names.get(position + 1), damage) {
             (Some(next), Some(damage)) => return Err(corrupt(&scanner, damage, format!("segment {next} follows it"))),
             (Some(_), None) => {}
-            (None, damage) => torn_tail = judge_tail(&mut scanner, damage, &replay)?,
+            (None, damage) => torn_tail = classify_tail(&mut scanner, damage, &replay)?,
         }
         chain = scanner.chain;
         end = scanner.offset;
@@ -105,7 +105,7 @@ pub(super) fn recover(disk: &dyn Disk, recent: Option<Recent<'_>>) -> Result<Res
     let (_, (name, _)) = segments.last_key_value().ok_or(LogError::Missing)?;
     let recovered = replay.finish(name, torn_tail, foreign)?;
     let last_index = recovered.entries.last().map_or(recovered.snapshot.index, |entry| entry.index);
-    Ok(Resume { recovered, segments, end, synced, chain, last_index, mark_sequence })
+    Ok(ResumeState { recovered, segments, end, synced, chain, last_index, mark_sequence })
 }
 
 /// Sorts the directory into segments and foreign files. Refuses a gap in the sequence of segments.
@@ -127,18 +127,18 @@ fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
     if segments.is_empty() { Err(LogError::Missing) } else { Ok((segments, foreign)) }
 }
 
-fn corrupt(scanner: &Scanner, damage: &'static str, evidence: String) -> LogError {
+fn corrupt(scanner: &SegmentScanner, damage: &'static str, evidence: String) -> LogError {
     LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage, evidence }
 }
 
 /// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for corruption.
-fn judge_tail(
-    scanner: &mut Scanner,
+fn classify_tail(
+    scanner: &mut SegmentScanner,
     damage: Option<&'static str>,
-    replay: &Replay<'_>,
+    replay: &WalReplay<'_>,
 ) -> Result<Option<TornTail>, LogError> {
     let used = scanner.last_used()?;
-    if !replay.head_is_read {
+    if !replay.header_is_read {
         return Err(corrupt(
             scanner,
             damage.unwrap_or("no records"),
@@ -153,14 +153,14 @@ fn judge_tail(
     let mut rest = vec![0; usize::try_from(until - scanner.offset).unwrap_or(usize::MAX)];
     let count = read(&*scanner.file, &scanner.name, &mut rest, scanner.offset)?;
     rest.truncate(count);
-    match tail::judge(&rest, scanner.offset, scanner.chain.unwrap_or(0), &replay.newest) {
-        TailDamage::Torn => Ok(Some(TornTail {
+    match tail::classify(&rest, scanner.offset, scanner.chain.unwrap_or(0), &replay.newest) {
+        TailKind::Torn => Ok(Some(TornTail {
             file: scanner.name.clone(),
             offset: scanner.offset,
             bytes: used - scanner.offset,
             damage,
         })),
-        TailDamage::Corrupt { later } => {
+        TailKind::Corrupt { later } => {
             let evidence = format!("a record at offset {} was written after it", scanner.offset + later as u64);
             Err(corrupt(scanner, damage, evidence))
         }
@@ -180,15 +180,15 @@ pub(super) fn clean_tail(
     if torn.is_some() {
         file.truncate(end).map_err(|source| LogError::io("truncate", name, end, source))?;
     }
-    let mut piece = vec![0; REWRITTEN_BYTES];
+    let mut chunk = vec![0; REWRITTEN_BYTES];
     let mut at = synced;
     while at < end {
         let left = usize::try_from(end - at).unwrap_or(usize::MAX);
-        let count = read(file, name, &mut piece[..left.min(REWRITTEN_BYTES)], at)?;
+        let count = read(file, name, &mut chunk[..left.min(REWRITTEN_BYTES)], at)?;
         if count == 0 {
             break;
         }
-        file.write_at(&piece[..count], at).map_err(|source| LogError::io("write", name, at, source))?;
+        file.write_at(&chunk[..count], at).map_err(|source| LogError::io("write", name, at, source))?;
         at += count as u64;
     }
     file.sync().map_err(|source| LogError::io("sync", name, end, source))?;
@@ -207,93 +207,93 @@ fn bytes_of(entry: &LogEntry) -> u64 {
 }
 
 /// The reason why a record cannot follow the ones before it.
-enum Misfit {
+enum RecordError {
     /// The bytes cannot be what was written. `tail` decides between a torn write and corruption.
-    Damage(&'static str),
+    Invalid(&'static str),
     /// The bytes are intact, but the record contradicts the ones before it.
     Inconsistent(String),
 }
 
 #[derive(Default)]
-struct Replay<'a> {
+struct WalReplay<'a> {
     metadata: Option<Metadata>,
-    newest: Newest,
+    newest: NewestSeen,
     snapshot: Option<SnapshotMark>,
     mark_sequence: u64,
     pending: Vec<(SnapshotMark, u64)>,
     entries: Vec<LogEntry>,
     positions: Vec<Position>,
     /// True after the crc and metadata records of the current segment.
-    head_is_read: bool,
+    header_is_read: bool,
     /// True after a sync marker in the current segment.
     marker_is_read: bool,
     /// The offset of the last crc record in the current segment.
     synced: u64,
     /// The limit on applied entries in memory. `None` holds all of them.
-    recent: Option<Recent<'a>>,
+    recent: Option<EntryLimit<'a>>,
     /// Index and term of the last entry that was evicted by that limit.
-    before: (Index, Term),
+    last_evicted: (Index, Term),
     /// The memory of the entries read since the last eviction.
     read_bytes: u64,
 }
 
-impl Replay<'_> {
+impl WalReplay<'_> {
     /// Reads a segment to its end or to the first invalid record. Returns what is wrong with that record.
-    fn segment(&mut self, scanner: &mut Scanner, sequence: u64) -> Result<Option<&'static str>, LogError> {
-        self.head_is_read = false;
+    fn segment(&mut self, scanner: &mut SegmentScanner, sequence: u64) -> Result<Option<&'static str>, LogError> {
+        self.header_is_read = false;
         self.marker_is_read = false;
         let mut count = 0_u64;
         loop {
-            let shape = match scanner.look()? {
-                Found::Record(shape) => shape,
-                Found::End if !self.head_is_read => return Ok(Some("no records")),
-                Found::End => return Ok(None),
-                Found::Damage(damage) => return Ok(Some(damage)),
+            let layout = match scanner.peek()? {
+                ScanResult::Record(layout) => layout,
+                ScanResult::End if !self.header_is_read => return Ok(Some("no records")),
+                ScanResult::End => return Ok(None),
+                ScanResult::Invalid(damage) => return Ok(Some(damage)),
             };
             let expected = [RecordKind::Crc, RecordKind::Metadata].get(usize::try_from(count).unwrap_or(2));
-            if expected.is_some_and(|kind| *kind != shape.kind) {
+            if expected.is_some_and(|kind| *kind != layout.kind) {
                 return Ok(Some("a segment starts with a crc and a metadata record"));
             }
-            match self.record(scanner, &shape, sequence) {
+            match self.record(scanner, &layout, sequence) {
                 Ok(()) => {}
-                Err(Misfit::Damage(damage)) => return Ok(Some(damage)),
-                Err(Misfit::Inconsistent(reason)) => {
+                Err(RecordError::Invalid(damage)) => return Ok(Some(damage)),
+                Err(RecordError::Inconsistent(reason)) => {
                     return Err(LogError::Inconsistent { file: scanner.name.clone(), offset: scanner.offset, reason });
                 }
             }
-            scanner.step(&shape);
+            scanner.advance(&layout);
             count += 1;
-            self.head_is_read = count >= 2;
+            self.header_is_read = count >= 2;
         }
     }
 
-    fn record(&mut self, scanner: &Scanner, shape: &Shape, sequence: u64) -> Result<(), Misfit> {
-        let data = scanner.data(shape);
-        match shape.kind {
+    fn record(&mut self, scanner: &SegmentScanner, layout: &FrameLayout, sequence: u64) -> Result<(), RecordError> {
+        let data = scanner.data(layout);
+        match layout.kind {
             RecordKind::Crc => {
                 // The scanner has compared this crc with the chain. The crc at the start of a segment is not a sync marker.
-                self.marker_is_read = self.head_is_read;
+                self.marker_is_read = self.header_is_read;
                 self.synced = scanner.offset;
-                self.newest.marks_syncs |= self.head_is_read;
+                self.newest.has_sync_markers |= self.header_is_read;
                 Ok(())
             }
             RecordKind::Metadata => {
-                self.metadata(record::decode_metadata(data).ok_or(Misfit::Damage("malformed metadata"))?)
+                self.metadata(record::decode_metadata(data).ok_or(RecordError::Invalid("malformed metadata"))?)
             }
-            RecordKind::State => self.state(record::decode_state(data).ok_or(Misfit::Damage("malformed hard state"))?),
+            RecordKind::State => self.state(record::decode_state(data).ok_or(RecordError::Invalid("malformed hard state"))?),
             RecordKind::Snapshot => {
-                self.mark(record::decode_snapshot(data).ok_or(Misfit::Damage("malformed snapshot mark"))?, sequence)
+                self.mark(record::decode_snapshot(data).ok_or(RecordError::Invalid("malformed snapshot mark"))?, sequence)
             }
             RecordKind::Entry => {
-                let entry = record::decode_entry(data).ok_or(Misfit::Damage("malformed entry"))?;
-                self.entry(entry, Position::of(sequence, scanner.offset, scanner.chain.unwrap_or(0), shape.end))
+                let entry = record::decode_entry(data).ok_or(RecordError::Invalid("malformed entry"))?;
+                self.entry(entry, Position::of(sequence, scanner.offset, scanner.chain.unwrap_or(0), layout.end))
             }
         }
     }
 
-    fn metadata(&mut self, metadata: Metadata) -> Result<(), Misfit> {
+    fn metadata(&mut self, metadata: Metadata) -> Result<(), RecordError> {
         match self.metadata {
-            Some(known) if known != metadata => Err(Misfit::Damage("metadata differs from that of the first segment")),
+            Some(known) if known != metadata => Err(RecordError::Invalid("metadata differs from that of the first segment")),
             Some(_) | None => {
                 self.metadata = Some(metadata);
                 Ok(())
@@ -301,13 +301,13 @@ impl Replay<'_> {
         }
     }
 
-    fn state(&mut self, state: HardState) -> Result<(), Misfit> {
+    fn state(&mut self, state: HardState) -> Result<(), RecordError> {
         let seen = self.newest.state;
         if state.term < seen.term
             || state.commit < seen.commit
             || (state.term == Term::new(0) && state != HardState::default())
         {
-            return Err(Misfit::Damage("the hard state goes back"));
+            return Err(RecordError::Invalid("the hard state goes back"));
         }
         self.newest.state = state;
         let (confirmed, pending) =
@@ -319,9 +319,9 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn mark(&mut self, mark: SnapshotMark, sequence: u64) -> Result<(), Misfit> {
+    fn mark(&mut self, mark: SnapshotMark, sequence: u64) -> Result<(), RecordError> {
         if mark.index < self.newest.mark_index {
-            return Err(Misfit::Damage("the snapshot mark goes back"));
+            return Err(RecordError::Invalid("the snapshot mark goes back"));
         }
         if mark.index <= self.newest.state.commit {
             self.confirm(mark, sequence);
@@ -337,9 +337,9 @@ impl Replay<'_> {
     /// Makes this mark the new start. The entries up to it are no longer needed.
     fn confirm(&mut self, mark: SnapshotMark, sequence: u64) {
         let first_kept = self.entries.partition_point(|entry| entry.index <= mark.index);
-        if let Some(Recent { visit, .. }) = &mut self.recent {
-            self.entries[..first_kept].iter().for_each(|entry| visit(Passed::Entry(entry)));
-            visit(Passed::Mark(&mark));
+        if let Some(EntryLimit { visit, .. }) = &mut self.recent {
+            self.entries[..first_kept].iter().for_each(|entry| visit(SkippedItem::Entry(entry)));
+            visit(SkippedItem::Mark(&mark));
         }
         self.entries.drain(..first_kept);
         self.positions.drain(..first_kept);
@@ -354,16 +354,16 @@ impl Replay<'_> {
             .map_or_else(|| self.snapshot.as_ref().map_or(Index::new(0), |mark| mark.index), |entry| entry.index)
     }
 
-    fn entry(&mut self, entry: LogEntry, position: Position) -> Result<(), Misfit> {
+    fn entry(&mut self, entry: LogEntry, position: Position) -> Result<(), RecordError> {
         if entry.term == Term::new(0) || entry.index == Index::new(0) {
-            return Err(Misfit::Damage("an entry without term or index"));
+            return Err(RecordError::Invalid("an entry without term or index"));
         }
         if entry.index <= self.newest.state.commit && self.last_index() >= entry.index {
             let held = self.entries.binary_search_by_key(&entry.index, |held| held.index).ok();
-            let Some(place) = held.filter(|place| may_replace(&entry, &self.entries[*place])) else {
-                return Err(Misfit::Damage("a committed entry is rewritten"));
+            let Some(slot) = held.filter(|slot| may_replace(&entry, &self.entries[*slot])) else {
+                return Err(RecordError::Invalid("a committed entry is rewritten"));
             };
-            (self.entries[place], self.positions[place]) = (entry, position);
+            (self.entries[slot], self.positions[slot]) = (entry, position);
             return Ok(());
         }
         let last = self.last_index();
@@ -371,7 +371,7 @@ impl Replay<'_> {
         let is_start = self.newest.index == Index::new(0);
         let follows_mark = self.pending.iter().any(|(mark, _)| mark.index.next() == entry.index);
         if entry.index > last.next() && !is_start && !follows_mark {
-            return Err(Misfit::Inconsistent(format!("entry {} follows {last}", entry.index)));
+            return Err(RecordError::Inconsistent(format!("entry {} follows {last}", entry.index)));
         }
         // An entry at or below a pending mark shows that the Raft log went on without that snapshot. The mark is never confirmed.
         self.pending.retain(|(mark, _)| mark.index < entry.index);
@@ -379,11 +379,11 @@ impl Replay<'_> {
         let kept = self.entries.partition_point(|held| held.index < entry.index);
         self.entries.truncate(kept);
         self.positions.truncate(kept);
-        if self.entries.last().is_some_and(|before| before.term > entry.term) {
-            return Err(Misfit::Damage("an entry's term is below that of the entry before it"));
+        if self.entries.last().is_some_and(|last_evicted| last_evicted.term > entry.term) {
+            return Err(RecordError::Invalid("an entry's term is below that of the entry before it"));
         }
         (self.newest.term, self.newest.index) = (self.newest.term, self.newest.index).max((entry.term, entry.index));
-        self.newest.marks_syncs = self.marker_is_read;
+        self.newest.has_sync_markers = self.marker_is_read;
         self.read_bytes += bytes_of(&entry);
         self.entries.push(entry);
         self.positions.push(position);
@@ -393,7 +393,7 @@ impl Replay<'_> {
 
     /// Evicts applied entries over the memory limit, but only committed ones: later records may still replace the others.
     fn let_go(&mut self) {
-        let Some(Recent { applied, bytes_max, ref mut visit }) = self.recent else { return };
+        let Some(EntryLimit { applied, bytes_max, ref mut visit }) = self.recent else { return };
         if self.read_bytes <= bytes_max / 2 {
             return;
         }
@@ -401,17 +401,17 @@ impl Replay<'_> {
         let through = applied.min(self.newest.state.commit);
         // The newest entry stays, since the next one is compared with it.
         let droppable = self.entries.partition_point(|entry| entry.index <= through).min(self.entries.len() - 1);
-        let mut room = bytes_max / 2;
+        let mut capacity = bytes_max / 2;
         let too_many = self.entries[..droppable].iter().rposition(|entry| {
-            let rest = room.checked_sub(bytes_of(entry));
-            room = rest.unwrap_or(0);
+            let rest = capacity.checked_sub(bytes_of(entry));
+            capacity = rest.unwrap_or(0);
             rest.is_none()
         });
         if let Some(last) = too_many {
-            self.before = (self.entries[last].index, self.entries[last].term);
+            self.last_evicted = (self.entries[last].index, self.entries[last].term);
             for entry in self.entries.drain(..=last) {
                 self.snapshot.iter_mut().for_each(|mark| mark.follow(&entry));
-                visit(Passed::Entry(&entry));
+                visit(SkippedItem::Entry(&entry));
             }
             self.positions.drain(..=last);
         }
@@ -429,12 +429,12 @@ impl Replay<'_> {
                 reason: format!("no snapshot mark at or below the commit index up to segment {name}"),
             });
         };
-        if self.before.0 > snapshot.index {
-            (snapshot.index, snapshot.term) = self.before;
+        if self.last_evicted.0 > snapshot.index {
+            (snapshot.index, snapshot.term) = self.last_evicted;
         }
-        let hole = (1..).zip(&self.entries).position(|(offset, entry)| entry.index != snapshot.index + offset);
-        if let Some(hole) = hole {
-            let found = self.entries[hole].index;
+        let gap = (1..).zip(&self.entries).position(|(offset, entry)| entry.index != snapshot.index + offset);
+        if let Some(gap) = gap {
+            let found = self.entries[gap].index;
             if !self.pending.iter().any(|(mark, _)| mark.index.next() == found) {
                 return Err(LogError::Gap {
                     reason: format!(
@@ -444,8 +444,8 @@ impl Replay<'_> {
                 });
             }
             // The hard state that confirms the newest mark never reached the disk, so nothing after that mark was acknowledged.
-            self.entries.truncate(hole);
-            self.positions.truncate(hole);
+            self.entries.truncate(gap);
+            self.positions.truncate(gap);
         }
         let metadata = self.metadata.expect("the head of every segment was read");
         let hard_state = self.newest.state;

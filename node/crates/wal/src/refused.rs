@@ -9,7 +9,7 @@
 //!
 //! The first record is the index after which the list is complete. Each further one is a refused entry. Apply syncs the file
 //! before it commits a batch with a refusal, so the store is never ahead of the list. Other batches cost nothing.
-//! A file that can't be written is removed, and [`Refused::forget_through`] creates it again.
+//! A file that can't be written is removed, and [`RefusedEntries::drop_through`] creates it again.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use super::Index;
 
-const HEAD: [u8; 4] = [0; 4];
+const HEADER: [u8; 4] = [0; 4];
 const RECORD_BYTES: usize = 12;
 /// The most entries in the list. Past that, the oldest is dropped.
 const ENTRIES_MAX: usize = 1 << 20;
@@ -32,10 +32,10 @@ const STALE_RECORDS_MAX: usize = 4_096;
 /// The list. Cheap to clone. The default one has no file.
 // A lock, since the apply thread adds and the backup collector reads. Apply takes it only for an entry that it refused.
 #[derive(Clone, Default)]
-pub struct Refused(Arc<Mutex<List>>);
+pub struct RefusedEntries(Arc<Mutex<RefusedList>>);
 
 #[derive(Default)]
-struct List {
+struct RefusedList {
     path: Option<PathBuf>,
     /// `None` while there is no file.
     file: Option<File>,
@@ -48,32 +48,32 @@ struct List {
     indexes: BTreeSet<Index>,
 }
 
-/// The options for [`Refused::open`].
+/// The options for [`RefusedEntries::open`].
 #[derive(Clone, Copy)]
-pub struct Opening {
+pub struct RefusedOptions {
     /// The store's applied index.
     pub applied: Index,
     /// False under `--unsafe-no-fsync`.
     pub syncs: bool,
 }
 
-impl Refused {
+impl RefusedEntries {
     /// Reads the list of the previous process. If it is missing or corrupt, the list starts after the applied index.
-    pub fn open(path: PathBuf, Opening { applied, syncs }: Opening) -> Refused {
+    pub fn open(path: PathBuf, RefusedOptions { applied, syncs }: RefusedOptions) -> RefusedEntries {
         let read = fs::read(&path).ok().and_then(|bytes| decode(&bytes));
-        let mut list = List { path: Some(path), syncs, after: applied, ..List::default() };
+        let mut list = RefusedList { path: Some(path), syncs, after: applied, ..RefusedList::default() };
         match read {
             Some((after, indexes)) => {
                 // Later entries are applied again.
                 list.indexes = indexes.into_iter().filter(|index| *index <= applied).collect();
                 list.after = after.min(applied);
-                if list.write_anew().is_err() {
+                if list.rewrite().is_err() {
                     list.remove_file();
                 }
             }
             None => list.remove_file(),
         }
-        Refused(Arc::new(Mutex::new(list)))
+        RefusedEntries(Arc::new(Mutex::new(list)))
     }
 
     /// The index after which the list is complete.
@@ -81,7 +81,7 @@ impl Refused {
         self.0.lock().after
     }
 
-    /// Adds an entry. It survives a process crash at once, and a power cut after [`Refused::sync`].
+    /// Adds an entry. It survives a process crash at once, and a power cut after [`RefusedEntries::sync`].
     pub fn add(&self, index: Index) {
         let mut list = self.0.lock();
         list.indexes.insert(index);
@@ -105,19 +105,19 @@ impl Refused {
     /// The refused entries in `(after, through]`. `None` if the list does not reach back so far.
     pub fn between(&self, after: Index, through: Index) -> Option<BTreeSet<Index>> {
         let list = self.0.lock();
-        let behind = list.indexes.range(after.next()..).take_while(|index| **index <= through);
-        (list.after <= after).then(|| behind.copied().collect())
+        let later = list.indexes.range(after.next()..).take_while(|index| **index <= through);
+        (list.after <= after).then(|| later.copied().collect())
     }
 
     /// Drops the entries up to this index. Creates the file if there is none.
-    pub fn forget_through(&self, index: Index) -> io::Result<()> {
+    pub fn drop_through(&self, index: Index) -> io::Result<()> {
         let mut list = self.0.lock();
         list.indexes = list.indexes.split_off(&index.next());
         list.after = list.after.max(index);
         if list.file.is_some() && list.records <= list.indexes.len() + STALE_RECORDS_MAX {
             return Ok(());
         }
-        list.write_anew().inspect_err(|_| list.remove_file())
+        list.rewrite().inspect_err(|_| list.remove_file())
     }
 
     /// Drops all entries and removes the file. Apply must add no more afterwards.
@@ -130,17 +130,17 @@ impl Refused {
     }
 }
 
-impl List {
-    fn write_anew(&mut self) -> io::Result<()> {
+impl RefusedList {
+    fn rewrite(&mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
-        let half_written = path.with_extension("part");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&half_written)?;
+        let temporary = path.with_extension("part");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&temporary)?;
         let records = [self.after].into_iter().chain(self.indexes.iter().copied()).flat_map(record);
-        file.write_all(&HEAD.into_iter().chain(records).collect::<Vec<u8>>())?;
+        file.write_all(&HEADER.into_iter().chain(records).collect::<Vec<u8>>())?;
         if self.syncs {
             file.sync_data()?;
         }
-        fs::rename(&half_written, path)?;
+        fs::rename(&temporary, path)?;
         if let Some(dir) = path.parent().filter(|_| self.syncs) {
             File::open(dir)?.sync_all()?;
         }
@@ -164,7 +164,7 @@ fn record(index: Index) -> Vec<u8> {
 
 /// Decodes the file. `None` if it is corrupt. A truncated last record belongs to a batch that was never committed.
 fn decode(bytes: &[u8]) -> Option<(Index, Vec<Index>)> {
-    let mut indexes = bytes.strip_prefix(&HEAD)?.chunks_exact(RECORD_BYTES).map(|found| {
+    let mut indexes = bytes.strip_prefix(&HEADER)?.chunks_exact(RECORD_BYTES).map(|found| {
         let index = Index::new(u64::from_le_bytes(*found.first_chunk()?));
         (record(index) == found).then_some(index)
     });
@@ -176,30 +176,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_outlives_the_process_or_says_that_it_did_not() {
+    fn the_list_survives_a_restart_or_reports_that_it_is_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("refused");
-        let open = |applied| Refused::open(path.clone(), Opening { applied: Index::new(applied), syncs: true });
-        let behind = |refused: &Refused, after| {
+        let open = |applied| RefusedEntries::open(path.clone(), RefusedOptions { applied: Index::new(applied), syncs: true });
+        let later = |refused: &RefusedEntries, after| {
             let indexes = refused.between(Index::new(after), Index::new(99))?;
             Some(indexes.into_iter().map(Index::get).collect::<Vec<_>>())
         };
         let refused = open(2);
         [3, 5].into_iter().for_each(|index| refused.add(Index::new(index)));
-        refused.forget_through(Index::new(4)).unwrap();
+        refused.drop_through(Index::new(4)).unwrap();
         [7, 9].into_iter().for_each(|index| refused.add(Index::new(index)));
         let whole = fs::read(&path).unwrap();
         fs::write(&path, &whole[..whole.len() - 1]).unwrap();
         let refused = open(8);
-        assert_eq!([3, 4, 5].map(|after| behind(&refused, after)), [None, Some(vec![5, 7]), Some(vec![7])]);
-        for place in 0..whole.len() {
+        assert_eq!([3, 4, 5].map(|after| later(&refused, after)), [None, Some(vec![5, 7]), Some(vec![7])]);
+        for offset in 0..whole.len() {
             let mut flipped = whole.clone();
-            flipped[place] ^= 1;
+            flipped[offset] ^= 1;
             fs::write(&path, flipped).unwrap();
-            assert_eq!(behind(&open(9), 8), None, "byte {place}");
+            assert_eq!(later(&open(9), 8), None, "byte {offset}");
         }
         fs::write(&path, whole).unwrap();
         open(9).close();
-        assert_eq!(behind(&open(20), 9), None, "nobody noted refusals meanwhile");
+        assert_eq!(later(&open(20), 9), None, "nobody noted refusals meanwhile");
     }
 }

@@ -21,7 +21,7 @@ use crc32c::crc32c_append;
 use super::Index;
 use super::disk::DiskFile;
 use super::error::LogError;
-use super::record::{self, FRAME_ALIGN, RecordKind, Shape};
+use super::record::{self, FRAME_ALIGN, RecordKind, FrameLayout};
 
 /// The name of a segment until its header is synced. The next segment overwrites one that a crash left behind.
 pub const TMP_NAME: &str = "0.tmp";
@@ -39,8 +39,8 @@ impl SegmentName {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let (sequence, first_index) = name.strip_suffix(".wal")?.split_once('-')?;
         let number = |text: &str| {
-            let is_formed = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            is_formed.then(|| u64::from_str_radix(text, 16).ok()).flatten()
+            let is_well_formed = text.len() == 16 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            is_well_formed.then(|| u64::from_str_radix(text, 16).ok()).flatten()
         };
         Some(Self { sequence: number(sequence)?, first_index: Index::new(number(first_index)?) })
     }
@@ -53,15 +53,15 @@ impl std::fmt::Display for SegmentName {
 }
 
 /// The result of a scan at one offset.
-pub(super) enum Found {
+pub(super) enum ScanResult {
     /// A well-formed record whose crc continues the chain.
-    Record(Shape),
+    Record(FrameLayout),
     /// The end of the file, or zeros in place of a length.
     End,
-    Damage(&'static str),
+    Invalid(&'static str),
 }
 
-pub(super) struct Scanner {
+pub(super) struct SegmentScanner {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) name: String,
     pub(super) size: u64,
@@ -73,58 +73,58 @@ pub(super) struct Scanner {
     window_offset: u64,
 }
 
-impl Scanner {
+impl SegmentScanner {
     pub(super) fn new(file: Arc<dyn DiskFile>, name: String, chain: Option<u32>) -> Result<Self, LogError> {
         let size = file.size().map_err(|source| LogError::io("size", &name, 0, source))?;
         Ok(Self { file, name, size, offset: 0, chain, window: Vec::new(), window_offset: 0 })
     }
 
     /// Checks the next record without advancing.
-    pub(super) fn look(&mut self) -> Result<Found, LogError> {
+    pub(super) fn peek(&mut self) -> Result<ScanResult, LogError> {
         let left = self.size - self.offset;
         let Some(field) = record::length_field(self.fill(8)?) else {
             let rest = self.fill(usize::try_from(left).unwrap_or(0))?;
             return Ok(if rest.iter().all(|byte| *byte == 0) {
-                Found::End
+                ScanResult::End
             } else {
-                Found::Damage("less than a length field is left of the file")
+                ScanResult::Invalid("less than a length field is left of the file")
             });
         };
         if field == 0 {
-            return Ok(Found::End);
+            return Ok(ScanResult::End);
         }
-        let Some(bytes) = record::frame_bytes(field) else { return Ok(Found::Damage("not a length field")) };
+        let Some(bytes) = record::frame_bytes(field) else { return Ok(ScanResult::Invalid("not a length field")) };
         if bytes as u64 > left {
-            return Ok(Found::Damage("the record is longer than the file"));
+            return Ok(ScanResult::Invalid("the record is longer than the file"));
         }
-        let Some(shape) = record::shape(self.fill(bytes)?) else { return Ok(Found::Damage("malformed record")) };
+        let Some(layout) = record::layout(self.fill(bytes)?) else { return Ok(ScanResult::Invalid("malformed record")) };
         let Some(chain) = self.chain else {
             // The chain of the oldest segment starts at any crc, because the segments before it may be gone.
-            return Ok(if shape.kind == RecordKind::Crc {
-                Found::Record(shape)
+            return Ok(if layout.kind == RecordKind::Crc {
+                ScanResult::Record(layout)
             } else {
-                Found::Damage("does not start with a crc record")
+                ScanResult::Invalid("does not start with a crc record")
             });
         };
-        let crc = crc32c_append(chain, self.data(&shape));
-        Ok(match shape.kind {
-            _ if crc == shape.crc => Found::Record(shape),
-            RecordKind::Crc => Found::Damage("the crc record does not continue the records before it"),
+        let crc = crc32c_append(chain, self.data(&layout));
+        Ok(match layout.kind {
+            _ if crc == layout.crc => ScanResult::Record(layout),
+            RecordKind::Crc => ScanResult::Invalid("the crc record does not continue the records before it"),
             RecordKind::Metadata | RecordKind::Entry | RecordKind::State | RecordKind::Snapshot => {
-                Found::Damage("checksum mismatch")
+                ScanResult::Invalid("checksum mismatch")
             }
         })
     }
 
-    /// The data of the record that `look` found.
-    pub(super) fn data(&self, shape: &Shape) -> &[u8] {
+    /// The data of the record that `peek` found.
+    pub(super) fn data(&self, layout: &FrameLayout) -> &[u8] {
         let start = self.window_start();
-        &self.window[start + shape.data_start..start + shape.data_end]
+        &self.window[start + layout.data_start..start + layout.data_end]
     }
 
-    pub(super) fn step(&mut self, shape: &Shape) {
-        self.offset += shape.end as u64;
-        self.chain = Some(shape.crc);
+    pub(super) fn advance(&mut self, layout: &FrameLayout) {
+        self.offset += layout.end as u64;
+        self.chain = Some(layout.crc);
     }
 
     /// Returns the offset after the last nonzero byte, or the scanner's own offset if only zeros follow.

@@ -26,7 +26,7 @@
 
 use crc32c::crc32c_append;
 
-use super::record::{self, FRAME_ALIGN, RecordKind, Shape};
+use super::record::{self, FRAME_ALIGN, RecordKind, FrameLayout};
 use super::segment::align;
 use super::{HardState, Index, Term};
 
@@ -34,23 +34,23 @@ use super::{HardState, Index, Term};
 const SECTOR_BYTES: u64 = 512;
 /// The most bytes before a record's data. They are the length field, the type, the crc and the length of the data,
 /// with the longest varints in use.
-const HEAD_BYTES_MAX: usize = 32;
+const HEADER_BYTES_MAX: usize = 32;
 /// The longest record whose data is searched for when its header is corrupt. etcd's largest request is 1.5 MiB by default.
 const SEARCHED_BYTES_MAX: usize = 2 << 20;
 
 /// The newest values in the records before the invalid one.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Newest {
+pub(super) struct NewestSeen {
     pub(super) term: Term,
     pub(super) index: Index,
     pub(super) state: HardState,
     pub(super) mark_index: Index,
     /// True when the newest entries follow a sync marker in their own segment, so their writer sets markers.
-    pub(super) marks_syncs: bool,
+    pub(super) has_sync_markers: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum TailDamage {
+pub(super) enum TailKind {
     Torn,
     /// The record at this offset, counted from the invalid one, was written later.
     Corrupt {
@@ -60,42 +60,42 @@ pub(super) enum TailDamage {
 
 /// Classifies the invalid record at the start of `rest`. `offset` is its position in the segment, and `chain` is the crc before
 /// it. `rest` extends past the last byte in use.
-pub(super) fn judge(rest: &[u8], offset: u64, chain: u32, newest: &Newest) -> TailDamage {
-    let damaged = record::outline(rest);
-    let start = damaged.map_or(FRAME_ALIGN, |shape| align(shape.end));
+pub(super) fn classify(rest: &[u8], offset: u64, chain: u32, newest: &NewestSeen) -> TailKind {
+    let invalid = record::frame_layout(rest);
+    let start = invalid.map_or(FRAME_ALIGN, |layout| align(layout.end));
     let mut is_first = true;
     let mut later = None;
     for at in (start..rest.len()).step_by(FRAME_ALIGN) {
         let frame = &rest[at..];
-        let Some(shape) = record::shape(frame) else { continue };
+        let Some(layout) = record::layout(frame) else { continue };
         // Only the next record can continue the invalid one.
         let is_next = std::mem::replace(&mut is_first, false);
-        if is_next && has_whole_data(&rest[..at], damaged.as_ref(), chain, frame, &shape) {
-            return TailDamage::Corrupt { later: at };
+        if is_next && has_intact_data(&rest[..at], invalid.as_ref(), chain, frame, &layout) {
+            return TailKind::Corrupt { later: at };
         }
-        let repeats_claim = is_next && damaged.is_some_and(|damaged| continues(damaged.crc, frame, &shape));
-        if repeats_claim || is_newer(frame, &shape, newest) {
+        let repeats_claim = is_next && invalid.is_some_and(|invalid| continues(invalid.crc, frame, &layout));
+        if repeats_claim || is_newer(frame, &layout, newest) {
             later = Some(at);
             break;
         }
     }
-    let Some(later) = later else { return TailDamage::Torn };
-    if newest.marks_syncs && has_hole(&rest[..later], offset) && !has_marker(rest, start) {
-        TailDamage::Torn
+    let Some(later) = later else { return TailKind::Torn };
+    if newest.has_sync_markers && has_hole(&rest[..later], offset) && !has_marker(rest, start) {
+        TailKind::Torn
     } else {
-        TailDamage::Corrupt { later }
+        TailKind::Corrupt { later }
     }
 }
 
-fn continues(seed: u32, frame: &[u8], shape: &Shape) -> bool {
-    frame.get(shape.data_start..shape.data_end).is_some_and(|data| crc32c_append(seed, data) == shape.crc)
+fn continues(seed: u32, frame: &[u8], layout: &FrameLayout) -> bool {
+    frame.get(layout.data_start..layout.data_end).is_some_and(|data| crc32c_append(seed, data) == layout.crc)
 }
 
 /// Whether `frame` continues the data in `gap` as it is. Then only the header of that data is corrupt, and no sector is lost.
-fn has_whole_data(gap: &[u8], damaged: Option<&Shape>, chain: u32, frame: &[u8], shape: &Shape) -> bool {
-    if let Some(damaged) = damaged {
-        let held = gap.get(damaged.data_start..damaged.data_end);
-        return held.is_some_and(|held| continues(crc32c_append(chain, held), frame, shape));
+fn has_intact_data(gap: &[u8], invalid: Option<&FrameLayout>, chain: u32, frame: &[u8], layout: &FrameLayout) -> bool {
+    if let Some(invalid) = invalid {
+        let held = gap.get(invalid.data_start..invalid.data_end);
+        return held.is_some_and(|held| continues(crc32c_append(chain, held), frame, layout));
     }
     if gap.len() > SEARCHED_BYTES_MAX {
         return false;
@@ -103,17 +103,17 @@ fn has_whole_data(gap: &[u8], damaged: Option<&Shape>, chain: u32, frame: &[u8],
     // At most seven bytes of padding follow the data, and the data starts somewhere in the first bytes.
     let ends = gap.len() - (FRAME_ALIGN - 1)..=gap.len();
     ends.into_iter().any(|end| {
-        (FRAME_ALIGN..HEAD_BYTES_MAX.min(end))
-            .any(|begin| continues(crc32c_append(chain, &gap[begin..end]), frame, shape))
+        (FRAME_ALIGN..HEADER_BYTES_MAX.min(end))
+            .any(|begin| continues(crc32c_append(chain, &gap[begin..end]), frame, layout))
     })
 }
 
-fn is_newer(frame: &[u8], shape: &Shape, newest: &Newest) -> bool {
-    let data = &frame[shape.data_start..shape.data_end.min(frame.len())];
-    match shape.kind {
+fn is_newer(frame: &[u8], layout: &FrameLayout, newest: &NewestSeen) -> bool {
+    let data = &frame[layout.data_start..layout.data_end.min(frame.len())];
+    match layout.kind {
         RecordKind::Entry => {
-            let head = record::entry_head(data, shape.data_end - shape.data_start);
-            head.is_some_and(|head| (head.term, head.index) > (newest.term, newest.index))
+            let header = record::entry_header(data, layout.data_end - layout.data_start);
+            header.is_some_and(|header| (header.term, header.index) > (newest.term, newest.index))
         }
         RecordKind::State => record::decode_state(data).is_some_and(|state| {
             let seen = newest.state;
@@ -136,13 +136,13 @@ fn has_hole(gap: &[u8], offset: u64) -> bool {
 
 fn has_marker(rest: &[u8], start: usize) -> bool {
     (start..rest.len()).step_by(FRAME_ALIGN).any(|at| {
-        let Some(marker) = record::shape(&rest[at..]).filter(|shape| shape.kind == RecordKind::Crc) else {
+        let Some(marker) = record::layout(&rest[at..]).filter(|layout| layout.kind == RecordKind::Crc) else {
             return false;
         };
         let next = &rest[(at + marker.end).min(rest.len())..];
-        record::shape(next).is_some_and(|shape| {
-            next.get(shape.data_start..shape.data_end)
-                .is_some_and(|data| !data.is_empty() && crc32c_append(marker.crc, data) == shape.crc)
+        record::layout(next).is_some_and(|layout| {
+            next.get(layout.data_start..layout.data_end)
+                .is_some_and(|data| !data.is_empty() && crc32c_append(marker.crc, data) == layout.crc)
         })
     })
 }

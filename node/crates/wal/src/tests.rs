@@ -45,7 +45,7 @@ fn segments(disk: &MemDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_log_begun_anew_behind_a_mark_holds_nothing_from_before() {
+fn a_wal_restarted_at_a_mark_holds_no_older_entry() {
     let mark = SnapshotMark { index: Index::new(9), term: Term::new(4), voters: vec![1, 2], learners: vec![3] };
     // The last index is below the mark (3, 6), at it (9) or past it (12). Entries up to 3 are committed, and later
     // ones have a higher term.
@@ -117,7 +117,7 @@ fn check_torn(disk: &MemDisk, bytes: Vec<u8>, what: &str) {
 }
 
 #[test]
-fn a_last_record_torn_at_any_byte_is_cut() {
+fn a_last_record_torn_at_any_byte_is_truncated() {
     let (disk, bytes, start, end) = log_with_last_record(&[b'x'; 700]);
     let mut random = StdRng::seed_from_u64(1);
     for cut in start..end {
@@ -196,7 +196,7 @@ fn any_bit_flipped_before_the_last_record_is_refused_or_harmless() {
 }
 
 #[test]
-fn any_damage_in_an_earlier_segment_is_refused_or_harmless() {
+fn any_corruption_in_an_earlier_segment_is_refused_or_harmless() {
     let disk = MemDisk::new();
     let mut log = create(&disk, LogOptions { segment_bytes: 512, ..SMALL });
     for index in 1..=20 {
@@ -497,7 +497,7 @@ fn an_append_that_meets_a_full_disk_can_be_repeated() {
 }
 
 #[test]
-fn a_cut_that_meets_a_full_disk_can_be_repeated() {
+fn a_rotation_that_meets_a_full_disk_can_be_repeated() {
     let disk = MemDisk::new();
     let mut log = create(&disk, LogOptions { segment_bytes: 512, ..SMALL });
     log.append(&[entry(1, 1, vec![1; 600])], None, true).unwrap();
@@ -608,11 +608,11 @@ impl Script {
         let mut bytes = self.disk.contents(&name).ok_or("no such segment")?;
         let starts = frames(&bytes);
         let position = if record < 0 { i64::try_from(starts.len())? - 1 + record } else { record };
-        let place = starts[usize::try_from(position)?] + at;
+        let offset = starts[usize::try_from(position)?] + at;
         match command.name.as_str() {
-            "flip" => bytes[place] ^= 0xff,
-            "zero" => bytes[place..].fill(0),
-            "truncate" => bytes.truncate(place),
+            "flip" => bytes[offset] ^= 0xff,
+            "zero" => bytes[offset..].fill(0),
+            "truncate" => bytes.truncate(offset),
             other => return Err(format!("no damage {other}").into()),
         }
         args.reject_next()?;

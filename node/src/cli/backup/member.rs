@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kuorum_base::progress::Progress;
-use kuorum_net::channel::{Channel, Endpoint, Login};
+use kuorum_net::channel::{Channel, Endpoint, TokenInterceptor};
 use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
 use tonic::Status;
 
-use crate::cli::access::{Access, MemberEndpoint};
+use crate::cli::access::{ClientTls, MemberEndpoint};
 use crate::cli::{block_on, login};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged.
-const PING_AFTER: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the progress of a backup is polled.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,7 +24,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The backup lists of a cluster's members.
-pub(super) struct Lists {
+pub(super) struct MemberBackupLists {
     /// The response of the member that `--endpoints` names.
     pub(super) own: BackupListResponse,
     /// The names of the others, each with its response or error.
@@ -41,7 +41,7 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyho
         let mut progress = Progress::new("backing up", 0);
         let taken = loop {
             tokio::select! {
-                taken = &mut taken => break taken.map_err(|status| words_of(&status))?.into_inner(),
+                taken = &mut taken => break taken.map_err(|status| status_error(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     if let Ok(seen) = list_at(connection.clone()).await {
                         progress.set(seen.under_way_bytes);
@@ -58,24 +58,24 @@ pub(super) fn take(member: &MemberEndpoint, request: BackupTakeRequest) -> anyho
 }
 
 /// Calls the member and the others of its cluster: any of them may be the one that takes the backups.
-pub(super) fn list(member: &MemberEndpoint) -> anyhow::Result<Lists> {
+pub(super) fn list(member: &MemberEndpoint) -> anyhow::Result<MemberBackupLists> {
     block_on(async {
         let connection = connect(&member.access, &member.url).await?;
         // The others come first, so that this member's list includes the backups that they add.
         let others = list_others(member, connection.clone()).await;
-        Ok(Lists { own: list_at(connection).await?, others })
+        Ok(MemberBackupLists { own: list_at(connection).await?, others })
     })
 }
 
-async fn list_at((channel, login): (Channel, Login)) -> anyhow::Result<BackupListResponse> {
+async fn list_at((channel, login): (Channel, TokenInterceptor)) -> anyhow::Result<BackupListResponse> {
     let mut client = BackupsClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
-    Ok(client.list(BackupListRequest {}).await.map_err(|status| words_of(&status))?.into_inner())
+    Ok(client.list(BackupListRequest {}).await.map_err(|status| status_error(&status))?.into_inner())
 }
 
 /// Calls the other members at their client URLs. Uses only URLs with the endpoint's scheme, so that no password leaves TLS.
 async fn list_others(
     member: &MemberEndpoint,
-    (channel, login): (Channel, Login),
+    (channel, login): (Channel, TokenInterceptor),
 ) -> Vec<(String, anyhow::Result<BackupListResponse>)> {
     let mut cluster = ClusterClient::with_interceptor(channel, login);
     // A member that refuses this refuses the list of backups too, with the reason.
@@ -84,27 +84,27 @@ async fn list_others(
     let own = listed.header.map(|header| header.member_id);
     let scheme = |url: &str| url.split_once("://").map(|(scheme, _)| scheme.to_owned());
     let others = listed.members.into_iter().filter(|other| Some(other.id) != own && !other.is_learner);
-    let answers = others.map(|other| async move {
-        let ask = async {
+    let responses = others.map(|other| async move {
+        let call = async {
             let url = other.client_ur_ls.iter().find(|url| scheme(url) == scheme(&member.url));
             let url = url.ok_or_else(|| anyhow::anyhow!("it has no client URL with the scheme of the endpoint"))?;
             list_at(connect(&member.access, url).await?).await
         };
-        let answer = tokio::time::timeout(OTHERS_TIMEOUT, ask).await;
-        (other.name, answer.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not answer in time"))))
+        let response = tokio::time::timeout(OTHERS_TIMEOUT, call).await;
+        (other.name, response.unwrap_or_else(|_| Err(anyhow::anyhow!("it does not answer in time"))))
     });
-    join_all(answers).await
+    join_all(responses).await
 }
 
-async fn connect(access: &Access, url: &str) -> anyhow::Result<(Channel, Login)> {
-    let settings = |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_AFTER);
+async fn connect(access: &ClientTls, url: &str) -> anyhow::Result<(Channel, TokenInterceptor)> {
+    let settings = |endpoint: Endpoint| endpoint.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
     let channel = access.connect(url, settings).await?;
-    let login = login::of_variable(&channel).await?;
+    let login = login::from_environment(&channel).await?;
     Ok((channel, login))
 }
 
-fn words_of(status: &Status) -> anyhow::Error {
+fn status_error(status: &Status) -> anyhow::Error {
     let message = status.message();
-    let words = message.strip_prefix("kuorum: ").or(message.strip_prefix("etcdserver: ")).unwrap_or(message);
-    anyhow::anyhow!("{}", if words.is_empty() { status.code().description() } else { words })
+    let reason = message.strip_prefix("kuorum: ").or(message.strip_prefix("etcdserver: ")).unwrap_or(message);
+    anyhow::anyhow!("{}", if reason.is_empty() { status.code().description() } else { reason })
 }

@@ -1,49 +1,49 @@
 //! Backups as a table or as JSON.
 
 use kuorum_base::clock::date;
-use kuorum_maintenance::backup::{Gap, Inventory, Item, Name};
-use kuorum_maintenance::snapshot::Restored;
+use kuorum_maintenance::backup::{BackupGap, Inventory, InventoryItem, BackupId};
+use kuorum_maintenance::snapshot::RestoreSummary;
 use kuorum_proto::kuorum::v1::{Backup, BackupListResponse, BackupTakeResponse};
-use kuorum_state::policy::backup::Existing;
+use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};
 
-use super::Output;
-use super::member::Lists;
+use super::BackupFormat;
+use super::member::MemberBackupLists;
 use crate::cli::plugin::output;
 
 /// The problems that members report.
 #[derive(Default)]
-struct Reports {
+struct MemberReports {
     /// The reasons why there is no new backup.
     delays: Vec<String>,
     losses: Vec<String>,
     /// Gaps in targets other than the listed one.
-    gaps: Vec<Gap>,
+    gaps: Vec<BackupGap>,
 }
 
-impl Reports {
+impl MemberReports {
     fn add(&mut self, listed: &BackupListResponse, prefix: &str) {
-        let said = |text: &str| (!text.is_empty()).then(|| format!("{prefix}{text}"));
-        self.delays.extend(said(&listed.trouble).filter(|_| listed.trouble != listed.loss));
-        self.losses.extend(said(&listed.loss));
+        let prefixed = |text: &str| (!text.is_empty()).then(|| format!("{prefix}{text}"));
+        self.delays.extend(prefixed(&listed.trouble).filter(|_| listed.trouble != listed.loss));
+        self.losses.extend(prefixed(&listed.loss));
     }
 }
 
 /// Writes the backups of a target.
-pub(super) fn list(inventory: &Inventory, format: Output) {
-    list_with(inventory, Reports::default(), format);
+pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
+    list_with(inventory, MemberReports::default(), format);
 }
 
-fn list_with(inventory: &Inventory, reports: Reports, format: Output) {
+fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat) {
     let (items, gaps) = (&inventory.items, [inventory.gaps(), reports.gaps].concat());
     let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
-    let refusal = inventory.trouble().map(|refusal| ("A restore of the newest backup is refused", refusal));
-    let troubles: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
-    if format == Output::Json {
+    let refusal = inventory.problem().map(|refusal| ("A restore of the newest backup is refused", refusal));
+    let problems: Vec<(&str, String)> = delays.chain(losses).chain(refusal).collect();
+    if format == BackupFormat::Json {
         output::json(&json!({
-            "backups": items.iter().map(value).collect::<Vec<_>>(),
-            "trouble": troubles.into_iter().map(|(_, text)| text).reduce(|all, text| format!("{all}; {text}")),
+            "backups": items.iter().map(item_json).collect::<Vec<_>>(),
+            "trouble": problems.into_iter().map(|(_, text)| text).reduce(|all, text| format!("{all}; {text}")),
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
         }));
@@ -52,10 +52,10 @@ fn list_with(inventory: &Inventory, reports: Reports, format: Output) {
     let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
     rows.extend(items.iter().map(|item| row(&item.backup)));
     // Most lists need neither of these columns.
-    let names = inventory.names();
+    let names = inventory.cluster_names();
     if names.len() > 1 {
         let name =
-            |item: &Item| item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex);
+            |item: &InventoryItem| item.history.and_then(|history| names.get(&history).copied()).or(item.cluster).map(hex);
         add_column(&mut rows, "CLUSTER", items.iter().map(name));
     }
     if items.iter().any(|item| item.fault.is_some()) {
@@ -63,7 +63,7 @@ fn list_with(inventory: &Inventory, reports: Reports, format: Output) {
     }
     output::table(rows);
     gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-    troubles.iter().for_each(|(words, text)| output::say(&format!("{words}: {text}")));
+    problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
 }
 
 fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item = Option<String>>) {
@@ -72,8 +72,8 @@ fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item
 }
 
 /// Writes the backups that the member knows of, or else those of another member, and the problems of all.
-pub(super) fn list_of_member(Lists { own, others }: Lists, format: Output) {
-    let mut reports = Reports::default();
+pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupLists, format: BackupFormat) {
+    let mut reports = MemberReports::default();
     reports.add(&own, "");
     let mut shown = own.backups;
     for (name, answer) in others {
@@ -86,7 +86,7 @@ pub(super) fn list_of_member(Lists { own, others }: Lists, format: Output) {
         if shown.is_empty() {
             shown = listed.backups;
         } else if !listed.backups.iter().any(is_shown) {
-            let new: Vec<Gap> =
+            let new: Vec<BackupGap> =
                 inventory(listed.backups).gaps().into_iter().filter(|gap| !reports.gaps.contains(gap)).collect();
             reports.gaps.extend(new);
         }
@@ -95,7 +95,7 @@ pub(super) fn list_of_member(Lists { own, others }: Lists, format: Output) {
 }
 
 fn inventory(backups: Vec<Backup>) -> Inventory {
-    let existing = |backup: Backup| Existing {
+    let existing = |backup: Backup| ExistingBackup {
         base: (!backup.base.is_empty()).then_some(backup.base),
         id: backup.id,
         revision: backup.revision,
@@ -109,44 +109,44 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
     Inventory::of_member(backups.into_iter().map(existing).collect())
 }
 
-pub(super) fn taken(taken: BackupTakeResponse, format: Output) {
+pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
     let BackupTakeResponse { backup, location } = taken;
     let backup = backup.unwrap_or_default();
     match format {
-        Output::Json => output::json(&json!({
+        BackupFormat::Json => output::json(&json!({
             "id": backup.id,
             "revision": backup.revision,
             "bytes": backup.bytes,
             "location": location,
         })),
-        Output::Text => {
+        BackupFormat::Text => {
             output::line(&format!("Backed up to revision {} at {location} ({} bytes)", backup.revision, backup.bytes));
         }
     }
 }
 
 /// Writes the result of a verification. `id` is the last backup of the restored chain.
-pub(super) fn verified(id: &str, restored: &Restored, format: Output) {
-    let Restored { revision, compacted, keys, hash, proven, .. } = restored;
+pub(super) fn verified(id: &str, restored: &RestoreSummary, format: BackupFormat) {
+    let RestoreSummary { revision, compacted, keys, hash, verified_revision, .. } = restored;
     match format {
-        Output::Json => output::json(&json!({
+        BackupFormat::Json => output::json(&json!({
             "id": id,
             "revision": revision.0,
             "compactRevision": compacted.0,
             "totalKey": keys,
             "hash": hash,
-            "provenRevision": proven.0,
+            "provenRevision": verified_revision.0,
         })),
-        Output::Text => {
+        BackupFormat::Text => {
             output::line(&format!("Backup {id} is intact: {keys} keys, revision {revision}, HashKV {hash}"));
-            if proven.0 > 0 {
-                output::line(&format!("At revision {proven} a member had the same hash."));
+            if verified_revision.0 > 0 {
+                output::line(&format!("At revision {verified_revision} a member had the same hash."));
             }
         }
     }
 }
 
-fn row(backup: &Existing) -> Vec<String> {
+fn row(backup: &ExistingBackup) -> Vec<String> {
     vec![
         date::exact(backup.taken_ms),
         kind(backup).to_owned(),
@@ -157,7 +157,7 @@ fn row(backup: &Existing) -> Vec<String> {
     ]
 }
 
-fn value(item: &Item) -> Value {
+fn item_json(item: &InventoryItem) -> Value {
     let backup = &item.backup;
     json!({
         "id": backup.id,
@@ -173,8 +173,8 @@ fn value(item: &Item) -> Value {
     })
 }
 
-fn gap(gap: &Gap) -> Value {
-    let moment = |backup: &Existing| json!({ "revision": backup.revision, "time": date::exact(backup.taken_ms) });
+fn gap(gap: &BackupGap) -> Value {
+    let moment = |backup: &ExistingBackup| json!({ "revision": backup.revision, "time": date::exact(backup.taken_ms) });
     json!({ "from": moment(&gap.before), "to": moment(&gap.after) })
 }
 
@@ -182,10 +182,10 @@ fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-fn problem(item: &Item) -> Option<String> {
+fn problem(item: &InventoryItem) -> Option<String> {
     item.fault.as_ref().map(ToString::to_string)
 }
 
-fn kind(backup: &Existing) -> &'static str {
-    Name::parse(&backup.id).map_or("", |name| name.kind.as_str())
+fn kind(backup: &ExistingBackup) -> &'static str {
+    BackupId::parse(&backup.id).map_or("", |name| name.kind.as_str())
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum};
-use kuorum_plugin_host::{Key, Kind};
+use kuorum_plugin_host::{ManifestKey, PolicyKind};
 use kuorum_proto::kuorum::v1::PluginLimits;
 
-use super::outside::{GrantFlags, Lent};
+use super::grants::{GrantFlags, LocalGrants};
 use super::registry::Reference;
-use crate::cli::access::{self, Access, CONNECTION_HEADING, TlsFlags};
+use crate::cli::access::{self, ClientTls, CONNECTION_HEADING, TlsFlags};
 use crate::cli::usage::{UsageError, redact};
 
 /// The longest time that a member lets `load` wait.
@@ -22,13 +22,13 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 pub(in crate::cli) struct PluginArgs {
     /// The output format.
     #[arg(long, global = true, value_name = "FORMAT", default_value = "table")]
-    pub(super) output: Output,
+    pub(super) output: OutputFormat,
     #[command(subcommand)]
     pub(super) command: PluginCommand,
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Output {
+pub(super) enum OutputFormat {
     Table,
     Json,
 }
@@ -68,9 +68,9 @@ pub(super) enum PluginCommand {
     /// Show one plugin, its revisions, and which members have prepared them.
     Inspect(OnCluster<PluginName>),
     /// Call the candidate, or else the current revision, and record its answers without enforcing them.
-    Shadow(OnCluster<SetMode>),
+    Shadow(OnCluster<SetModeArgs>),
     /// Enforce the candidate, or else the current revision.
-    Activate(OnCluster<SetMode>),
+    Activate(OnCluster<SetModeArgs>),
     /// Stop calling a plugin.
     Off {
         /// The name of the plugin.
@@ -85,7 +85,7 @@ pub(super) enum PluginCommand {
         cluster: ClusterFlags,
     },
     /// Replace the current revision with the previous one.
-    Rollback(OnCluster<Change>),
+    Rollback(OnCluster<ChangeArgs>),
     /// Remove a plugin that is off.
     Remove(OnCluster<PluginName>),
     /// Follow a plugin's decisions and log lines.
@@ -103,7 +103,7 @@ pub(super) struct NewArgs {
     pub(super) name: String,
     /// The kind of plugin.
     #[arg(long, default_value = "admission", value_parser = kind())]
-    pub(super) kind: Kind,
+    pub(super) kind: PolicyKind,
     /// The directory of the project (default: ./NAME).
     #[arg(long, value_name = "DIR")]
     pub(super) path: Option<PathBuf>,
@@ -151,7 +151,7 @@ pub(super) struct TestArgs {
 #[derive(Args, Default, PartialEq, Debug)]
 pub(in crate::cli) struct PluginSetup {
     #[command(flatten)]
-    pub(super) config: Configuration,
+    pub(super) config: ConfigFlags,
     #[command(flatten)]
     grants: GrantFlags,
     /// The credentials file, in the format of the server's --plugin-credentials.
@@ -162,13 +162,13 @@ pub(in crate::cli) struct PluginSetup {
 }
 
 impl PluginSetup {
-    pub(super) fn lent(&self) -> Result<Lent, UsageError> {
-        Ok(Lent { granted: self.grants.granted()?, credentials: self.credentials_file.clone() })
+    pub(super) fn local_grants(&self) -> Result<LocalGrants, UsageError> {
+        Ok(LocalGrants { granted: self.grants.granted()?, credentials: self.credentials_file.clone() })
     }
 }
 
 #[derive(Args, Clone, Default, PartialEq, Debug)]
-pub(super) struct Configuration {
+pub(super) struct ConfigFlags {
     /// A file with the plugin's configuration (default: {}).
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
@@ -200,12 +200,12 @@ impl From<LimitFlags> for PluginLimits {
 
 /// A component that runs locally, without servers or directories.
 #[derive(Args, Debug)]
-pub(super) struct Tried {
+pub(super) struct LocalPlugin {
     /// The component.
     #[arg(value_name = "FILE")]
     pub(super) component: PathBuf,
     #[command(flatten)]
-    pub(super) config: Configuration,
+    pub(super) config: ConfigFlags,
     #[command(flatten)]
     pub(super) limits: LimitFlags,
 }
@@ -213,7 +213,7 @@ pub(super) struct Tried {
 #[derive(Args, Debug)]
 pub(super) struct BenchArgs {
     #[command(flatten)]
-    pub(super) tried: Tried,
+    pub(super) tried: LocalPlugin,
     /// Use the requests of this recording (default: inputs derived from the manifest).
     #[arg(long, value_name = "FILE")]
     pub(super) recording: Option<PathBuf>,
@@ -231,7 +231,7 @@ pub(super) struct ReplayArgs {
     #[arg(long, value_name = "COMPONENT")]
     old: Option<PathBuf>,
     #[command(flatten)]
-    config: Configuration,
+    config: ConfigFlags,
     /// The old component's configuration, if it differs. Without --old, compares the new component with itself under it.
     #[arg(long, value_name = "FILE")]
     old_config: Option<PathBuf>,
@@ -244,11 +244,11 @@ pub(super) struct ReplayArgs {
 
 impl ReplayArgs {
     /// The new plugin and the old one. Without an old one, the recorded outcomes are compared.
-    pub(super) fn plugins(&self) -> (Tried, Option<Tried>) {
-        let new = Tried { component: self.new.clone(), config: self.config.clone(), limits: self.limits };
-        let old_config = Configuration { config: self.old_config.clone(), config_json: self.old_config_json.clone() };
-        let old_config = Some(old_config).filter(|config| *config != Configuration::default());
-        let old = (self.old.is_some() || old_config.is_some()).then(|| Tried {
+    pub(super) fn plugins(&self) -> (LocalPlugin, Option<LocalPlugin>) {
+        let new = LocalPlugin { component: self.new.clone(), config: self.config.clone(), limits: self.limits };
+        let old_config = ConfigFlags { config: self.old_config.clone(), config_json: self.old_config_json.clone() };
+        let old_config = Some(old_config).filter(|config| *config != ConfigFlags::default());
+        let old = (self.old.is_some() || old_config.is_some()).then(|| LocalPlugin {
             component: self.old.as_ref().unwrap_or(&self.new).clone(),
             config: old_config.unwrap_or_else(|| self.config.clone()),
             limits: self.limits,
@@ -280,15 +280,15 @@ pub(super) struct ClusterFlags {
 }
 
 /// The members to call, and how long to wait for them.
-pub(super) struct Members {
+pub(super) struct ClusterEndpoints {
     /// URLs.
     pub(super) endpoints: Vec<String>,
-    pub(super) access: Access,
+    pub(super) access: ClientTls,
     pub(super) timeout: Duration,
 }
 
 impl ClusterFlags {
-    pub(super) fn resolve(&self) -> Result<Members, UsageError> {
+    pub(super) fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
         let access = self.tls.resolve()?;
         let url = |text: &str| {
             let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
@@ -299,7 +299,7 @@ impl ClusterFlags {
             }
         };
         let endpoints = access::endpoints(self.endpoints.as_deref()).split(',').map(url).collect::<Result<_, _>>()?;
-        Ok(Members { endpoints, access, timeout: self.timeout })
+        Ok(ClusterEndpoints { endpoints, access, timeout: self.timeout })
     }
 }
 
@@ -307,12 +307,12 @@ impl ClusterFlags {
 pub(super) struct LoadArgs {
     /// A file, or oci://REGISTRY/NAME:TAG. Members need no access to the registry.
     #[arg(value_parser = location)]
-    pub(super) component: Place,
+    pub(super) component: ComponentLocation,
     /// Refuse the component if its manifest has another name.
     #[arg(long)]
     pub(super) name: Option<String>,
     #[command(flatten)]
-    pub(super) config: Configuration,
+    pub(super) config: ConfigFlags,
     /// Let the plugin read keys with this prefix, which its manifest must request. Write bytes as hex:00ff. Repeatable.
     #[arg(long, value_name = "PREFIX", value_parser = |text: &str| prefix("--kv-read", text))]
     pub(super) kv_read: Vec<Bytes>,
@@ -330,16 +330,16 @@ pub(super) struct LoadArgs {
 
 /// The location of a component to load.
 #[derive(Clone, Debug)]
-pub(super) enum Place {
+pub(super) enum ComponentLocation {
     File(PathBuf),
     Registry(Reference),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ComponentLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::File(path) => path.display().fmt(f),
-            Place::Registry(reference) => reference.fmt(f),
+            ComponentLocation::File(path) => path.display().fmt(f),
+            ComponentLocation::Registry(reference) => reference.fmt(f),
         }
     }
 }
@@ -351,16 +351,16 @@ pub(super) struct PluginName {
 }
 
 #[derive(Args, Debug)]
-pub(super) struct SetMode {
+pub(super) struct SetModeArgs {
     /// The revision to change (default: the newest).
     #[arg(long, value_name = "N", value_parser = positive)]
     pub(super) revision: Option<u64>,
     #[command(flatten)]
-    pub(super) change: Change,
+    pub(super) change: ChangeArgs,
 }
 
 #[derive(Args, Debug)]
-pub(super) struct Change {
+pub(super) struct ChangeArgs {
     /// The name of the plugin.
     pub(super) name: String,
     /// Refuse the change unless this policy epoch is active (default: the one that is active when the command starts).
@@ -393,23 +393,23 @@ pub(super) struct RecordArgs {
     pub(super) redact: bool,
 }
 
-fn kind() -> impl TypedValueParser<Value = Kind> {
-    let named = |name: String| Kind::ALL.into_iter().find(|kind| kind.as_str() == name).ok_or("unknown kind");
-    PossibleValuesParser::new(Kind::ALL.map(Kind::as_str)).try_map(named)
+fn kind() -> impl TypedValueParser<Value = PolicyKind> {
+    let named = |name: String| PolicyKind::ALL.into_iter().find(|kind| kind.as_str() == name).ok_or("unknown kind");
+    PossibleValuesParser::new(PolicyKind::ALL.map(PolicyKind::as_str)).try_map(named)
 }
 
 fn reference(text: &str) -> Result<Reference, String> {
     Reference::parse(text).unwrap_or_else(|| Err("it is not oci://REGISTRY/NAME:TAG".to_owned()))
 }
 
-fn location(text: &str) -> Result<Place, String> {
-    Ok(Reference::parse(text).transpose()?.map_or_else(|| Place::File(text.into()), Place::Registry))
+fn location(text: &str) -> Result<ComponentLocation, String> {
+    Ok(Reference::parse(text).transpose()?.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
 }
 
 /// Parses a key prefix, and warns if it looks like a glob.
 pub(super) fn prefix(flag: &str, text: &str) -> Result<Bytes, String> {
     super::wildcard::check(flag, text.as_bytes());
-    Ok(Key::parse(text)?.0.into())
+    Ok(ManifestKey::parse(text)?.0.into())
 }
 
 fn positive(text: &str) -> Result<u64, &'static str> {

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, anyhow, bail};
-use kuorum_plugin_host::{self as plugin_host, Kind};
+use kuorum_plugin_host::{self as plugin_host, PolicyKind};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{BuildArgs, Output};
+use super::arguments::{BuildArgs, OutputFormat};
 use super::load::read;
 use super::output::{self, hex};
 use super::toolchain::{self, TARGET, Toolchain};
@@ -33,7 +33,7 @@ const PROFILE: [(&str, &str); 6] = [
     ("CARGO_PROFILE_RELEASE_STRIP", "debuginfo"),
 ];
 
-pub(super) fn build(output: Output, build: &BuildArgs) -> anyhow::Result<bool> {
+pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> anyhow::Result<bool> {
     let project = &build.path;
     let toml = project.join(MANIFEST);
     let text = kuorum_base::files::text::read(&toml)
@@ -54,12 +54,12 @@ pub(super) fn build(output: Output, build: &BuildArgs) -> anyhow::Result<bool> {
     let out = build.out.clone().unwrap_or_else(|| project.join(format!("{}.wasm", manifest.name)));
     fs::write(&out, &component).with_context(|| out.display().to_string())?;
 
-    let kinds: Vec<&str> = kinds.into_iter().map(Kind::as_str).collect();
+    let kinds: Vec<&str> = kinds.into_iter().map(PolicyKind::as_str).collect();
     let sha256 = hex(&Sha256::digest(&component));
     // Without the "./" of the default.
     let shown = out.strip_prefix(".").unwrap_or(&out);
     match output {
-        Output::Json => output::json(&json!({
+        OutputFormat::Json => output::json(&json!({
             "name": manifest.name,
             "version": manifest.version,
             "kinds": kinds,
@@ -67,7 +67,7 @@ pub(super) fn build(output: Output, build: &BuildArgs) -> anyhow::Result<bool> {
             "bytes": component.len(),
             "sha256": sha256,
         })),
-        Output::Table => {
+        OutputFormat::Table => {
             let kinds = kinds.join(", ");
             output::line(&format!("{}: {} {}, {kinds}", shown.display(), manifest.name, manifest.version));
             output::line(&format!("  {} bytes, sha256 {sha256}", component.len()));
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     fn refusal(build: &BuildArgs) -> String {
-        let refusal = format!("{:#}", super::build(Output::Table, build).unwrap_err());
+        let refusal = format!("{:#}", super::build(OutputFormat::Table, build).unwrap_err());
         assert!(!refusal.contains('\n'), "{refusal}");
         refusal
     }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_project_lacks_is_told() {
+    fn missing_parts_of_a_project_are_reported() {
         let project = tempfile::tempdir().unwrap();
         let path = |name: &str| project.path().join(name);
         let mut build = BuildArgs { path: project.path().to_owned(), out: None, module: None };

@@ -3,56 +3,56 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use kuorum_net::channel::{Channel, Endpoint, LoggedIn};
+use kuorum_net::channel::{Channel, Endpoint, AuthChannel};
 use kuorum_proto::kuorum::v1::PluginListRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use super::arguments::{ClusterFlags, Members};
+use super::arguments::{ClusterFlags, ClusterEndpoints};
 use crate::cli::login;
 
 /// How long each endpoint may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
-const PING_AFTER: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a token is used while a stream is open. The client does not know `--auth-token-ttl`, which may be seconds.
-const USE_TOKEN_EVERY: Duration = Duration::from_secs(1);
+const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-type Client = PluginsClient<LoggedIn>;
+type Client = PluginsClient<AuthChannel>;
 
 /// Runs a command over a connection to the first member that responds.
 pub(super) fn with<T>(
     cluster: &ClusterFlags,
-    command: impl AsyncFnOnce(&mut Connection) -> anyhow::Result<T>,
+    command: impl AsyncFnOnce(&mut MemberConnection) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let members = cluster.resolve()?;
-    crate::cli::block_on(async { command(&mut Connection::open(&members).await?).await })
+    crate::cli::block_on(async { command(&mut MemberConnection::open(&members).await?).await })
 }
 
 /// A connection to the first endpoint that responded.
-pub(super) struct Connection {
+pub(super) struct MemberConnection {
     pub(super) client: Client,
     /// For clients of other services.
-    pub(super) service: LoggedIn,
+    pub(super) service: AuthChannel,
     channel: Channel,
     has_token: bool,
     endpoint: String,
     timeout: Duration,
 }
 
-impl Connection {
+impl MemberConnection {
     /// Connects to the first member that responds.
-    pub(super) async fn open(members: &Members) -> anyhow::Result<Connection> {
+    pub(super) async fn open(members: &ClusterEndpoints) -> anyhow::Result<MemberConnection> {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &members.endpoints {
-            match Connection::to(members, endpoint).await {
+            match MemberConnection::to(members, endpoint).await {
                 Ok(mut connection) => {
                     // With a single endpoint, the first request shows whether it responds.
                     if members.endpoints.len() == 1 {
                         return Ok(connection);
                     }
-                    match connection.check_answers().await {
+                    match connection.check_responds().await {
                         Ok(()) => return Ok(connection),
                         Err(error) => last = error,
                     }
@@ -64,36 +64,36 @@ impl Connection {
     }
 
     /// Connects to one member.
-    pub(super) async fn to(members: &Members, endpoint: &str) -> anyhow::Result<Connection> {
+    pub(super) async fn to(members: &ClusterEndpoints, endpoint: &str) -> anyhow::Result<MemberConnection> {
         let settings = |member: Endpoint| {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
-            member.http2_keep_alive_interval(PING_AFTER).keep_alive_timeout(members.timeout)
+            member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
         let channel = members.access.connect(endpoint, settings).await?;
-        Connection::over(channel, endpoint.to_owned(), members.timeout).await
+        MemberConnection::over(channel, endpoint.to_owned(), members.timeout).await
     }
 
-    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<Connection> {
-        let login = login::of_variable(&channel).await?;
+    async fn over(channel: Channel, endpoint: String, timeout: Duration) -> anyhow::Result<MemberConnection> {
+        let login = login::from_environment(&channel).await?;
         let has_token = login.has_token();
-        let service = LoggedIn::new(channel.clone(), login);
+        let service = AuthChannel::new(channel.clone(), login);
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Ok(Connection { client, service, channel, has_token, endpoint, timeout })
+        Ok(MemberConnection { client, service, channel, has_token, endpoint, timeout })
     }
 
     /// Logs in again, after a stream has ended with an [auth error](is_about_rights).
     pub(super) async fn log_in_again(&mut self) -> anyhow::Result<()> {
-        *self = Connection::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
+        *self = MemberConnection::over(self.channel.clone(), self.endpoint.clone(), self.timeout).await?;
         Ok(())
     }
 
     /// Keeps a simple token alive until the result is dropped. An open stream does not refresh its token, and ends with it.
-    pub(super) fn keep_token(&self) -> JoinSet<()> {
+    pub(super) fn keep_token_alive(&self) -> JoinSet<()> {
         let (mut tasks, mut client) = (JoinSet::new(), self.client.clone());
         if self.has_token {
             tasks.spawn(async move {
                 loop {
-                    tokio::time::sleep(USE_TOKEN_EVERY).await;
+                    tokio::time::sleep(TOKEN_REFRESH_INTERVAL).await;
                     // The stream reports any error.
                     client.list(PluginListRequest { serializable: true }).await.ok();
                 }
@@ -103,17 +103,17 @@ impl Connection {
     }
 
     /// Checks that the member responds. A stalled process accepts connections, but never responds.
-    pub(super) async fn check_answers(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn check_responds(&mut self) -> anyhow::Result<()> {
         let request = PluginListRequest { serializable: true };
         match tokio::time::timeout(self.timeout, self.client.list(request)).await {
-            Ok(Err(status)) if is_of_transport(&status) => Err(self.error_of(&status)),
+            Ok(Err(status)) if is_transport_error(&status) => Err(self.error_of(&status)),
             // A refusal is a response too.
             Ok(_) => Ok(()),
-            Err(_) => Err(self.silence()),
+            Err(_) => Err(self.timeout_error()),
         }
     }
 
-    fn silence(&self) -> anyhow::Error {
+    fn timeout_error(&self) -> anyhow::Error {
         anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs())
     }
 
@@ -125,38 +125,38 @@ impl Connection {
         match tokio::time::timeout(self.timeout, call(&mut self.client)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.error_of(&status)),
-            Err(_) => Err(self.silence()),
+            Err(_) => Err(self.timeout_error()),
         }
     }
 
     /// The error of a call, with the member's message if there is one.
     pub(super) fn error_of(&self, status: &Status) -> anyhow::Error {
-        if is_of_transport(status) {
+        if is_transport_error(status) {
             let (endpoint, hint) = (&self.endpoint, crate::cli::access::certificate_hint(&self.endpoint));
             anyhow!(
                 "the connection to {endpoint} broke before all of the answer came; what was asked may have been done{hint}"
             )
         } else {
-            words_of(status)
+            status_error(status)
         }
     }
 }
 
 /// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
-pub(super) fn is_about_rights(status: &Status) -> bool {
+pub(super) fn is_auth_error(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
     codes.contains(&status.code())
 }
 
 /// Whether the connection failed, and not the member. Only transport errors have a source.
-fn is_of_transport(status: &Status) -> bool {
+fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-fn words_of(status: &Status) -> anyhow::Error {
-    let words = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
+fn status_error(status: &Status) -> anyhow::Error {
+    let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
     match status.code() {
-        _ if !words.is_empty() => anyhow!("{words}"),
+        _ if !message.is_empty() => anyhow!("{message}"),
         Code::Unimplemented => anyhow!("the member does not support plugins"),
         code => anyhow!("{code}"),
     }

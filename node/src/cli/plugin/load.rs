@@ -9,17 +9,17 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use kuorum_base::files;
-use kuorum_plugin_host::{AskedLimits, Manifest, describe_component, read_interfaces};
+use kuorum_plugin_host::{RequestedLimits, Manifest, describe_component, read_interfaces};
 use kuorum_proto::kuorum::v1::{
     PluginLimits, PluginLoadProgress, PluginLoadRequest, PluginOutside, PluginPreparation, PluginUploadBegin,
     PluginUploadRequest, plugin_upload_request,
 };
-use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, Refused, SIGNATURE_BYTES, check_json};
+use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATURE_BYTES, check_json};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use super::arguments::{Configuration, LoadArgs, Output, Place, PushArgs};
-use super::connection::Connection;
+use super::arguments::{ConfigFlags, LoadArgs, OutputFormat, ComponentLocation, PushArgs};
+use super::connection::MemberConnection;
 use super::output::{self, hex, member_label};
 use super::{registry, wildcard};
 
@@ -28,23 +28,23 @@ const MESSAGE_BYTES: usize = 256 << 10;
 const MIB: usize = 1 << 20;
 
 pub(super) async fn load(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut MemberConnection,
+    output: OutputFormat,
     load: &LoadArgs,
     granted: PluginOutside,
 ) -> anyhow::Result<bool> {
     let (component, source) = fetch(&load.component).await?;
     let (manifest, not_granted) = check(&component, load, &granted)?;
     wildcard::check_manifest(&manifest);
-    if output == Output::Table && !not_granted.is_empty() {
+    if output == OutputFormat::Table && !not_granted.is_empty() {
         output::say(&format!(
             "{} asks to read what it is not granted (--kv-read): {}",
             manifest.name,
             output::prefixes_text(&not_granted)
         ));
     }
-    let lacking = manifest.outside_not_granted(&granted);
-    if output == Output::Table && !lacking.is_empty() {
+    let lacking = manifest.external_not_granted(&granted);
+    if output == OutputFormat::Table && !lacking.is_empty() {
         let names = lacking.join(" ");
         output::say(&format!("{} asks for servers or directories that it is not granted: {names}", manifest.name));
     }
@@ -70,7 +70,7 @@ pub(super) async fn load(
     let last = follow(connection, output, request).await?;
     let ready = last.members.iter().all(is_ready);
     match output {
-        Output::Json => output::json(&json!({
+        OutputFormat::Json => output::json(&json!({
             "name": last.name,
             "revision": last.revision,
             "was_there": last.was_there,
@@ -84,10 +84,10 @@ pub(super) async fn load(
             "ready": ready,
             "members": last.members.iter().map(member).collect::<Vec<_>>(),
         })),
-        Output::Table if ready => {
+        OutputFormat::Table if ready => {
             output::line(&format!("{}: revision {} is ready on every member", last.name, last.revision));
         }
-        Output::Table => {}
+        OutputFormat::Table => {}
     }
     if !ready {
         let members = last.members.iter().filter(|member| !is_ready(member));
@@ -102,7 +102,7 @@ pub(super) async fn load(
     Ok(ready)
 }
 
-impl Configuration {
+impl ConfigFlags {
     /// The JSON that the plugin is given. Empty if there is no configuration.
     pub(super) fn text(&self) -> anyhow::Result<String> {
         let text = match &self.config {
@@ -110,7 +110,7 @@ impl Configuration {
             None => self.config_json.clone().unwrap_or_default(),
         };
         if text.len() > CONFIG_BYTES_MAX {
-            bail!(Refused::ConfigTooLarge);
+            bail!(PluginChangeError::ConfigTooLarge);
         }
         if !text.is_empty() {
             check_json(&text).map_err(|problem| match &self.config {
@@ -124,10 +124,10 @@ impl Configuration {
 }
 
 /// Reads a component. Also returns its reference by digest, which is empty for a file.
-async fn fetch(place: &Place) -> anyhow::Result<(Bytes, String)> {
-    match place {
-        Place::File(path) => Ok((read(path)?, String::new())),
-        Place::Registry(reference) => {
+async fn fetch(location: &ComponentLocation) -> anyhow::Result<(Bytes, String)> {
+    match location {
+        ComponentLocation::File(path) => Ok((read(path)?, String::new())),
+        ComponentLocation::Registry(reference) => {
             let (component, pinned) = registry::pull(reference).await?;
             output::say(&format!("{reference} is {pinned}"));
             Ok((component, pinned.to_string()))
@@ -136,7 +136,7 @@ async fn fetch(place: &Place) -> anyhow::Result<(Bytes, String)> {
 }
 
 /// Pushes a component to a registry, after the checks that a member makes before it compiles one.
-pub(super) async fn push(output: Output, push: &PushArgs) -> anyhow::Result<bool> {
+pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> anyhow::Result<bool> {
     let PushArgs { component: path, to } = push;
     let told = |problem: String| anyhow!("{}: {problem}", path.display());
     let component = read(path)?;
@@ -144,8 +144,8 @@ pub(super) async fn push(output: Output, push: &PushArgs) -> anyhow::Result<bool
     let interfaces = read_interfaces(&component).map_err(told)?;
     let pinned = registry::push(to, component, &manifest, &interfaces).await?;
     match output {
-        Output::Json => output::json(&json!({ "reference": to.to_string(), "pinned": pinned.to_string() })),
-        Output::Table => output::line(&format!("{to} is {pinned}")),
+        OutputFormat::Json => output::json(&json!({ "reference": to.to_string(), "pinned": pinned.to_string() })),
+        OutputFormat::Table => output::line(&format!("{to} is {pinned}")),
     }
     Ok(true)
 }
@@ -162,66 +162,66 @@ fn read_signature(path: &Path) -> anyhow::Result<Bytes> {
     let named = || format!("signature {}", path.display());
     let signature = fs::read(path).with_context(named)?;
     if signature.len() != SIGNATURE_BYTES {
-        bail!("{}: {}", named(), Refused::BadSignature(signature.len()));
+        bail!("{}: {}", named(), PluginChangeError::BadSignature(signature.len()));
     }
     Ok(signature.into())
 }
 
 /// Reads and checks the file's manifest. Returns it with the prefixes that it requests and is not granted.
 fn check(component: &[u8], load: &LoadArgs, outside: &PluginOutside) -> anyhow::Result<(Manifest, Vec<Bytes>)> {
-    let LoadArgs { component: place, name, kv_read, limits, .. } = load;
+    let LoadArgs { component: location, name, kv_read, limits, .. } = load;
     let limits = PluginLimits::from(*limits);
-    let told = |problem: String| anyhow!("{place}: {problem}");
+    let told = |problem: String| anyhow!("{location}: {problem}");
     let manifest = Manifest::of_file(component).map_err(told)?;
     let name = name.as_ref().unwrap_or(&manifest.name);
-    let limits = AskedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
+    let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
     manifest.allow(name, kv_read, &limits).map_err(told)?;
-    manifest.allow_outside(outside).map_err(told)?;
+    manifest.allow_external(outside).map_err(told)?;
     let not_granted = manifest.not_granted(kv_read).into_iter().map(Bytes::copy_from_slice).collect();
     Ok((manifest, not_granted))
 }
 
 /// Uploads a component. Returns whether the cluster needed its bytes.
-async fn upload(connection: &mut Connection, output: Output, component: Bytes, sha256: &Bytes) -> anyhow::Result<bool> {
+async fn upload(connection: &mut MemberConnection, output: OutputFormat, component: Bytes, sha256: &Bytes) -> anyhow::Result<bool> {
     let part = |part| PluginUploadRequest { part: Some(part) };
     let begin = PluginUploadBegin { sha256: sha256.clone(), component_bytes: component.len() as u64 };
     let all = component.len();
-    let shows = output == Output::Table && io::stderr().is_terminal();
-    let pieces = (0..all).step_by(MESSAGE_BYTES).map(move |from| {
+    let shows_progress = output == OutputFormat::Table && io::stderr().is_terminal();
+    let chunks = (0..all).step_by(MESSAGE_BYTES).map(move |from| {
         let to = all.min(from + MESSAGE_BYTES);
-        if shows {
+        if shows_progress {
             write!(io::stderr(), "\ruploading {} of {} KiB", to >> 10, all >> 10).ok();
         }
         part(plugin_upload_request::Part::Chunk(component.slice(from..to)))
     });
     let begin = std::iter::once(part(plugin_upload_request::Part::Begin(begin)));
     // There is no client timeout here. The member reports when it gives up.
-    let answer = connection.client.upload(tokio_stream::iter(begin.chain(pieces))).await;
-    if shows {
+    let response = connection.client.upload(tokio_stream::iter(begin.chain(chunks))).await;
+    if shows_progress {
         output::say("");
     }
-    let answer = answer.map_err(|status| connection.error_of(&status))?.into_inner();
-    if output == Output::Table {
+    let response = response.map_err(|status| connection.error_of(&status))?.into_inner();
+    if output == OutputFormat::Table {
         #[expect(clippy::cast_precision_loss, reason = "shown with one digit")]
         let mib = all as f64 / MIB as f64;
-        match answer.was_there {
+        match response.was_there {
             true => output::say(&format!("the cluster has the component already ({mib:.1} MiB)")),
             false => output::say(&format!("uploaded {mib:.1} MiB")),
         }
     }
-    Ok(!answer.was_there)
+    Ok(!response.was_there)
 }
 
 /// Follows the members until all have acknowledged or the wait is over. Returns their last state.
 async fn follow(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut MemberConnection,
+    output: OutputFormat,
     request: PluginLoadRequest,
 ) -> anyhow::Result<PluginLoadProgress> {
     let mut progress = connection.call(async |client| client.load(request).await).await?;
     let mut last: Option<PluginLoadProgress> = None;
     while let Some(next) = progress.message().await.map_err(|status| connection.error_of(&status))? {
-        if output == Output::Table {
+        if output == OutputFormat::Table {
             show_progress(last.as_ref(), &next);
         }
         last = Some(next);

@@ -3,35 +3,35 @@
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_plugin_host::{Compiler, Host, Keys, Prepared, describe_component};
+use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_plugin_host::{Compiler, PluginHost, MemoryKv, PreparedPlugin, describe_component};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
-use super::arguments::Tried;
+use super::arguments::LocalPlugin;
 use super::load::read;
-use super::trial::{Scratch, source};
+use super::test_run::{ScratchDir, source};
 
 pub(super) struct LocalHost {
-    host: Host,
-    _scratch: Scratch,
+    host: PluginHost,
+    _scratch: ScratchDir,
 }
 
 impl LocalHost {
     /// Starts a host whose plugins can read these keys. Their own log lines are not shown.
-    pub(super) fn start(stored: Keys) -> anyhow::Result<LocalHost> {
-        trace::init(&LogConfig { level: Level::Error, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
-        let scratch = Scratch::new()?;
-        let host = Host::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
+    pub(super) fn start(stored: MemoryKv) -> anyhow::Result<LocalHost> {
+        logging::init(&LogConfig { level: Level::Error, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
+        let scratch = ScratchDir::new()?;
+        let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
         Ok(LocalHost { host, _scratch: scratch })
     }
 
     /// Prepares the plugin in a file, and lets it read all prefixes that it requests.
-    pub(super) fn prepare_file(&self, tried: &Tried) -> anyhow::Result<Prepared> {
-        let shown = tried.component.display();
-        let component = read(&tried.component)?;
+    pub(super) fn prepare_file(&self, plugin: &LocalPlugin) -> anyhow::Result<PreparedPlugin> {
+        let shown = plugin.component.display();
+        let component = read(&plugin.component)?;
         let (manifest, _) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
         let source =
-            source(&manifest, component, tried.config.text()?, (PluginOutside::default(), tried.limits.into()));
+            source(&manifest, component, plugin.config.text()?, (PluginOutside::default(), plugin.limits.into()));
         self.host.prepare(&source).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
 }

@@ -7,17 +7,17 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::json;
 
-use super::arguments::{Change, Output, SetMode};
-use super::connection::Connection;
+use super::arguments::{ChangeArgs, OutputFormat, SetModeArgs};
+use super::connection::MemberConnection;
 use super::output::{self, mode_text};
 
 pub(super) async fn set(
-    connection: &mut Connection,
-    output: Output,
+    connection: &mut MemberConnection,
+    output: OutputFormat,
     mode: PluginMode,
-    set: &SetMode,
+    set: &SetModeArgs,
 ) -> anyhow::Result<bool> {
-    let Change { name, expected_epoch, allow_missing_members } = &set.change;
+    let ChangeArgs { name, expected_epoch, allow_missing_members } = &set.change;
     let expected_policy_epoch = match (mode, *expected_epoch) {
         // Concurrent changes must not keep an operator from switching a plugin off.
         (PluginMode::Off, epoch) | (_, epoch @ Some(_)) => epoch,
@@ -34,13 +34,13 @@ pub(super) async fn set(
     show(output, response)
 }
 
-pub(super) async fn roll_back(connection: &mut Connection, output: Output, change: &Change) -> anyhow::Result<bool> {
+pub(super) async fn roll_back(connection: &mut MemberConnection, output: OutputFormat, change: &ChangeArgs) -> anyhow::Result<bool> {
     let epoch = match change.expected_epoch {
         Some(epoch) => epoch,
         None => {
             let plugins = plugins(connection).await?;
             let plugin = plugins.plugins.iter().find(|plugin| plugin.name == change.name);
-            plugin.map_or(Ok(()), |plugin| check_is_first(plugin, plugins.policy_epoch))?;
+            plugin.map_or(Ok(()), |plugin| refuse_second_rollback(plugin, plugins.policy_epoch))?;
             plugins.policy_epoch
         }
     };
@@ -53,18 +53,18 @@ pub(super) async fn roll_back(connection: &mut Connection, output: Output, chang
     show(output, response)
 }
 
-pub(super) async fn remove(connection: &mut Connection, output: Output, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn remove(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
     let request = PluginRemoveRequest { name: name.to_owned() };
     let response = connection.call(async |client| client.remove(request).await).await?;
     match output {
-        Output::Json => output::json(&json!({ "name": name, "policy_epoch": response.policy_epoch })),
-        Output::Table => output::line(&format!("{name} is removed")),
+        OutputFormat::Json => output::json(&json!({ "name": name, "policy_epoch": response.policy_epoch })),
+        OutputFormat::Table => output::line(&format!("{name} is removed")),
     }
     Ok(true)
 }
 
 /// Refuses a second rollback. If two operators roll back at once, the second would reactivate what the first has replaced.
-fn check_is_first(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
+fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
     let number = |revision: &Option<PluginRevision>| revision.as_ref().map(|revision| revision.number);
     match (number(&plugin.current), number(&plugin.previous)) {
         (Some(current), Some(previous)) if previous > current => anyhow::bail!(
@@ -76,26 +76,26 @@ fn check_is_first(plugin: &Plugin, epoch: u64) -> anyhow::Result<()> {
     }
 }
 
-async fn epoch(connection: &mut Connection) -> anyhow::Result<u64> {
+async fn epoch(connection: &mut MemberConnection) -> anyhow::Result<u64> {
     Ok(plugins(connection).await?.policy_epoch)
 }
 
-async fn plugins(connection: &mut Connection) -> anyhow::Result<PluginListResponse> {
+async fn plugins(connection: &mut MemberConnection) -> anyhow::Result<PluginListResponse> {
     let request = PluginListRequest { serializable: false };
     connection.call(async |client| client.list(request).await).await
 }
 
-fn show(output: Output, response: PluginChangeResponse) -> anyhow::Result<bool> {
+fn show(output: OutputFormat, response: PluginChangeResponse) -> anyhow::Result<bool> {
     let PluginChangeResponse { policy_epoch, plugin } = response;
     let plugin = plugin.context("the plugin was removed meanwhile")?;
     match output {
-        Output::Json => output::json(&json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) })),
-        Output::Table => output::line(&format!("{} (policy epoch {policy_epoch})", sentence(&plugin))),
+        OutputFormat::Json => output::json(&json!({ "policy_epoch": policy_epoch, "plugin": output::plugin(&plugin, &[]) })),
+        OutputFormat::Table => output::line(&format!("{} (policy epoch {policy_epoch})", summary(&plugin))),
     }
     Ok(true)
 }
 
-fn sentence(plugin: &Plugin) -> String {
+fn summary(plugin: &Plugin) -> String {
     let slots = [("", &plugin.current), ("candidate ", &plugin.candidate)];
     let parts = slots.into_iter().filter_map(|(what, revision)| {
         let revision = revision.as_ref()?;

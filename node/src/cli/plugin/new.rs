@@ -6,10 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use kuorum_plugin_host::{Kind, check_name};
+use kuorum_plugin_host::{PolicyKind, check_name};
 use serde_json::json;
 
-use super::arguments::{NewArgs, Output};
+use super::arguments::{NewArgs, OutputFormat};
 use super::build::MANIFEST;
 use super::output;
 
@@ -17,7 +17,7 @@ const SDK: &str = "kuorum-plugin-sdk";
 /// The name of the SDK's directory in Kuorum's source.
 const SDK_DIRECTORY: &str = "plugin-sdk";
 /// Names that cargo or the project itself reserves.
-const TAKEN: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];
+const RESERVED_NAMES: [&str; 6] = ["alloc", "core", "proc-macro", "serde", "std", SDK];
 /// Rust keywords that would be valid plugin names. Cargo refuses them as package names.
 const KEYWORDS: &str = "abstract as async await become box break const continue crate do dyn else enum extern false final \
     fn for gen if impl in let loop macro match mod move mut override priv pub ref return self static struct super test trait \
@@ -70,24 +70,24 @@ deadline_ms = 10000
 "#;
 
 impl Template {
-    fn of(kind: Kind) -> Template {
+    fn of(kind: PolicyKind) -> Template {
         let (source, config, manifest) = match kind {
-            Kind::Admission => (
+            PolicyKind::Admission => (
                 include_str!("../../../../plugin-sdk/examples/tiny_admission.rs"),
                 r#"{"value_bytes_max": 1024}"#,
                 ADMISSION_MANIFEST,
             ),
-            Kind::Compaction => {
+            PolicyKind::Compaction => {
                 (include_str!("../../../../plugin-sdk/examples/tiny_compaction.rs"), r#"{"revisions": 10000}"#, "")
             }
-            Kind::Quota => {
+            PolicyKind::Quota => {
                 (include_str!("../../../../plugin-sdk/examples/tiny_quota.rs"), r#"{"percent": 90}"#, QUOTA_MANIFEST)
             }
-            Kind::BackupSchedule => {
+            PolicyKind::BackupSchedule => {
                 let source = include_str!("../../../../plugin-sdk/examples/tiny_backup_schedule.rs");
                 (source, r#"{"hours": 24, "keep": 7}"#, "")
             }
-            Kind::BackupTarget => {
+            PolicyKind::BackupTarget => {
                 (include_str!("../../../../plugin-sdk/examples/tiny_backup_target.rs"), "{}", TARGET_MANIFEST)
             }
         };
@@ -101,14 +101,14 @@ impl Template {
     }
 }
 
-pub(super) fn create(output: Output, new: &NewArgs) -> anyhow::Result<bool> {
+pub(super) fn create(output: OutputFormat, new: &NewArgs) -> anyhow::Result<bool> {
     let NewArgs { name, kind, path, sdk } = new;
     let path = path.as_deref().unwrap_or(Path::new(name));
     check_name(name).map_err(|problem| anyhow!(problem))?;
-    if TAKEN.contains(&name.as_str()) || KEYWORDS.split_whitespace().any(|keyword| keyword == name) {
+    if RESERVED_NAMES.contains(&name.as_str()) || KEYWORDS.split_whitespace().any(|keyword| keyword == name) {
         bail!("{name:?} can't be the name of a crate: choose another");
     }
-    refuse_what_is_there(path)?;
+    refuse_non_empty(path)?;
     let sdk = match sdk {
         Some(sdk) => check_sdk(sdk)?,
         None => find_sdk(path)?,
@@ -121,8 +121,8 @@ pub(super) fn create(output: Output, new: &NewArgs) -> anyhow::Result<bool> {
         fs::write(&file, text).with_context(|| file.display().to_string())?;
     }
     match output {
-        Output::Json => output::json(&json!({ "name": name, "kind": kind.as_str(), "path": path, "sdk": sdk })),
-        Output::Table => {
+        OutputFormat::Json => output::json(&json!({ "name": name, "kind": kind.as_str(), "path": path, "sdk": sdk })),
+        OutputFormat::Table => {
             output::line(&format!("{}: a project of the kind {}", path.display(), kind.as_str()));
             output::line("  cargo test           runs it on this machine");
             output::line("  kuorum plugin build  makes the component");
@@ -132,7 +132,7 @@ pub(super) fn create(output: Output, new: &NewArgs) -> anyhow::Result<bool> {
 }
 
 /// Refuses a directory that is not empty.
-fn refuse_what_is_there(path: &Path) -> anyhow::Result<()> {
+fn refuse_non_empty(path: &Path) -> anyhow::Result<()> {
     match fs::read_dir(path) {
         Ok(mut entries) => match entries.next() {
             None => Ok(()),
@@ -157,21 +157,21 @@ fn check_sdk(directory: &Path) -> anyhow::Result<PathBuf> {
 fn find_sdk(path: &Path) -> anyhow::Result<PathBuf> {
     let project = std::path::absolute(path).with_context(|| path.display().to_string())?;
     // If the binary's path is unknown, only the project's ancestors are searched.
-    let program = std::env::current_exe().unwrap_or_default();
-    let around = project.ancestors().skip(1).chain(program.ancestors().skip(1));
-    let found = around.map(|directory| directory.join(SDK_DIRECTORY)).find_map(|sdk| check_sdk(&sdk).ok());
+    let binary = std::env::current_exe().unwrap_or_default();
+    let ancestors = project.ancestors().skip(1).chain(binary.ancestors().skip(1));
+    let found = ancestors.map(|directory| directory.join(SDK_DIRECTORY)).find_map(|sdk| check_sdk(&sdk).ok());
     found.with_context(|| {
         format!("{SDK} is on no registry, and not in a directory around {}: say with --sdk where it is", path.display())
     })
 }
 
-fn files(name: &str, kind: Kind, path: &Path, sdk: &Path) -> anyhow::Result<[(&'static str, String); 6]> {
+fn files(name: &str, kind: PolicyKind, path: &Path, sdk: &Path) -> anyhow::Result<[(&'static str, String); 6]> {
     let template = Template::of(kind);
     let description = template.description();
     let manifest =
         format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}", template.manifest);
     // Only this kind needs a directory.
-    let granted = if kind == Kind::BackupTarget { " --files backups=DIR" } else { "" };
+    let granted = if kind == PolicyKind::BackupTarget { " --files backups=DIR" } else { "" };
     let kind = kind.as_str();
     let readme = format!(
         "# {name}\n\n{description}. A Kuorum plugin of the kind {kind}.\n\n`config.json` is a configuration of it, \
@@ -209,20 +209,20 @@ fn package(name: &str, description: &str, path: &Path, sdk: &Path) -> anyhow::Re
 mod tests {
     use super::*;
 
-    fn new(name: &str, kind: Kind, path: &Path) -> NewArgs {
+    fn new(name: &str, kind: PolicyKind, path: &Path) -> NewArgs {
         let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../plugin-sdk");
         NewArgs { name: name.to_owned(), kind, path: Some(path.to_owned()), sdk: Some(sdk) }
     }
 
     #[test]
-    fn a_project_of_each_kind_has_a_manifest_that_is_taken() {
+    fn a_project_of_each_kind_has_a_valid_manifest() {
         let directory = tempfile::tempdir().unwrap();
-        for kind in Kind::ALL {
+        for kind in PolicyKind::ALL {
             let path = directory.path().join(kind.as_str());
-            create(Output::Json, &new("a-plugin", kind, &path)).unwrap();
+            create(OutputFormat::Json, &new("a-plugin", kind, &path)).unwrap();
             let text = fs::read_to_string(path.join(MANIFEST)).unwrap();
             let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(&text).unwrap();
-            assert_eq!((manifest.name.as_str(), manifest.admission.is_some()), ("a-plugin", kind == Kind::Admission));
+            assert_eq!((manifest.name.as_str(), manifest.admission.is_some()), ("a-plugin", kind == PolicyKind::Admission));
             assert!(manifest.description.len() > 10, "{}", manifest.description);
             let package: toml::Table = fs::read_to_string(path.join("Cargo.toml")).unwrap().parse().unwrap();
             let sdk = package["dependencies"][SDK]["path"].as_str().unwrap();
@@ -234,23 +234,23 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_name_and_what_is_there_are_refused() {
+    fn a_bad_name_and_a_non_empty_directory_are_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("p");
-        let refusal = |new: &NewArgs| create(Output::Json, new).unwrap_err().to_string();
+        let refusal = |new: &NewArgs| create(OutputFormat::Json, new).unwrap_err().to_string();
         for name in ["A", "", "a_b", "../a", "-a"] {
-            assert!(refusal(&new(name, Kind::Quota, &path)).contains("must be a lower-case letter"), "{name}");
+            assert!(refusal(&new(name, PolicyKind::Quota, &path)).contains("must be a lower-case letter"), "{name}");
         }
         for name in ["core", "match", "kuorum-plugin-sdk"] {
-            assert!(refusal(&new(name, Kind::Quota, &path)).contains("can't be the name of a crate"), "{name}");
+            assert!(refusal(&new(name, PolicyKind::Quota, &path)).contains("can't be the name of a crate"), "{name}");
         }
         fs::create_dir(&path).unwrap();
         fs::write(path.join("x"), "").unwrap();
-        assert!(refusal(&new("a", Kind::Quota, &path)).ends_with("exists and is not empty"));
+        assert!(refusal(&new("a", PolicyKind::Quota, &path)).ends_with("exists and is not empty"));
         fs::remove_file(path.join("x")).unwrap();
-        let wrong = NewArgs { sdk: Some(path.clone()), ..new("a", Kind::Quota, &path) };
+        let wrong = NewArgs { sdk: Some(path.clone()), ..new("a", PolicyKind::Quota, &path) };
         assert!(refusal(&wrong).starts_with("--sdk: "));
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "nothing is written of what is refused");
-        create(Output::Json, &new("a", Kind::Quota, &path)).unwrap();
+        create(OutputFormat::Json, &new("a", PolicyKind::Quota, &path)).unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
-use kuorum_base::trace::escaped;
+use kuorum_base::logging::escaped;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginChange, PluginHealth, PluginLimits, PluginMode, PluginOutside, PluginRevision,
     PluginStanding,
@@ -11,24 +11,24 @@ use kuorum_proto::kuorum::v1::{
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::outside;
+use super::grants;
 
 /// Spaces between columns.
 const GAP: usize = 2;
 
 /// Makes untrusted text safe for one terminal line. Control characters become spaces, and bidi controls are escaped.
-pub(super) fn fit(text: &str) -> String {
+pub(super) fn sanitize(text: &str) -> String {
     escaped(&text.replace(char::is_control, " ")).into_owned()
 }
 
 /// Writes untrusted text to standard error, as one line.
 pub(in crate::cli) fn say(text: &str) {
-    crate::cli::say(&fit(text));
+    crate::cli::say(&sanitize(text));
 }
 
 /// Writes a line for people.
 pub(in crate::cli) fn line(text: &str) {
-    try_line(&fit(text));
+    try_line(&sanitize(text));
 }
 
 /// The first error of writing to standard output. A closed pipe is not an error.
@@ -59,7 +59,7 @@ pub(in crate::cli) fn json(value: &Value) {
 
 /// Writes rows of equal length as a table.
 pub(in crate::cli) fn table(rows: Vec<Vec<String>>) {
-    let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| fit(cell)).collect()).collect();
+    let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| sanitize(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
     for row in &rows {
@@ -86,12 +86,12 @@ pub(super) fn health_text(health: PluginHealth) -> &'static str {
     }
 }
 
-pub(super) fn standing_of<'a>(
-    standings: &'a [PluginStanding],
+pub(super) fn status_of<'a>(
+    statuses: &'a [PluginStanding],
     name: &str,
     revision: u64,
 ) -> Option<&'a PluginStanding> {
-    standings.iter().find(|standing| standing.name == name && standing.revision == revision)
+    statuses.iter().find(|status| status.name == name && status.revision == revision)
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
@@ -119,12 +119,12 @@ pub(super) fn member_label(id: u64, name: &str, is_learner: bool) -> String {
 }
 
 /// A plugin as JSON. `here` is a revision's status on the member that responded, if it is known.
-pub(super) fn plugin(plugin: &Plugin, standings: &[PluginStanding]) -> Value {
+pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
     let slot = |slot: &Option<PluginRevision>| {
-        let Some(kept) = slot else { return Value::Null };
-        let mut shown = revision(kept);
-        if let Some(known) = standing_of(standings, &plugin.name, kept.number) {
-            shown["here"] = standing(known);
+        let Some(stored) = slot else { return Value::Null };
+        let mut shown = revision(stored);
+        if let Some(known) = status_of(statuses, &plugin.name, stored.number) {
+            shown["here"] = status(known);
         }
         shown
     };
@@ -160,15 +160,15 @@ pub(super) fn keys(keys: &[Bytes]) -> Vec<String> {
     keys.iter().map(|key| key_text(key)).collect()
 }
 
-fn standing(standing: &PluginStanding) -> Value {
+fn status(status: &PluginStanding) -> Value {
     json!({
-        "health": health_text(standing.health()),
-        "failures": standing.failures,
-        "kinds": standing.kinds,
-        "version": standing.version,
-        "description": standing.description,
-        "kv_read_asked": keys(&standing.kv_read_asked),
-        "limits": limits(standing.limits),
+        "health": health_text(status.health()),
+        "failures": status.failures,
+        "kinds": status.kinds,
+        "version": status.version,
+        "description": status.description,
+        "kv_read_asked": keys(&status.kv_read_asked),
+        "limits": limits(status.limits),
     })
 }
 
@@ -189,7 +189,7 @@ fn revision(revision: &PluginRevision) -> Value {
         "source": revision.source,
         "config": serde_json::from_str(&revision.config).unwrap_or_else(|_| Value::String(revision.config.clone())),
         "kv_read": keys(&revision.kv_read),
-        "outside": outside::json(revision.outside.as_ref().unwrap_or(&PluginOutside::default())),
+        "outside": grants::json(revision.outside.as_ref().unwrap_or(&PluginOutside::default())),
         "limits": limits(revision.limits),
         "identity": hex(&revision.identity),
         "signature": hex(&revision.signature),
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_tells_who() {
+    fn a_change_names_its_author() {
         let mut change = PluginChange { remote: "[::1]:4711".to_owned(), ..PluginChange::default() };
         assert_eq!(author(&change), "[::1]");
         change.user = "ann".to_owned();

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use kuorum_plugin_host::Outside;
+use kuorum_plugin_host::ExternalConfig;
 use kuorum_proto::kuorum::v1::{PluginFilesGrant, PluginHttpGrant, PluginOutside};
 use serde_json::{Value, json};
 
@@ -43,17 +43,17 @@ impl GrantFlags {
 
 /// The grants of a plugin that runs locally. Its directories are named by their paths.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Lent {
+pub(super) struct LocalGrants {
     pub(super) granted: PluginOutside,
     pub(super) credentials: Option<PathBuf>,
 }
 
-impl Lent {
+impl LocalGrants {
     /// Opens the credentials and directories that the grants name.
-    pub(super) fn outside(&self) -> anyhow::Result<Outside> {
+    pub(super) fn outside(&self) -> anyhow::Result<ExternalConfig> {
         let directory = |grant: &PluginFilesGrant| (grant.directory.clone(), PathBuf::from(&grant.directory));
         let directories = self.granted.files.iter().map(directory).collect();
-        Outside::open(self.credentials.as_deref(), directories).map_err(anyhow::Error::msg)
+        ExternalConfig::open(self.credentials.as_deref(), directories).map_err(anyhow::Error::msg)
     }
 }
 

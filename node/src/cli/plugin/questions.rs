@@ -21,7 +21,7 @@ use serde::Deserialize;
 
 pub(super) use self::quota::QuotaCase;
 use kuorum_plugin_host::{
-    Ctx, Input, Key, Keys, Kind, LastRun, Manifest, Mark, MemberSpace, Op, OpKind, Question, Space, backups,
+    Ctx, Input, ManifestKey, MemoryKv, PolicyKind, LastRun, Manifest, Mark, MemberSpace, Op, OpKind, AdmissionInput, Space, backups,
 };
 use kuorum_store::mvcc::key_range::prefix_end;
 
@@ -36,9 +36,9 @@ const LEASE_TTL_S: i64 = 60;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Questions {
+pub(super) struct TestCases {
     /// The keys in the store, for plugins that read it.
-    keys: Vec<Row>,
+    keys: Vec<StoredKey>,
     pub(super) admission: Vec<AdmissionCase>,
     pub(super) compaction: Vec<CompactionCase>,
     pub(super) quota: Vec<QuotaCase>,
@@ -47,8 +47,8 @@ pub(super) struct Questions {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Row {
-    key: Key,
+struct StoredKey {
+    key: ManifestKey,
     #[serde(default)]
     value: String,
     #[serde(default = "one")]
@@ -100,7 +100,7 @@ enum OpCase {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutCase {
-    key: Key,
+    key: ManifestKey,
     #[serde(default)]
     value: String,
     /// The length of a generated value. Replaces `value`.
@@ -115,9 +115,9 @@ struct PutCase {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DeleteCase {
-    key: Key,
+    key: ManifestKey,
     #[serde(default)]
-    range_end: Option<Key>,
+    range_end: Option<ManifestKey>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -330,13 +330,13 @@ impl AdmissionCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the plugin's input, which borrows from the case.
-    pub(super) fn with<R>(&self, ask: impl FnOnce(&Question<'_>) -> R) -> R {
+    /// Calls `call` with the plugin's input, which borrows from the case.
+    pub(super) fn with<R>(&self, call: impl FnOnce(&AdmissionInput<'_>) -> R) -> R {
         let values: Vec<Bytes> = self.ops.iter().map(OpCase::value).collect();
         let ops: Vec<Op<'_>> = self.ops.iter().zip(&values).map(|(op, value)| op.op(value)).collect();
         let roles: Vec<&str> = self.roles.iter().map(String::as_str).collect();
         let SpaceCase { db_bytes, in_use_bytes, quota_bytes } = self.space;
-        ask(&Question {
+        call(&AdmissionInput {
             ctx: self.ctx.ctx(),
             user: self.user.as_deref(),
             roles: &roles,
@@ -388,8 +388,8 @@ impl CompactionCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the plugin's input, which borrows from the case.
-    pub(super) fn with<R>(&self, ask: impl FnOnce(&Input<'_>) -> R) -> R {
+    /// Calls `call` with the plugin's input, which borrows from the case.
+    pub(super) fn with<R>(&self, call: impl FnOnce(&Input<'_>) -> R) -> R {
         let timeline = self.timeline.iter().map(|&MarkCase { revision, at_ms }| Mark { revision, at_ms });
         let timeline: Vec<Mark> = timeline.collect();
         let members = self.members.iter().map(|case| MemberSpace {
@@ -402,7 +402,7 @@ impl CompactionCase {
         });
         let members: Vec<MemberSpace> = members.collect();
         let last = self.last.as_ref();
-        ask(&Input {
+        call(&Input {
             ctx: self.ctx.ctx(),
             timeline: &timeline,
             live_keys: self.live_keys,
@@ -429,8 +429,8 @@ impl BackupCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the plugin's input, which borrows from the case.
-    pub(super) fn with<R>(&self, ask: impl FnOnce(&backups::Input<'_>) -> R) -> R {
+    /// Calls `call` with the plugin's input, which borrows from the case.
+    pub(super) fn with<R>(&self, call: impl FnOnce(&backups::Input<'_>) -> R) -> R {
         let existing = self.existing.iter().map(|case| backups::Backup {
             id: &case.id,
             base: case.base.as_deref(),
@@ -440,7 +440,7 @@ impl BackupCase {
             verified: case.verified,
         });
         let existing: Vec<backups::Backup<'_>> = existing.collect();
-        ask(&backups::Input {
+        call(&backups::Input {
             ctx: self.ctx.ctx(),
             db_bytes: self.db_bytes,
             writes_since_last: self.writes_since_last,
@@ -477,30 +477,30 @@ impl BackupCase {
     }
 }
 
-impl Questions {
+impl TestCases {
     /// The store that plugins read.
-    pub(super) fn stored(&self) -> Keys {
-        Keys::of(self.keys.iter().map(|row| (&row.key.0[..], row.value.as_bytes(), row.mod_revision)))
+    pub(super) fn stored(&self) -> MemoryKv {
+        MemoryKv::of(self.keys.iter().map(|kv| (&kv.key.0[..], kv.value.as_bytes(), kv.mod_revision)))
     }
 
     /// Generates a few cases for each kind that the plugin implements.
-    pub(super) fn suggested(manifest: &Manifest, kinds: &[Kind]) -> Questions {
+    pub(super) fn suggested(manifest: &Manifest, kinds: &[PolicyKind]) -> TestCases {
         let rules = manifest.admission.iter().flat_map(|admission| &admission.rules);
         let admission = rules.flat_map(|rule| rule.ops.iter().flat_map(|op| suggested_of(*op, rule.prefix.as_ref())));
         let compaction =
-            if kinds.contains(&Kind::Compaction) { CompactionCase::suggested().into() } else { Vec::new() };
-        let quota = if kinds.contains(&Kind::Quota) { QuotaCase::suggested(manifest).into() } else { Vec::new() };
+            if kinds.contains(&PolicyKind::Compaction) { CompactionCase::suggested().into() } else { Vec::new() };
+        let quota = if kinds.contains(&PolicyKind::Quota) { QuotaCase::suggested(manifest).into() } else { Vec::new() };
         let backup_schedule =
-            if kinds.contains(&Kind::BackupSchedule) { BackupCase::suggested().into() } else { Vec::new() };
+            if kinds.contains(&PolicyKind::BackupSchedule) { BackupCase::suggested().into() } else { Vec::new() };
         let admission = admission.map(|op| AdmissionCase::of(vec![op])).collect();
-        Questions { keys: Vec::new(), admission, compaction, quota, backup_schedule }
+        TestCases { keys: Vec::new(), admission, compaction, quota, backup_schedule }
     }
 }
 
 /// Generates operations of a kind on a key under the prefix.
-fn suggested_of(kind: OpKind, prefix: Option<&Key>) -> Vec<OpCase> {
+fn suggested_of(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
     let prefix = prefix.map_or(&[][..], |prefix| &prefix.0);
-    let key = || Key([prefix, b"example"].concat());
+    let key = || ManifestKey([prefix, b"example"].concat());
     let put = |bytes| {
         let value_bytes = Some(bytes);
         OpCase::Put(PutCase { key: key(), value: String::new(), value_bytes, lease: 0, prev_kv: false })
@@ -511,7 +511,7 @@ fn suggested_of(kind: OpKind, prefix: Option<&Key>) -> Vec<OpCase> {
         OpKind::Delete => {
             // Keys are never empty. The smallest is a zero byte.
             let first = if prefix.is_empty() { &[0][..] } else { prefix };
-            vec![OpCase::Delete(DeleteCase { key: Key(first.to_vec()), range_end: Some(Key(prefix_end(prefix))) })]
+            vec![OpCase::Delete(DeleteCase { key: ManifestKey(first.to_vec()), range_end: Some(ManifestKey(prefix_end(prefix))) })]
         }
         OpKind::LeaseGrant => vec![OpCase::LeaseGrant(LeaseGrantCase { id: 0, ttl_s: LEASE_TTL_S })],
     }
@@ -566,14 +566,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_questions_is_read() {
+    fn a_file_of_cases_is_read() {
         let text = r#"{ "keys": [{ "key": "/limits/a", "value": "12" }],
             "admission": [{ "user": "alice", "expect": "deny",
                 "ops": [{ "put": { "key": "/a", "value_bytes": 5000 } }, { "delete": { "key": "/a", "range_end": "/b" } },
                         { "lease_grant": { "ttl_s": 60 } }] }],
             "compaction": [{ "ctx": { "revision": 500 }, "timeline": [{ "revision": 1, "at_ms": 0 }] }],
             "quota": [{ "prefixes": [{ "prefix": "/a/", "keys": 3, "bytes": 900 }], "raised": "warn" }] }"#;
-        let questions: Questions = serde_json::from_str(text).unwrap();
+        let questions: TestCases = serde_json::from_str(text).unwrap();
         let title = "put /a, 5000 bytes; delete /a up to /b; grant a lease of 60 s";
         assert_eq!(questions.admission[0].title(), title);
         questions.admission[0].with(|question| {
@@ -584,11 +584,11 @@ mod tests {
         let keys = questions.stored();
         assert_eq!(keys.get(b"/limits/a", 7).unwrap().unwrap().value, "12");
         assert_eq!(keys.scan(b"/limits/", Some(b"/limits/a"), 9, false, 7).unwrap(), []);
-        assert!(serde_json::from_str::<Questions>(r#"{"admision":[]}"#).is_err());
+        assert!(serde_json::from_str::<TestCases>(r#"{"admision":[]}"#).is_err());
     }
 
     #[test]
-    fn a_recorded_question_is_read_as_it_was_asked() {
+    fn a_recorded_input_round_trips() {
         let mut case = CompactionCase::suggested().into_iter().next().unwrap();
         case.last = Some(LastCase { to: 1, at_ms: 2, took_ms: 3, freed_bytes: 4 });
         let recorded = case.with(|input| serde_json::to_string(input).unwrap());
@@ -612,11 +612,11 @@ mod tests {
     }
 
     #[test]
-    fn rules_suggest_questions_that_they_match() {
+    fn rules_suggest_cases_that_they_match() {
         let toml = "name = \"a\"\nversion = \"1\"\n[admission]\n\
             match = [{ ops = [\"put\", \"delete\"], prefix = \"/a/\" }, { ops = [\"lease-grant\"] }]\n";
         let (manifest, _) = kuorum_plugin_host::Manifest::parse_toml(toml).unwrap();
-        let questions = Questions::suggested(&manifest, &[Kind::Admission]);
+        let questions = TestCases::suggested(&manifest, &[PolicyKind::Admission]);
         let titles: Vec<String> = questions.admission.iter().map(AdmissionCase::title).collect();
         let expected = [
             "put /a/example, 16 bytes",

@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::{Value, json};
 
-use super::arguments::{self, ClusterFlags, Output};
+use super::arguments::{self, ClusterFlags, OutputFormat};
 use super::connection;
 use super::output::{self, key_text, member_label};
 
@@ -22,7 +22,7 @@ const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 
 pub(in crate::cli) struct QuotaArgs {
     /// The output format.
     #[arg(long, global = true, value_name = "FORMAT", default_value = "table")]
-    output: Output,
+    output: OutputFormat,
     #[command(subcommand)]
     command: QuotaCommand,
 }
@@ -59,8 +59,8 @@ pub(in crate::cli) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyho
         QuotaCommand::Show { prefixes, cluster } => connection::with(&cluster, async |connection| {
             let shown = connection.call(async |client| client.show_quota(QuotaShowRequest { prefixes }).await).await?;
             match output {
-                Output::Json => output::json(&as_json(&shown)),
-                Output::Table => show(&shown),
+                OutputFormat::Json => output::json(&as_json(&shown)),
+                OutputFormat::Table => show(&shown),
             }
             Ok(())
         }),
@@ -78,22 +78,22 @@ fn size(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Without `bytes`, each member uses its own flag again.
-fn set(cluster: &ClusterFlags, output: Output, bytes: Option<u64>) -> anyhow::Result<()> {
+fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
     let request = QuotaSetRequest { quota_bytes: bytes };
     let response = connection::with(cluster, async |connection| {
         connection.call(async |client| client.set_quota(request).await).await
     })?;
     match output {
-        Output::Json => output::json(&json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() })),
-        Output::Table => output::line(&quota_text(response.quota_bytes, bytes.is_some())),
+        OutputFormat::Json => output::json(&json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() })),
+        OutputFormat::Table => output::line(&quota_text(response.quota_bytes, bytes.is_some())),
     }
     Ok(())
 }
 
 fn quota_text(bytes: u64, is_set: bool) -> String {
     let size = if bytes == 0 { "off".to_owned() } else { size_text(bytes) };
-    let whose = if is_set { "set for all members" } else { "by the flag of the member that was asked" };
-    format!("the quota is {size}, {whose}")
+    let origin = if is_set { "set for all members" } else { "by the flag of the member that was asked" };
+    format!("the quota is {size}, {origin}")
 }
 
 fn show(shown: &QuotaShowResponse) {
@@ -111,9 +111,9 @@ fn show(shown: &QuotaShowResponse) {
         output::line(&decision_text(decision));
     }
     for member in &shown.full_members {
-        let whom = members.iter().find(|known| known.id == *member);
-        let whom = whom.map_or_else(|| "the cluster".to_owned(), |known| member_label(known.id, &known.name, false));
-        output::line(&format!("the alarm NOSPACE is raised for {whom}: all writes are refused"));
+        let label = members.iter().find(|known| known.id == *member);
+        let label = label.map_or_else(|| "the cluster".to_owned(), |known| member_label(known.id, &known.name, false));
+        output::line(&format!("the alarm NOSPACE is raised for {label}: all writes are refused"));
     }
     output::line(&match (shown.growth_bytes_per_s, shown.full_in_s) {
         (growth, Some(seconds)) => {

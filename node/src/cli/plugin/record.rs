@@ -18,23 +18,23 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use super::arguments::{Members, Output, RecordArgs};
-use super::connection::{Connection, is_about_rights};
+use super::arguments::{ClusterEndpoints, OutputFormat, RecordArgs};
+use super::connection::{MemberConnection, is_auth_error};
 use super::output;
-use super::recording::Writer;
+use super::recording::RecordingWriter;
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;
 /// Keys that are read at a time.
 const PAGE_KEYS: i64 = 256;
 /// The delay before reconnecting to a member.
-const CALL_AGAIN: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// How long records may be in flight from a responsive member, which batches them briefly.
-const ON_THEIR_WAY: Duration = Duration::from_millis(300);
+const DRAIN_DELAY: Duration = Duration::from_millis(300);
 /// How long the end of a recording waits for stalled members.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn record(members: &Members, output: Output, record: &RecordArgs) -> anyhow::Result<bool> {
+pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, record: &RecordArgs) -> anyhow::Result<bool> {
     let request = PluginRecordRequest {
         prefixes: record.prefixes.clone(),
         value_bytes_max: if record.redact { 0 } else { VALUE_BYTES_MAX },
@@ -42,36 +42,36 @@ pub(super) async fn record(members: &Members, output: Output, record: &RecordArg
     let mut sources = Vec::new();
     for endpoint in &members.endpoints {
         let stream = Some(open(members, endpoint, &request).await?);
-        let source = Source { members, endpoint, request: &request, stream };
+        let source = MemberStream { members, endpoint, request: &request, stream };
         let records = stream::unfold(source, |mut source| async move { Some((source.next().await, source)) });
         sources.push(records.boxed_local());
     }
     let mut records = stream::select_all(sources);
     // The file is created once every member responds, so that a mistake leaves none behind.
-    let mut file = Writer::create(&record.out, record.max_bytes)?;
-    let mut has_room = copy_keys(members, record, &mut file).await?;
+    let mut file = RecordingWriter::create(&record.out, record.max_bytes)?;
+    let mut has_capacity = copy_keys(members, record, &mut file).await?;
     output::say(&format!("recording {}", members.endpoints.join(", ")));
-    if has_room {
+    if has_capacity {
         let stopped = async {
             tokio::select! {
                 () = sleep(record.duration) => {}
                 Ok(()) = tokio::signal::ctrl_c() => {}
             }
         };
-        let rest = async {
-            timeout(ANSWER_MAX, all_answer(members)).await.ok();
-            sleep(ON_THEIR_WAY).await;
+        let drained = async {
+            timeout(DRAIN_TIMEOUT, ping_all(members)).await.ok();
+            sleep(DRAIN_DELAY).await;
         };
-        has_room = keep(&mut records, &mut file, stopped).await? && keep(&mut records, &mut file, rest).await?;
+        has_capacity = write_until(&mut records, &mut file, stopped).await? && write_until(&mut records, &mut file, drained).await?;
     }
-    report(output, record, &file, has_room);
+    report(output, record, &file, has_capacity);
     Ok(true)
 }
 
 /// Writes records to the file until `end` completes. Returns false if the file is full before that.
-async fn keep(
+async fn write_until(
     records: &mut (impl Stream<Item = anyhow::Result<PluginRecords>> + Unpin),
-    file: &mut Writer,
+    file: &mut RecordingWriter,
     end: impl Future,
 ) -> anyhow::Result<bool> {
     let mut end = pin!(end);
@@ -86,41 +86,41 @@ async fn keep(
 }
 
 /// Waits until each member has responded once more, or is unreachable. One that stalled briefly still has records to send.
-async fn all_answer(members: &Members) {
+async fn ping_all(members: &ClusterEndpoints) {
     for endpoint in &members.endpoints {
-        if let Ok(mut connection) = Connection::to(members, endpoint).await {
+        if let Ok(mut connection) = MemberConnection::to(members, endpoint).await {
             // A member that does not respond sends no records either.
-            connection.check_answers().await.ok();
+            connection.check_responds().await.ok();
         }
     }
 }
 
 async fn open(
-    members: &Members,
+    members: &ClusterEndpoints,
     endpoint: &str,
     request: &PluginRecordRequest,
 ) -> anyhow::Result<(Streaming<PluginRecords>, JoinSet<()>)> {
-    let mut connection = Connection::to(members, endpoint).await?;
+    let mut connection = MemberConnection::to(members, endpoint).await?;
     let records = connection.call(async |client| client.record(request.clone()).await).await;
-    Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token()))
+    Ok((records.with_context(|| endpoint.to_owned())?, connection.keep_token_alive()))
 }
 
 /// The records of one member.
-struct Source<'a> {
-    members: &'a Members,
+struct MemberStream<'a> {
+    members: &'a ClusterEndpoints,
     endpoint: &'a str,
     request: &'a PluginRecordRequest,
     /// The stream, and the task that keeps its token alive. `None` while the member is unreachable.
     stream: Option<(Streaming<PluginRecords>, JoinSet<()>)>,
 }
 
-impl Source<'_> {
+impl MemberStream<'_> {
     async fn next(&mut self) -> anyhow::Result<PluginRecords> {
         loop {
             if let Some((stream, _)) = &mut self.stream {
                 match stream.message().await {
                     Ok(Some(records)) => return Ok(records),
-                    Err(status) if is_about_rights(&status) => {
+                    Err(status) if is_auth_error(&status) => {
                         let again = open(self.members, self.endpoint, self.request).await;
                         self.stream = Some(again.context("the recording ends early, with the rights of its user")?);
                         output::say(&format!(
@@ -134,7 +134,7 @@ impl Source<'_> {
                     }
                 }
             }
-            sleep(CALL_AGAIN).await;
+            sleep(RECONNECT_DELAY).await;
             self.stream = open(self.members, self.endpoint, self.request).await.ok();
             if self.stream.is_some() {
                 output::say(&format!("{} is back", self.endpoint));
@@ -144,11 +144,11 @@ impl Source<'_> {
 }
 
 /// Copies the keys that plugins may read, as of one revision. Returns false if the file is full before that.
-async fn copy_keys(members: &Members, record: &RecordArgs, file: &mut Writer) -> anyhow::Result<bool> {
+async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> anyhow::Result<bool> {
     if record.kv_read.is_empty() {
         return Ok(true);
     }
-    let mut store = KvClient::new(Connection::open(members).await?.service).max_decoding_message_size(usize::MAX);
+    let mut store = KvClient::new(MemberConnection::open(members).await?.service).max_decoding_message_size(usize::MAX);
     let mut revision = 0;
     for prefix in &record.kv_read {
         // Keys are never empty. The smallest is a zero byte.
@@ -163,11 +163,11 @@ async fn copy_keys(members: &Members, record: &RecordArgs, file: &mut Writer) ->
             let Some(last) = found.kvs.last() else { break };
             // The next possible key is this one plus a zero byte.
             key = [&last.key[..], &[0]].concat();
-            let row = |kv: kuorum_proto::mvccpb::KeyValue| {
+            let to_record = |kv: kuorum_proto::mvccpb::KeyValue| {
                 let key = PluginRecordedKey { key: kv.key, value: kv.value, mod_revision: kv.mod_revision };
                 PluginRecord { what: Some(What::Key(key)) }
             };
-            let records = found.kvs.into_iter().map(row).collect();
+            let records = found.kvs.into_iter().map(to_record).collect();
             if !file.add(&PluginRecords { records, left_out: 0 })? {
                 return Ok(false);
             }
@@ -179,21 +179,21 @@ async fn copy_keys(members: &Members, record: &RecordArgs, file: &mut Writer) ->
     Ok(true)
 }
 
-fn report(output: Output, record: &RecordArgs, file: &Writer, has_room: bool) {
+fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, has_capacity: bool) {
     let (counts, path) = (&file.counts, record.out.display());
     match output {
-        Output::Json => output::json(&json!({
+        OutputFormat::Json => output::json(&json!({
             "file": record.out,
             "bytes": file.bytes,
             "requests": counts.requests,
             "questions": counts.questions,
             "keys": counts.keys,
             "left_out": counts.left_out,
-            "is_full": !has_room,
+            "is_full": !has_capacity,
         })),
-        Output::Table => output::line(&format!("{path}: {} requests, {} bytes", counts.requests, file.bytes)),
+        OutputFormat::Table => output::line(&format!("{path}: {} requests, {} bytes", counts.requests, file.bytes)),
     }
-    if !has_room {
+    if !has_capacity {
         output::say(&format!("{path} has reached --max-bytes, and holds nothing that came later"));
     }
     if counts.left_out > 0 {

@@ -10,26 +10,26 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use crc32c::{crc32c, crc32c_append};
-use kuorum_plugin_host::Keys;
+use kuorum_plugin_host::MemoryKv;
 use kuorum_proto::kuorum::v1::PluginRecords;
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use prost::Message as _;
 
-const NAME: &str = "kuorum recording ";
+const MAGIC: &str = "kuorum recording ";
 const VERSION: &str = "1\n";
 /// The frame header: the length, the CRC of the message, and the CRC of those two.
-const HEAD_BYTES: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 /// The contents of a recording, in numbers.
 #[derive(Default)]
-pub(super) struct Counts {
+pub(super) struct RecordingCounts {
     pub(super) requests: u64,
     pub(super) questions: u64,
     pub(super) keys: u64,
     pub(super) left_out: u64,
 }
 
-impl Counts {
+impl RecordingCounts {
     fn add(&mut self, records: &PluginRecords) {
         self.left_out += records.left_out;
         for record in &records.records {
@@ -44,22 +44,22 @@ impl Counts {
 }
 
 /// Writes a recording.
-pub(super) struct Writer {
+pub(super) struct RecordingWriter {
     path: PathBuf,
     file: File,
     pub(super) bytes: u64,
     bytes_max: u64,
-    pub(super) counts: Counts,
+    pub(super) counts: RecordingCounts,
 }
 
-impl Writer {
+impl RecordingWriter {
     /// Creates the file. Fails if it exists.
-    pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<Writer> {
+    pub(super) fn create(path: &Path, bytes_max: u64) -> anyhow::Result<RecordingWriter> {
         // It holds requests with their values, so other users must not read it.
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| path.display().to_string())?;
-        let mut writer = Writer { path: path.to_owned(), file, bytes: 0, bytes_max, counts: Counts::default() };
-        writer.write([NAME, VERSION].concat().as_bytes())?;
+        let mut writer = RecordingWriter { path: path.to_owned(), file, bytes: 0, bytes_max, counts: RecordingCounts::default() };
+        writer.write([MAGIC, VERSION].concat().as_bytes())?;
         Ok(writer)
     }
 
@@ -83,67 +83,67 @@ impl Writer {
 
 fn frame(records: &PluginRecords) -> Vec<u8> {
     let length = records.encoded_len();
-    let mut frame = Vec::with_capacity(HEAD_BYTES + length);
-    frame.resize(HEAD_BYTES, 0);
+    let mut frame = Vec::with_capacity(HEADER_BYTES + length);
+    frame.resize(HEADER_BYTES, 0);
     records.encode_raw(&mut frame);
-    let sum = crc32c(&frame[HEAD_BYTES..]);
+    let crc = crc32c(&frame[HEADER_BYTES..]);
     let length = u32::try_from(length).expect("a member sends no message of 4 GiB");
     frame[..4].copy_from_slice(&length.to_le_bytes());
-    frame[4..8].copy_from_slice(&sum.to_le_bytes());
-    let sum = crc32c(&frame[..8]);
-    frame[8..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
+    frame[4..8].copy_from_slice(&crc.to_le_bytes());
+    let crc = crc32c(&frame[..8]);
+    frame[8..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     frame
 }
 
 /// Reads a recording.
-pub(super) struct Reader {
+pub(super) struct RecordingReader {
     path: PathBuf,
     file: BufReader<File>,
     /// The offset of the next frame.
-    at: u64,
+    offset: u64,
     /// Whether the file ended in the middle of a frame.
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
 }
 
-impl Reader {
-    pub(super) fn open(path: &Path) -> anyhow::Result<Reader> {
+impl RecordingReader {
+    pub(super) fn open(path: &Path) -> anyhow::Result<RecordingReader> {
         let shown = path.display();
         let mut file = BufReader::new(File::open(path).with_context(|| shown.to_string())?);
         let mut begins = Vec::new();
-        let bytes = (NAME.len() + VERSION.len()) as u64;
+        let bytes = (MAGIC.len() + VERSION.len()) as u64;
         file.by_ref().take(bytes).read_to_end(&mut begins).with_context(|| shown.to_string())?;
-        match begins.strip_prefix(NAME.as_bytes()) {
+        match begins.strip_prefix(MAGIC.as_bytes()) {
             None => bail!("{shown} is no recording: kuorum plugin record makes one"),
             Some(version) if version != VERSION.as_bytes() => {
                 bail!("{shown} is a recording of another release, which this one can't read")
             }
-            Some(_) => Ok(Reader { path: path.to_owned(), file, at: bytes, is_cut: false }),
+            Some(_) => Ok(RecordingReader { path: path.to_owned(), file, offset: bytes, is_truncated: false }),
         }
     }
 
     /// The next records. `None` at the end, or where the file is truncated.
     pub(super) fn next(&mut self) -> anyhow::Result<Option<PluginRecords>> {
-        let head = self.read(HEAD_BYTES)?;
-        let Some(numbers) = head.as_chunks::<4>().0.get(..3).filter(|_| head.len() == HEAD_BYTES) else {
-            self.is_cut = !head.is_empty();
+        let header = self.read(HEADER_BYTES)?;
+        let Some(numbers) = header.as_chunks::<4>().0.get(..3).filter(|_| header.len() == HEADER_BYTES) else {
+            self.is_truncated = !header.is_empty();
             return Ok(None);
         };
-        let [length, sum, sum_of_both] = [0, 1, 2].map(|place| u32::from_le_bytes(numbers[place]));
-        if crc32c(&head[..8]) != sum_of_both {
-            return self.damaged();
+        let [length, crc, header_crc] = [0, 1, 2].map(|index| u32::from_le_bytes(numbers[index]));
+        if crc32c(&header[..8]) != header_crc {
+            return self.corrupt();
         }
         let length = usize::try_from(length).expect("four bytes fit");
         let message = self.read(length)?;
         if message.len() < length {
-            self.is_cut = true;
+            self.is_truncated = true;
             return Ok(None);
         }
         match PluginRecords::decode(&message[..]) {
-            Ok(records) if crc32c_append(0, &message) == sum => {
-                self.at += (HEAD_BYTES + length) as u64;
+            Ok(records) if crc32c_append(0, &message) == crc => {
+                self.offset += (HEADER_BYTES + length) as u64;
                 Ok(Some(records))
             }
-            Ok(_) | Err(_) => self.damaged(),
+            Ok(_) | Err(_) => self.corrupt(),
         }
     }
 
@@ -155,23 +155,23 @@ impl Reader {
         Ok(read)
     }
 
-    fn damaged<T>(&self) -> anyhow::Result<T> {
-        bail!("{} is corrupt at byte {}: checksum mismatch", self.path.display(), self.at)
+    fn corrupt<T>(&self) -> anyhow::Result<T> {
+        bail!("{} is corrupt at byte {}: checksum mismatch", self.path.display(), self.offset)
     }
 }
 
 /// The summary of a recording whose checksums are verified.
-pub(super) struct Survey {
-    pub(super) counts: Counts,
+pub(super) struct RecordingSummary {
+    pub(super) counts: RecordingCounts,
     /// The keys that plugins can read.
-    pub(super) keys: Keys,
-    pub(super) is_cut: bool,
+    pub(super) keys: MemoryKv,
+    pub(super) is_truncated: bool,
 }
 
 /// Reads a recording to the end, and checks it.
-pub(super) fn survey(path: &Path) -> anyhow::Result<Survey> {
-    let mut reader = Reader::open(path)?;
-    let (mut counts, mut keys) = (Counts::default(), Vec::new());
+pub(super) fn scan(path: &Path) -> anyhow::Result<RecordingSummary> {
+    let mut reader = RecordingReader::open(path)?;
+    let (mut counts, mut keys) = (RecordingCounts::default(), Vec::new());
     while let Some(records) = reader.next()? {
         counts.add(&records);
         keys.extend(records.records.into_iter().filter_map(|record| match record.what {
@@ -179,8 +179,8 @@ pub(super) fn survey(path: &Path) -> anyhow::Result<Survey> {
             Some(What::Request(_) | What::Question(_)) | None => None,
         }));
     }
-    let keys = Keys::of(keys.iter().map(|row| (&row.key[..], &row.value[..], row.mod_revision)));
-    Ok(Survey { counts, keys, is_cut: reader.is_cut })
+    let keys = MemoryKv::of(keys.iter().map(|kv| (&kv.key[..], &kv.value[..], kv.mod_revision)));
+    Ok(RecordingSummary { counts, keys, is_truncated: reader.is_truncated })
 }
 
 #[cfg(test)]
@@ -198,7 +198,7 @@ mod tests {
 
     /// Makes a recording of two requests and a key, and returns it.
     fn written(path: &Path) -> Vec<u8> {
-        let mut writer = Writer::create(path, 1 << 20).unwrap();
+        let mut writer = RecordingWriter::create(path, 1 << 20).unwrap();
         let key = PluginRecordedKey { key: "k".into(), value: "v".into(), mod_revision: 3 };
         assert!(writer.add(&records(What::Key(key))).unwrap());
         for peer in ["a", "b"] {
@@ -216,14 +216,14 @@ mod tests {
         let path = directory.path().join("whole");
         let whole = written(&path);
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        let survey = survey(&path).unwrap();
-        assert_eq!((survey.counts.requests, survey.counts.left_out, survey.is_cut), (2, 3, false));
-        assert_eq!(survey.keys.get(b"k", 9).unwrap().unwrap().mod_revision, 3);
-        let begin = NAME.len() + VERSION.len();
+        let scan = scan(&path).unwrap();
+        assert_eq!((scan.counts.requests, scan.counts.left_out, scan.is_truncated), (2, 3, false));
+        assert_eq!(scan.keys.get(b"k", 9).unwrap().unwrap().mod_revision, 3);
+        let begin = MAGIC.len() + VERSION.len();
         let mut requests = 0;
         for length in begin..whole.len() {
             std::fs::write(&path, &whole[..length]).unwrap();
-            let cut = super::survey(&path).unwrap();
+            let cut = super::scan(&path).unwrap();
             assert!(cut.counts.requests >= requests && cut.counts.requests < 2, "{length}");
             requests = cut.counts.requests;
         }
@@ -231,36 +231,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_no_recording_is_refused_in_a_line() {
+    fn a_corrupt_or_foreign_file_is_refused_in_a_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("damaged");
         let whole = written(&path);
         let refused = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
-            let refusal = format!("{:#}", survey(&path).err().expect("it is refused"));
+            let refusal = format!("{:#}", scan(&path).err().expect("it is refused"));
             assert!(!refusal.contains('\n'), "{refusal}");
             refusal
         };
-        for at in 0..whole.len() {
-            let mut damaged = whole.clone();
-            damaged[at] ^= 1;
-            let refusal = refused(&damaged);
-            let expected = match at {
-                _ if at < NAME.len() => "is no recording",
-                _ if at < NAME.len() + VERSION.len() => "of another release",
+        for offset in 0..whole.len() {
+            let mut corrupt = whole.clone();
+            corrupt[offset] ^= 1;
+            let refusal = refused(&corrupt);
+            let expected = match offset {
+                _ if offset < MAGIC.len() => "is no recording",
+                _ if offset < MAGIC.len() + VERSION.len() => "of another release",
                 _ => "is corrupt at byte ",
             };
-            assert!(refusal.contains(expected), "{at}: {refusal}");
+            assert!(refusal.contains(expected), "{offset}: {refusal}");
         }
         assert!(refused(b"").contains("is no recording"));
         assert!(refused(b"{}").contains("is no recording"));
-        assert!(Writer::create(&path, 1).is_err(), "a file that is there is left alone");
+        assert!(RecordingWriter::create(&path, 1).is_err(), "a file that is there is left alone");
     }
 
     #[test]
     fn a_file_grows_no_larger_than_it_may() {
         let directory = tempfile::tempdir().unwrap();
-        let mut writer = Writer::create(&directory.path().join("r"), 100).unwrap();
+        let mut writer = RecordingWriter::create(&directory.path().join("r"), 100).unwrap();
         let request = || records(What::Request(PluginRecordedRequest::default()));
         while writer.add(&request()).unwrap() {}
         assert!(writer.counts.requests > 0 && writer.bytes <= 100, "{}", writer.bytes);

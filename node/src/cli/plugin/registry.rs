@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
-use self::http::Answer;
+use self::http::RegistryResponse;
 use super::output::hex;
 
 const SCHEME: &str = "oci://";
@@ -32,7 +32,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG: &str = "application/vnd.wasm.config.v0+json";
 const COMPONENT: &str = "application/wasm";
-const ANY_BYTES: &str = "application/octet-stream";
+const OCTET_STREAM: &str = "application/octet-stream";
 /// The most HTTP calls for one request: a login, and some redirects.
 const CALLS_MAX: usize = 10;
 
@@ -64,16 +64,16 @@ impl fmt::Display for Reference {
 impl Reference {
     /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
     pub(super) fn parse(text: &str) -> Option<Result<Reference, String>> {
-        let place = text.strip_prefix(SCHEME)?;
-        Some(Reference::read(place).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
+        let address = text.strip_prefix(SCHEME)?;
+        Some(Reference::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
     }
 
-    fn read(place: &str) -> Option<Reference> {
-        let (registry, rest) = place.split_once('/')?;
+    fn read(address: &str) -> Option<Reference> {
+        let (registry, rest) = address.split_once('/')?;
         let (tagged, digest) = rest.split_once('@').map_or((rest, None), |(tagged, digest)| (tagged, Some(digest)));
         let (name, tag) = tagged.split_once(':').unwrap_or((tagged, DEFAULT_TAG));
         let is_tag =
-            !tag.is_empty() && tag.bytes().all(|letter| letter.is_ascii_alphanumeric() || b"_.-".contains(&letter));
+            !tag.is_empty() && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
         let version = match digest {
             // Next to a digest, the tag is ignored.
             Some(digest) => {
@@ -84,9 +84,9 @@ impl Reference {
             None => Version::Tag(tag.to_owned()),
         };
         let is_allowed =
-            |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || b"._-/".contains(&letter);
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-/".contains(&byte);
         let is_name = name.bytes().all(is_allowed) && name.split('/').all(|part| !part.trim_matches('.').is_empty());
-        let is_host = registry.parse::<hyper::http::uri::Authority>().is_ok_and(|place| !place.as_str().contains('@'));
+        let is_host = registry.parse::<hyper::http::uri::Authority>().is_ok_and(|address| !address.as_str().contains('@'));
         (is_name && is_tag && is_host).then(|| Reference {
             registry: registry.to_owned(),
             name: name.to_owned(),
@@ -97,7 +97,7 @@ impl Reference {
     fn url(&self, what: &str) -> anyhow::Result<Uri> {
         // Docker Hub's API host differs from its name.
         let host = if self.registry == "docker.io" { "registry-1.docker.io" } else { &self.registry };
-        let scheme = if http::is_this_machine(host) { "http" } else { "https" };
+        let scheme = if http::is_loopback(host) { "http" } else { "https" };
         format!("{scheme}://{host}/v2/{}/{what}", self.name).parse().with_context(|| self.to_string())
     }
 }
@@ -105,7 +105,7 @@ impl Reference {
 /// The parts of a manifest that matter here.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Described {
+struct ImageManifest {
     media_type: Option<String>,
     #[serde(default)]
     layers: Vec<Layer>,
@@ -121,21 +121,21 @@ struct Layer {
 
 /// Pulls a component. Returns it with a reference that names its digest.
 pub(super) async fn pull(reference: &Reference) -> anyhow::Result<(Bytes, Reference)> {
-    let mut session = Session { reference, authorization: None };
+    let mut session = RegistrySession { reference, authorization: None };
     let (Version::Tag(version) | Version::Digest(version)) = &reference.version;
     let manifest = session.get(&format!("manifests/{version}")).await?;
     let digest = digest_of(&manifest);
-    if let Version::Digest(asked) = &reference.version
-        && *asked != digest
+    if let Version::Digest(requested) = &reference.version
+        && *requested != digest
     {
         bail!("{reference}: the registry sent something else, with the digest {digest}");
     }
-    let described: Described =
+    let image: ImageManifest =
         serde_json::from_slice(&manifest).with_context(|| format!("{reference}: the manifest"))?;
-    if described.media_type.as_deref() == Some(INDEX) {
+    if image.media_type.as_deref() == Some(INDEX) {
         bail!("{reference} is a list of images: name one of them by its digest");
     }
-    let mut components = described.layers.into_iter().filter(|layer| layer.media_type == COMPONENT);
+    let mut components = image.layers.into_iter().filter(|layer| layer.media_type == COMPONENT);
     let (Some(layer), None) = (components.next(), components.next()) else {
         bail!("{reference} is no plugin: it needs exactly one layer of the type {COMPONENT}");
     };
@@ -168,7 +168,7 @@ pub(super) async fn push(
         "component": { "exports": interfaces.exports, "imports": interfaces.imports },
     });
     let config = Bytes::from(config.to_string());
-    let described = json!({
+    let image = json!({
         "schemaVersion": 2,
         "mediaType": MANIFEST,
         "config": { "mediaType": CONFIG, "digest": digest_of(&config), "size": config.len() },
@@ -182,14 +182,14 @@ pub(super) async fn push(
             "org.opencontainers.image.description": manifest.description,
         },
     });
-    let described = Bytes::from(described.to_string());
-    let mut session = Session { reference, authorization: None };
+    let image = Bytes::from(image.to_string());
+    let mut session = RegistrySession { reference, authorization: None };
     for blob in [config, component] {
         session.put_blob(blob).await?;
     }
     let url = reference.url(&format!("manifests/{tag}"))?;
-    session.call(Method::PUT, url, Some((MANIFEST, described.clone()))).await?;
-    Ok(Reference { version: Version::Digest(digest_of(&described)), ..reference.clone() })
+    session.call(Method::PUT, url, Some((MANIFEST, image.clone()))).await?;
+    Ok(Reference { version: Version::Digest(digest_of(&image)), ..reference.clone() })
 }
 
 fn digest_of(bytes: &[u8]) -> String {
@@ -197,12 +197,12 @@ fn digest_of(bytes: &[u8]) -> String {
 }
 
 /// The calls for one reference, and their credentials.
-struct Session<'a> {
+struct RegistrySession<'a> {
     reference: &'a Reference,
     authorization: Option<HeaderValue>,
 }
 
-impl Session<'_> {
+impl RegistrySession<'_> {
     async fn get(&mut self, what: &str) -> anyhow::Result<Bytes> {
         Ok(self.call(Method::GET, self.reference.url(what)?, None).await?.body)
     }
@@ -214,16 +214,16 @@ impl Session<'_> {
             return Ok(());
         }
         let uploads = self.reference.url("blobs/uploads/")?;
-        let begun = self.call(Method::POST, uploads, Some((ANY_BYTES, Bytes::new()))).await?;
-        let place = location(&begun)?.to_string();
-        let joint = if place.contains('?') { '&' } else { '?' };
-        let place = format!("{place}{joint}digest={digest}").parse()?;
-        self.call(Method::PUT, place, Some((ANY_BYTES, blob))).await.map(drop)
+        let begun = self.call(Method::POST, uploads, Some((OCTET_STREAM, Bytes::new()))).await?;
+        let address = location(&begun)?.to_string();
+        let separator = if address.contains('?') { '&' } else { '?' };
+        let address = format!("{address}{separator}digest={digest}").parse()?;
+        self.call(Method::PUT, address, Some((OCTET_STREAM, blob))).await.map(drop)
     }
 
     /// Makes a call. Logs in if the registry requires it, and follows redirects. An upload follows only those that keep
     /// its method and body.
-    async fn call(&mut self, method: Method, url: Uri, content: Option<(&str, Bytes)>) -> anyhow::Result<Answer> {
+    async fn call(&mut self, method: Method, url: Uri, content: Option<(&str, Bytes)>) -> anyhow::Result<RegistryResponse> {
         let own = self.reference.url("")?;
         let (mut url, mut has_logged_in) = (url, false);
         for _ in 0..CALLS_MAX {
@@ -241,45 +241,45 @@ impl Session<'_> {
                 }
                 None => Bytes::new(),
             };
-            let answer = http::send(request.body(Full::new(body))?).await?;
-            match answer.status {
-                status if status.is_success() => return Ok(answer),
+            let response = http::send(request.body(Full::new(body))?).await?;
+            match response.status {
+                status if status.is_success() => return Ok(response),
                 StatusCode::UNAUTHORIZED if !has_logged_in && url.authority() == own.authority() => {
-                    self.authorization = Some(login::log_in(&self.reference.registry, &answer.headers).await?);
+                    self.authorization = Some(login::log_in(&self.reference.registry, &response.headers).await?);
                     has_logged_in = true;
                 }
-                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => url = location(&answer)?,
-                status if status.is_redirection() && content.is_none() => url = location(&answer)?,
-                _ => return Err(self.refusal(&answer)),
+                StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => url = location(&response)?,
+                status if status.is_redirection() && content.is_none() => url = location(&response)?,
+                _ => return Err(self.refusal(&response)),
             }
         }
         bail!("{}: the registry sends too many redirects", self.reference)
     }
 
-    fn refusal(&self, answer: &Answer) -> anyhow::Error {
-        let words: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        let words = words["errors"][0]["message"].as_str().map(|words| format!(": {words}")).unwrap_or_default();
-        let hint = match answer.status {
+    fn refusal(&self, response: &RegistryResponse) -> anyhow::Error {
+        let message: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let message = message["errors"][0]["message"].as_str().map(|message| format!(": {message}")).unwrap_or_default();
+        let hint = match response.status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => format!(" (docker login {})", self.reference.registry),
             _ => String::new(),
         };
-        anyhow!("{}: the registry answers {}{words}{hint}", self.reference, answer.status)
+        anyhow!("{}: the registry answers {}{message}{hint}", self.reference, response.status)
     }
 }
 
 /// Resolves the `Location` header, which may be relative to the request's URL.
-fn location(answer: &Answer) -> anyhow::Result<Uri> {
-    let from = &answer.url;
-    let place = answer.headers.get(hyper::header::LOCATION).and_then(|place| place.to_str().ok());
-    let place = place.with_context(|| format!("{from}: the response has no Location header"))?;
+fn location(response: &RegistryResponse) -> anyhow::Result<Uri> {
+    let from = &response.url;
+    let address = response.headers.get(hyper::header::LOCATION).and_then(|address| address.to_str().ok());
+    let address = address.with_context(|| format!("{from}: the response has no Location header"))?;
     let (scheme, host) = from.scheme_str().zip(from.authority()).context("a URL without a host")?;
     let (folder, _) = from.path().rsplit_once('/').unwrap_or_default();
-    let whole = match place {
-        _ if place.starts_with("http://") || place.starts_with("https://") => place.to_owned(),
-        _ if place.starts_with("//") => format!("{scheme}:{place}"),
-        _ if place.starts_with('/') => format!("{scheme}://{host}{place}"),
-        _ if place.starts_with('?') => format!("{scheme}://{host}{}{place}", from.path()),
-        _ => format!("{scheme}://{host}{folder}/{place}"),
+    let whole = match address {
+        _ if address.starts_with("http://") || address.starts_with("https://") => address.to_owned(),
+        _ if address.starts_with("//") => format!("{scheme}:{address}"),
+        _ if address.starts_with('/') => format!("{scheme}://{host}{address}"),
+        _ if address.starts_with('?') => format!("{scheme}://{host}{}{address}", from.path()),
+        _ => format!("{scheme}://{host}{folder}/{address}"),
     };
     whole.parse().with_context(|| format!("{from} leads to {whole:?}"))
 }
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn only_this_machine_is_spoken_to_without_tls() {
+    fn only_loopback_is_reached_without_tls() {
         let url = |text: &str| parsed(text).url("x").unwrap().to_string();
         assert_eq!(url("oci://127.0.0.1:5000/a/b"), "http://127.0.0.1:5000/v2/a/b/x");
         assert_eq!(url("oci://[::1]:5000/a"), "http://[::1]:5000/v2/a/x");

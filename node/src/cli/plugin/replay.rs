@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use anyhow::{Context as _, anyhow};
-use kuorum_maintenance::roster::recorded;
-use kuorum_plugin_host::{Code, Kind, Manifest, OnFailure, Prepared, Question, Trial, Verdict};
+use kuorum_maintenance::loaded_plugins::recorded;
+use kuorum_plugin_host::{Code, PolicyKind, Manifest, OnFailure, PreparedPlugin, AdmissionInput, TestInstance, Verdict};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedOutcome, PluginRecordedQuestion, PluginRecordedRequest, PluginRecordedVerdict,
@@ -18,23 +18,23 @@ use kuorum_proto::kuorum::v1::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::arguments::{Output, ReplayArgs};
+use super::arguments::{OutputFormat, ReplayArgs};
 use super::local_host::LocalHost;
 use super::output;
-use super::questions::{BackupCase, CompactionCase, QuotaCase, op_text};
-use super::recording::{self, Reader};
+use super::cases::{BackupCase, CompactionCase, QuotaCase, op_text};
+use super::recording::{self, RecordingReader};
 use super::tail::time_of_day;
-use super::trial::verdict_text;
+use super::test_run::verdict_text;
 
 /// The most instances of a plugin. If a recording has more members, instances are evicted.
 const INSTANCES_MAX: usize = 16;
 
 /// The answer of a plugin. The error says why there is none.
-type Answer<T> = Result<T, String>;
+type CallResult<T> = Result<T, String>;
 
-pub(super) fn replay(output: Output, replay: &ReplayArgs) -> anyhow::Result<bool> {
-    let survey = recording::survey(&replay.recording)?;
-    if survey.is_cut {
+pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> anyhow::Result<bool> {
+    let survey = recording::scan(&replay.recording)?;
+    if survey.is_truncated {
         let path = replay.recording.display();
         output::say(&format!(
             "{path} is cut off. The {} requests before the cut are asked about",
@@ -53,8 +53,8 @@ pub(super) fn replay(output: Output, replay: &ReplayArgs) -> anyhow::Result<bool
     }
     let old = old.map(|old| host.prepare_file(&old)).transpose()?;
     let mut comparison =
-        Comparison { output, new: Instances::of(&new), old: old.as_ref().map(Instances::of), tally: Tally::default() };
-    let mut reader = Reader::open(&replay.recording)?;
+        Comparison { output, new: Instances::of(&new), old: old.as_ref().map(Instances::of), tally: ReplayCounts::default() };
+    let mut reader = RecordingReader::open(&replay.recording)?;
     while let Some(records) = reader.next()? {
         for record in records.records {
             let difference = match record.what {
@@ -73,17 +73,17 @@ pub(super) fn replay(output: Output, replay: &ReplayArgs) -> anyhow::Result<bool
 
 /// The instances of one plugin, by the member whose requests they check.
 struct Instances<'a> {
-    prepared: &'a Prepared,
-    by_member: BTreeMap<u64, Trial<'a>>,
+    prepared: &'a PreparedPlugin,
+    by_member: BTreeMap<u64, TestInstance<'a>>,
 }
 
 impl<'a> Instances<'a> {
-    fn of(prepared: &'a Prepared) -> Instances<'a> {
+    fn of(prepared: &'a PreparedPlugin) -> Instances<'a> {
         Instances { prepared, by_member: BTreeMap::new() }
     }
 
     /// Runs the admission check. A request that the plugin's rules do not match is allowed.
-    fn judge(&mut self, question: &Question<'_>) -> anyhow::Result<Answer<Verdict>> {
+    fn check(&mut self, question: &AdmissionInput<'_>) -> anyhow::Result<CallResult<Verdict>> {
         if !question.ops.iter().any(|op| self.prepared.matches(op)) {
             return Ok(Ok(Verdict::Allow));
         }
@@ -91,11 +91,11 @@ impl<'a> Instances<'a> {
         if self.by_member.len() >= INSTANCES_MAX && !self.by_member.contains_key(&member) {
             self.by_member.pop_first();
         }
-        let trial = match self.by_member.entry(member) {
+        let instance = match self.by_member.entry(member) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(start(self.prepared)?),
         };
-        Ok(trial.admission(question).map(|judged| judged.verdict).map_err(|failure| {
+        Ok(instance.admission(question).map(|checked| checked.verdict).map_err(|failure| {
             // An instance's state is undefined after a trap.
             self.by_member.remove(&member);
             failure.to_string()
@@ -103,46 +103,46 @@ impl<'a> Instances<'a> {
     }
 }
 
-fn start(prepared: &Prepared) -> anyhow::Result<Trial<'_>> {
-    prepared.trial().map_err(|failure| anyhow!("plugin {} does not start: {failure}", prepared.manifest().name))
+fn start(prepared: &PreparedPlugin) -> anyhow::Result<TestInstance<'_>> {
+    prepared.test_instance().map_err(|failure| anyhow!("plugin {} does not start: {failure}", prepared.manifest().name))
 }
 
 /// Numbers for the summary.
 #[derive(Default)]
-struct Tally {
+struct ReplayCounts {
     /// Requests, and inputs of other kinds.
     compared: u64,
     differ: u64,
     refused_by_new_alone: u64,
     refused_by_old_alone: u64,
     /// Requests whose recorded values are shorter than what a plugin can see.
-    cut: u64,
+    truncated: u64,
     /// Requests on which the new plugin failed, and which its manifest then allows (fail open).
     passed_unjudged: u64,
 }
 
 struct Comparison<'a> {
-    output: Output,
+    output: OutputFormat,
     new: Instances<'a>,
     /// `None` compares with the recorded outcomes.
     old: Option<Instances<'a>>,
-    tally: Tally,
+    tally: ReplayCounts,
 }
 
 impl Comparison<'_> {
     fn request(&mut self, mut request: PluginRecordedRequest) -> anyhow::Result<Option<Difference>> {
-        let kept = recorded::fill_values(&mut request);
-        recorded::with_question(&request, |question| {
-            let mut new = self.new.judge(question)?;
+        let kept = recorded::pad_values(&mut request);
+        recorded::with_input(&request, |question| {
+            let mut new = self.new.check(question)?;
             let (old, new) = match &mut self.old {
-                Some(old) => (old.judge(question)?, new),
+                Some(old) => (old.check(question)?, new),
                 None => {
                     if new.is_err() && fails_open(self.new.prepared.manifest()) {
                         // A member would allow such a request.
                         new = Ok(Verdict::Allow);
                         self.tally.passed_unjudged += 1;
                     }
-                    match became(&request.outcome.clone().unwrap_or_default(), &self.new.prepared.manifest().name) {
+                    match recorded_verdict(&request.outcome.clone().unwrap_or_default(), &self.new.prepared.manifest().name) {
                         Some(old) => (old, new.map(without_warning)),
                         None => return Ok(None),
                     }
@@ -151,7 +151,7 @@ impl Comparison<'_> {
             let tally = &mut self.tally;
             tally.compared += 1;
             let plugins = std::iter::once(self.new.prepared).chain(self.old.as_ref().map(|old| old.prepared));
-            tally.cut +=
+            tally.truncated +=
                 u64::from(kept.is_some_and(|kept| plugins.into_iter().any(|p| p.sees_more_of_values_than(kept))));
             if are_alike(&old, &new) {
                 return Ok(None);
@@ -159,12 +159,12 @@ impl Comparison<'_> {
             tally.differ += 1;
             tally.refused_by_new_alone += u64::from(passes(&old) && !passes(&new));
             tally.refused_by_old_alone += u64::from(passes(&new) && !passes(&old));
-            let text = |answer: &Answer<Verdict>| match answer {
+            let text = |answer: &CallResult<Verdict>| match answer {
                 Ok(verdict) => verdict_text(verdict),
                 Err(failure) => no_answer(failure),
             };
             Ok(Some(Difference {
-                kind: Kind::Admission,
+                kind: PolicyKind::Admission,
                 unix_ms: question.ctx.now_ms,
                 member: question.ctx.member,
                 user: question.user.unwrap_or_default().to_owned(),
@@ -181,7 +181,7 @@ impl Comparison<'_> {
         let Some((kind, new_answer)) = answer(new, question)? else { return Ok(None) };
         let old_answer = match &self.old {
             Some(old) => answer(old.prepared, question)?.map(|(_, answer)| answer),
-            None => (question.plugin == new.manifest().name).then(|| given(question)),
+            None => (question.plugin == new.manifest().name).then(|| recorded_answer(question)),
         };
         let Some(old_answer) = old_answer else { return Ok(None) };
         self.tally.compared += 1;
@@ -193,7 +193,7 @@ impl Comparison<'_> {
         let ctx: Value = serde_json::from_str(&question.question)?;
         let number = |name: &str| ctx["ctx"][name].as_u64().unwrap_or_default();
         let text =
-            |answer: Answer<Value>| answer.map_or_else(|failure| no_answer(&failure), |answer| answer.to_string());
+            |answer: CallResult<Value>| answer.map_or_else(|failure| no_answer(&failure), |answer| answer.to_string());
         Ok(Some(Difference {
             kind,
             unix_ms: number("now_ms"),
@@ -207,26 +207,26 @@ impl Comparison<'_> {
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
     fn report(&self) -> bool {
-        let Tally { compared, differ, refused_by_new_alone, refused_by_old_alone, cut, passed_unjudged } = self.tally;
+        let ReplayCounts { compared, differ, refused_by_new_alone, refused_by_old_alone, truncated, passed_unjudged } = self.tally;
         if passed_unjudged > 0 {
             output::say(&format!(
                 "the new plugin had no answer to {passed_unjudged} requests, and its manifest lets them pass then"
             ));
         }
-        if cut > 0 {
-            output::say(&format!("the recording lacks values of {cut} requests. The plugin saw zero bytes instead"));
+        if truncated > 0 {
+            output::say(&format!("the recording lacks values of {truncated} requests. The plugin saw zero bytes instead"));
         }
         match self.output {
-            Output::Json => output::json(&json!({
+            OutputFormat::Json => output::json(&json!({
                 "compared": compared,
                 "differ": differ,
                 "refused_by_new_alone": refused_by_new_alone,
                 "refused_by_old_alone": refused_by_old_alone,
-                "lacking_values": cut,
+                "lacking_values": truncated,
                 "passed_unjudged": passed_unjudged,
             })),
-            Output::Table if differ == 0 => output::line(&format!("{compared} requests, and no answer differs")),
-            Output::Table => output::say(&format!(
+            OutputFormat::Table if differ == 0 => output::line(&format!("{compared} requests, and no answer differs")),
+            OutputFormat::Table => output::say(&format!(
                 "kuorum plugin replay: {differ} of {compared} answers differ. Only the new plugin refuses \
                  {refused_by_new_alone} requests, and only the old one {refused_by_old_alone}"
             )),
@@ -245,7 +245,7 @@ fn no_answer(failure: &str) -> String {
 
 /// The outcome of a request, as a verdict of this plugin. `None` if another plugin refused it, since that one would do so
 /// again.
-fn became(outcome: &PluginRecordedOutcome, plugin: &str) -> Option<Answer<Verdict>> {
+fn recorded_verdict(outcome: &PluginRecordedOutcome, plugin: &str) -> Option<CallResult<Verdict>> {
     match outcome.verdict() {
         PluginRecordedVerdict::Allowed => Some(Ok(Verdict::Allow)),
         _ if outcome.plugin != plugin => None,
@@ -265,12 +265,12 @@ fn without_warning(verdict: Verdict) -> Verdict {
     }
 }
 
-fn passes(answer: &Answer<Verdict>) -> bool {
+fn passes(answer: &CallResult<Verdict>) -> bool {
     matches!(answer, Ok(Verdict::Allow | Verdict::Warn(_)))
 }
 
 /// Whether two answers decide alike. Their messages may differ.
-fn are_alike(old: &Answer<Verdict>, new: &Answer<Verdict>) -> bool {
+fn are_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
     match (old, new) {
         (Ok(Verdict::Deny { code: old, .. }), Ok(Verdict::Deny { code: new, .. })) => old == new,
         (Ok(old), Ok(new)) => std::mem::discriminant(old) == std::mem::discriminant(new),
@@ -280,26 +280,26 @@ fn are_alike(old: &Answer<Verdict>, new: &Answer<Verdict>) -> bool {
 }
 
 /// Calls a new instance with an input of a kind other than admission. `None` if the plugin is not of that kind.
-fn answer(prepared: &Prepared, question: &PluginRecordedQuestion) -> anyhow::Result<Option<(Kind, Answer<Value>)>> {
+fn answer(prepared: &PreparedPlugin, question: &PluginRecordedQuestion) -> anyhow::Result<Option<(PolicyKind, CallResult<Value>)>> {
     let Some(kind) = prepared.kinds().iter().copied().find(|kind| kind.as_str() == question.kind) else {
         return Ok(None);
     };
-    let mut trial = start(prepared)?;
+    let mut instance = start(prepared)?;
     let answer = match kind {
-        Kind::Compaction => {
-            let planned = read::<CompactionCase>(question)?.with(|input| trial.compaction(input));
+        PolicyKind::Compaction => {
+            let planned = read::<CompactionCase>(question)?.with(|input| instance.compaction(input));
             planned.map(|planned| json!(planned.plan))
         }
-        Kind::Quota => {
-            let decided = read::<QuotaCase>(question)?.with(|input| trial.quota(input));
+        PolicyKind::Quota => {
+            let decided = read::<QuotaCase>(question)?.with(|input| instance.quota(input));
             decided.map(|decided| json!(decided.decision))
         }
-        Kind::BackupSchedule => {
-            let planned = read::<BackupCase>(question)?.with(|input| trial.backup_schedule(input));
+        PolicyKind::BackupSchedule => {
+            let planned = read::<BackupCase>(question)?.with(|input| instance.backup_schedule(input));
             planned.map(|(plan, _)| json!(plan))
         }
         // Requests have records of their own, and backup targets have no answers to compare.
-        Kind::Admission | Kind::BackupTarget => return Ok(None),
+        PolicyKind::Admission | PolicyKind::BackupTarget => return Ok(None),
     };
     Ok(Some((kind, answer.map(without_reason).map_err(|failure| failure.to_string()))))
 }
@@ -309,7 +309,7 @@ fn read<Q: DeserializeOwned>(question: &PluginRecordedQuestion) -> anyhow::Resul
 }
 
 /// The answer that the plugin gave during the recording.
-fn given(question: &PluginRecordedQuestion) -> Answer<Value> {
+fn recorded_answer(question: &PluginRecordedQuestion) -> CallResult<Value> {
     if question.failure.is_empty() {
         serde_json::from_str(&question.answer).map(without_reason).map_err(|error| error.to_string())
     } else {
@@ -327,7 +327,7 @@ fn without_reason(mut answer: Value) -> Value {
 
 /// An input with two answers that differ.
 struct Difference {
-    kind: Kind,
+    kind: PolicyKind,
     unix_ms: u64,
     member: u64,
     /// Empty for a request without a user.
@@ -339,9 +339,9 @@ struct Difference {
 
 impl Difference {
     /// Prints the difference. Returns false if standard output is closed.
-    fn show(&self, output: Output) -> bool {
+    fn show(&self, output: OutputFormat) -> bool {
         let Difference { kind, unix_ms, member, user, question, old, new } = self;
-        if output == Output::Json {
+        if output == OutputFormat::Json {
             let shown = json!({
                 "kind": kind.as_str(), "unix_ms": unix_ms, "member": format!("{member:x}"), "user": user,
                 "question": question, "old": old, "new": new,
@@ -351,7 +351,7 @@ impl Difference {
         let time = time_of_day(i64::try_from(*unix_ms).unwrap_or(i64::MAX));
         let by = if user.is_empty() { String::new() } else { format!(" by {user}") };
         let lines = [format!("{time} {question}{by}"), format!("  old: {old}"), format!("  new: {new}")];
-        lines.iter().all(|line| output::try_line(&output::fit(line)))
+        lines.iter().all(|line| output::try_line(&output::sanitize(line)))
     }
 }
 
@@ -359,19 +359,19 @@ impl Difference {
 mod tests {
     use super::*;
 
-    fn deny(code: Code, message: &str) -> Answer<Verdict> {
+    fn deny(code: Code, message: &str) -> CallResult<Verdict> {
         Ok(Verdict::Deny { code, message: message.to_owned() })
     }
 
     #[test]
-    fn words_alone_are_no_difference() {
+    fn messages_alone_are_no_difference() {
         let (allow, warn, failed) = (Ok(Verdict::Allow), Ok(Verdict::Warn("a".to_owned())), Err("trap".to_owned()));
         let denied = deny(Code::InvalidArgument, "16 bytes at most");
         assert!(are_alike(&denied, &deny(Code::InvalidArgument, "32 bytes at most")));
         let all = [&allow, &warn, &failed, &denied, &deny(Code::PermissionDenied, "16 bytes at most")];
-        for (place, old) in all.iter().enumerate() {
+        for (index, old) in all.iter().enumerate() {
             for (other, new) in all.iter().enumerate() {
-                assert_eq!(are_alike(old, new), place == other, "{old:?} {new:?}");
+                assert_eq!(are_alike(old, new), index == other, "{old:?} {new:?}");
             }
         }
     }
@@ -379,13 +379,13 @@ mod tests {
     #[test]
     fn a_refusal_counts_if_it_was_the_plugins_own() {
         let mut outcome = PluginRecordedOutcome::default();
-        assert_eq!(became(&outcome, "guard"), Some(Ok(Verdict::Allow)));
+        assert_eq!(recorded_verdict(&outcome, "guard"), Some(Ok(Verdict::Allow)));
         outcome.set_verdict(PluginRecordedVerdict::Denied);
         outcome.plugin = "guard".to_owned();
         outcome.code = "resource-exhausted".to_owned();
-        assert_eq!(became(&outcome, "guard"), Some(deny(Code::ResourceExhausted, "")));
-        assert_eq!(became(&outcome, "other"), None);
+        assert_eq!(recorded_verdict(&outcome, "guard"), Some(deny(Code::ResourceExhausted, "")));
+        assert_eq!(recorded_verdict(&outcome, "other"), None);
         outcome.set_verdict(PluginRecordedVerdict::Unjudged);
-        assert_eq!(became(&outcome, "guard"), Some(Err(String::new())));
+        assert_eq!(recorded_verdict(&outcome, "guard"), Some(Err(String::new())));
     }
 }

@@ -8,25 +8,25 @@ use kuorum_proto::kuorum::v1::{
 };
 use serde_json::json;
 
-use super::arguments::Output;
-use super::connection::Connection;
+use super::arguments::OutputFormat;
+use super::connection::MemberConnection;
 use super::output::{self, hex, member_label, mode_text};
-use super::outside;
+use super::grants;
 use super::quota::{decision_json, decision_text};
 
 /// Digits of a hash in a table.
 const HASH_SHOWN_DIGITS: usize = 12;
 
-pub(super) async fn list(connection: &mut Connection, output: Output) -> anyhow::Result<bool> {
+pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat) -> anyhow::Result<bool> {
     let request = PluginListRequest { serializable: false };
     let response = connection.call(async |client| client.list(request).await).await?;
     match output {
-        Output::Json => output::json(&json!({
+        OutputFormat::Json => output::json(&json!({
             "policy_epoch": response.policy_epoch,
             "plugins": response.plugins.iter().map(|plugin| output::plugin(plugin, &response.standings)).collect::<Vec<_>>(),
             "decision": response.decision.as_ref().map(decision_json),
         })),
-        Output::Table => {
+        OutputFormat::Table => {
             let head =
                 ["NAME", "CURRENT", "CANDIDATE", "PREVIOUS", "HEALTH", "LAST CHANGE"].map(str::to_owned).to_vec();
             let rows = response.plugins.iter().map(|plugin| row(plugin, &response.standings));
@@ -42,15 +42,15 @@ pub(super) async fn list(connection: &mut Connection, output: Output) -> anyhow:
 
 /// A row of the table. The health is that of the current revision, or else of the candidate, on the member that
 /// responded. It also says how many members could not prepare that revision.
-fn row(plugin: &Plugin, standings: &[PluginStanding]) -> Vec<String> {
+fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     let with_mode = |revision: &Option<PluginRevision>| {
         let shown = revision.as_ref().map(|revision| format!("{} {}", revision.number, mode_text(revision.mode())));
         shown.unwrap_or_else(|| "-".to_owned())
     };
     let previous = plugin.previous.as_ref().map_or_else(|| "-".to_owned(), |revision| revision.number.to_string());
     let shown = plugin.current.as_ref().or(plugin.candidate.as_ref());
-    let standing = shown.and_then(|revision| output::standing_of(standings, &plugin.name, revision.number));
-    let mut health = standing.map_or("-", |standing| output::health_text(standing.health())).to_owned();
+    let status = shown.and_then(|revision| output::status_of(statuses, &plugin.name, revision.number));
+    let mut health = status.map_or("-", |status| output::health_text(status.health())).to_owned();
     let failed = shown.map_or(0, |revision| revision.acks.iter().filter(|ack| !ack.failure.is_empty()).count());
     if failed > 0 {
         health.push_str(&format!(", failed on {failed}"));
@@ -62,16 +62,16 @@ fn row(plugin: &Plugin, standings: &[PluginStanding]) -> Vec<String> {
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
 
-pub(super) async fn inspect(connection: &mut Connection, output: Output, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
     let request = PluginInspectRequest { name: name.to_owned(), serializable: false };
     let response = connection.call(async |client| client.inspect(request).await).await?;
-    let PluginInspectResponse { policy_epoch, plugin, members, standings, member_id, decision } = response;
+    let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision } = response;
     let plugin = plugin.context("the answer holds no plugin")?;
-    if output == Output::Json {
+    if output == OutputFormat::Json {
         let member = |member: &PluginMember| json!({ "id": format!("{:x}", member.id), "name": member.name, "is_learner": member.is_learner });
         output::json(&json!({
             "policy_epoch": policy_epoch,
-            "plugin": output::plugin(&plugin, &standings),
+            "plugin": output::plugin(&plugin, &statuses),
             "members": members.iter().map(member).collect::<Vec<_>>(),
             "asked_member": format!("{member_id:x}"),
             "decision": decision.as_ref().map(decision_json),
@@ -82,8 +82,8 @@ pub(super) async fn inspect(connection: &mut Connection, output: Output, name: &
     let slots = [("current", &plugin.current), ("candidate", &plugin.candidate), ("previous", &plugin.previous)];
     for (what, revision) in slots {
         if let Some(revision) = revision {
-            let standing = output::standing_of(&standings, &plugin.name, revision.number);
-            describe(what, revision, &members, standing);
+            let status = output::status_of(&statuses, &plugin.name, revision.number);
+            describe(what, revision, &members, status);
         }
     }
     if let Some(decision) = decision {
@@ -109,14 +109,14 @@ fn change(change: &PluginChange) -> Vec<String> {
     vec![format!("  {}", date::text(change.at_ms)), format!("{} {revision}", change.change), by]
 }
 
-fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], standing: Option<&PluginStanding>) {
+fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], status: Option<&PluginStanding>) {
     let short = |hash: &[u8]| hex(hash).chars().take(HASH_SHOWN_DIGITS).collect::<String>();
     let mut rows = vec![(format!("{what} revision {}", revision.number), mode_text(revision.mode()).to_owned())];
     let mut row = |what: &str, text: String| rows.push((format!("  {what}"), text));
-    if let Some(standing) = standing.filter(|standing| !standing.kinds.is_empty()) {
-        row("version", standing.version.clone());
-        row("description", standing.description.clone());
-        row("kinds", standing.kinds.join(" "));
+    if let Some(status) = status.filter(|status| !status.kinds.is_empty()) {
+        row("version", status.version.clone());
+        row("description", status.description.clone());
+        row("kinds", status.kinds.join(" "));
     }
     row("component", format!("{} ({} bytes)", short(&revision.sha256), revision.component_bytes));
     if !revision.source.is_empty() {
@@ -126,19 +126,19 @@ fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], sta
     row("signature", if revision.signature.is_empty() { "none".to_owned() } else { short(&revision.signature) });
     row("configuration", revision.config.lines().map(str::trim).collect());
     row("may read", output::prefixes_text(&revision.kv_read));
-    if let Some(standing) = standing.filter(|standing| !standing.kv_read_asked.is_empty()) {
-        row("asks to read", output::prefixes_text(&standing.kv_read_asked));
+    if let Some(status) = status.filter(|status| !status.kv_read_asked.is_empty()) {
+        row("asks to read", output::prefixes_text(&status.kv_read_asked));
     }
     if let Some(granted) = &revision.outside {
-        row("may reach", outside::text(granted));
+        row("may reach", grants::text(granted));
     }
-    row("limits", limits_text(revision, standing));
-    if let Some(standing) = standing {
-        let failures = match standing.failures {
+    row("limits", limits_text(revision, status));
+    if let Some(status) = status {
+        let failures = match status.failures {
             0 => String::new(),
             failures => format!(", {failures} failures in a row"),
         };
-        row("health here", format!("{}{failures}", output::health_text(standing.health())));
+        row("health here", format!("{}{failures}", output::health_text(status.health())));
     }
     for member in members {
         let ack = revision.acks.iter().find(|ack| ack.member_id == member.id);
@@ -154,9 +154,9 @@ fn describe(what: &str, revision: &PluginRevision, members: &[PluginMember], sta
 }
 
 /// The effective limits. If the member does not know them, those that the operator set.
-fn limits_text(revision: &PluginRevision, standing: Option<&PluginStanding>) -> String {
-    let in_force = standing.and_then(|standing| standing.limits);
-    let limits = in_force.or(revision.limits).unwrap_or_default();
+fn limits_text(revision: &PluginRevision, status: Option<&PluginStanding>) -> String {
+    let effective = status.and_then(|status| status.limits);
+    let limits = effective.or(revision.limits).unwrap_or_default();
     let limit = |value: u64| if value == 0 { "default".to_owned() } else { value.to_string() };
     let PluginLimits { fuel, memory_bytes, deadline_ms } = limits;
     format!("fuel {}, memory {} bytes, deadline {} ms", limit(fuel), limit(memory_bytes), limit(deadline_ms))

@@ -4,19 +4,19 @@ use kuorum_proto::kuorum::v1::{PluginTailLine, PluginTailRequest, PluginTailWhat
 use serde_json::json;
 use tonic::{Status, Streaming};
 
-use super::arguments::Output;
-use super::connection::{Connection, is_about_rights};
+use super::arguments::OutputFormat;
+use super::connection::{MemberConnection, is_auth_error};
 use super::output::{self, key_text, mode_text};
 
 /// Runs until the member stops, the user is no longer root, or standard output is closed.
-pub(super) async fn tail(connection: &mut Connection, output: Output, name: &str) -> anyhow::Result<bool> {
+pub(super) async fn tail(connection: &mut MemberConnection, output: OutputFormat, name: &str) -> anyhow::Result<bool> {
     let request = PluginTailRequest { name: name.to_owned() };
     let mut lines = connection.call(async |client| client.tail(request.clone()).await).await?;
     loop {
-        let _token = connection.keep_token();
+        let _token = connection.keep_token_alive();
         match show(&mut lines, output).await {
             Ok(()) => return Ok(true),
-            Err(status) if is_about_rights(&status) => connection.log_in_again().await?,
+            Err(status) if is_auth_error(&status) => connection.log_in_again().await?,
             Err(status) => return Err(connection.error_of(&status)),
         }
         lines = connection.call(async |client| client.tail(request.clone()).await).await?;
@@ -24,11 +24,11 @@ pub(super) async fn tail(connection: &mut Connection, output: Output, name: &str
     }
 }
 
-async fn show(lines: &mut Streaming<PluginTailLine>, output: Output) -> Result<(), Status> {
+async fn show(lines: &mut Streaming<PluginTailLine>, output: OutputFormat) -> Result<(), Status> {
     while let Some(line) = lines.message().await? {
         let is_written = match output {
-            Output::Json => output::try_line(&as_json(&line).to_string()),
-            Output::Table => output::try_line(&as_text(&line)),
+            OutputFormat::Json => output::try_line(&as_json(&line).to_string()),
+            OutputFormat::Table => output::try_line(&as_text(&line)),
         };
         if !is_written {
             break;
@@ -69,34 +69,34 @@ fn as_json(line: &PluginTailLine) -> serde_json::Value {
 
 /// A line for people: time of day (UTC), revision, mode, and what happened. Empty fields are left out.
 fn as_text(line: &PluginTailLine) -> String {
-    let mut words = vec![time_of_day(line.unix_ms), format!("{}/{}", line.plugin, line.revision)];
-    words.push(mode_text(line.mode()).to_owned());
-    let mut word = |text: &str| {
+    let mut fields = vec![time_of_day(line.unix_ms), format!("{}/{}", line.plugin, line.revision)];
+    fields.push(mode_text(line.mode()).to_owned());
+    let mut push = |text: &str| {
         if !text.is_empty() {
-            words.push(text.to_owned());
+            fields.push(text.to_owned());
         }
     };
     match line.what() {
         PluginTailWhat::Verdict => {}
-        PluginTailWhat::Plan | PluginTailWhat::Failure => word(what_text(line)),
-        PluginTailWhat::Log => word(&line.level),
+        PluginTailWhat::Plan | PluginTailWhat::Failure => push(what_text(line)),
+        PluginTailWhat::Log => push(&line.level),
     }
-    word(&line.operation);
-    word(&key_text(&line.key));
+    push(&line.operation);
+    push(&key_text(&line.key));
     if line.more_operations > 0 {
-        word(&format!("(+{})", line.more_operations));
+        push(&format!("(+{})", line.more_operations));
     }
-    word(&line.verdict);
-    word(&line.code);
+    push(&line.verdict);
+    push(&line.code);
     if line.elapsed_us > 0 {
-        word(&format!("{} us", line.elapsed_us));
+        push(&format!("{} us", line.elapsed_us));
     }
     // The text must not break the line.
-    word(&output::fit(&line.text));
+    push(&output::sanitize(&line.text));
     if line.left_out > 0 {
-        word(&format!("[{} lines before this one were left out]", line.left_out));
+        push(&format!("[{} lines before this one were left out]", line.left_out));
     }
-    words.join(" ")
+    fields.join(" ")
 }
 
 /// The time of day in UTC.

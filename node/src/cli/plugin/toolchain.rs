@@ -25,7 +25,7 @@ const NAME_HASH_BYTES: usize = 8;
 /// The version of the library's build recipe. Changing it forces a rebuild.
 const LIBRARY_BUILD: &str = "2";
 /// The separator of the compiler's flags.
-const FLAG_END: &str = "\x1f";
+const FLAG_SEPARATOR: &str = "\x1f";
 
 /// Variables that would change cargo's compiler flags, wrapper or target.
 const FOREIGN_VARIABLES: [&str; 9] = [
@@ -75,7 +75,7 @@ impl Toolchain {
 
     /// Configures a `cargo` command to compile the project with this toolchain.
     pub(super) fn set(&self, cargo: &mut Command, project: &Path) {
-        let mut flags = Flags::default();
+        let mut flags = RustcFlags::default();
         match self {
             Toolchain::Own => {}
             Toolchain::Debian { sysroot } => {
@@ -85,26 +85,26 @@ impl Toolchain {
                 cargo.env("RUSTC", DEBIAN_RUSTC).env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", DEBIAN_LINKER);
             }
         }
-        flags.rename_places(project);
+        flags.remap_paths(project);
         flags.set(cargo);
     }
 }
 
 /// Flags for rustc, in addition to those that cargo passes.
 #[derive(Default)]
-struct Flags(OsString);
+struct RustcFlags(OsString);
 
-impl Flags {
+impl RustcFlags {
     fn push(&mut self, flag: impl AsRef<OsStr>) {
         if !self.0.is_empty() {
-            self.0.push(FLAG_END);
+            self.0.push(FLAG_SEPARATOR);
         }
         self.0.push(flag);
     }
 
     /// Remaps a local directory in the paths that the module keeps for its panics. So a plugin does not reveal who built it,
     /// and its hash does not depend on the build directory.
-    fn rename(&mut self, directory: &Path, name: &str) {
+    fn remap(&mut self, directory: &Path, name: &str) {
         let mut renamed = directory.as_os_str().to_owned();
         renamed.push("=");
         renamed.push(name);
@@ -113,9 +113,9 @@ impl Flags {
     }
 
     /// Remaps the author's directories. The last match for a path wins.
-    fn rename_places(&mut self, project: &Path) {
+    fn remap_paths(&mut self, project: &Path) {
         if let Some(home) = cargo_home() {
-            self.rename(&home, "cargo");
+            self.remap(&home, "cargo");
         }
         let mut metadata = cargo(project);
         metadata.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]).stderr(Stdio::null());
@@ -123,16 +123,16 @@ impl Flags {
         let metadata =
             output_of(metadata).and_then(|text| serde_json::from_str::<Value>(&text).ok()).unwrap_or_default();
         if let Some(root) = metadata["workspace_root"].as_str() {
-            self.rename(Path::new(root), ".");
+            self.remap(Path::new(root), ".");
         }
         // Code that is generated during the build. It may lie in the workspace or elsewhere.
         if let Some(target) = metadata["target_directory"].as_str() {
-            self.rename(Path::new(target), "target");
+            self.remap(Path::new(target), "target");
         }
         let packages = metadata["packages"].as_array().into_iter().flatten();
         for dependency in packages.flat_map(|package| package["dependencies"].as_array().into_iter().flatten()) {
             if let (Some(path), Some(name)) = (dependency["path"].as_str(), dependency["name"].as_str()) {
-                self.rename(Path::new(path), name);
+                self.remap(Path::new(path), name);
             }
         }
     }
@@ -195,11 +195,11 @@ fn find_or_build_sysroot() -> anyhow::Result<PathBuf> {
 
     let building = cache.join(format!(".building-{}", std::process::id()));
     let built = build_library(&building).and_then(|sysroot| {
-        let place = cache.join(format!("{compiler}-{}", library_hash(&sysroot)?));
+        let cached = cache.join(format!("{compiler}-{}", library_hash(&sysroot)?));
         // Another process may have won the race. Its result is the same.
-        match fs::rename(&sysroot, &place) {
-            Err(_) if place.is_dir() => Ok(place),
-            renamed => renamed.with_context(|| place.display().to_string()).map(|()| place),
+        match fs::rename(&sysroot, &cached) {
+            Err(_) if cached.is_dir() => Ok(cached),
+            renamed => renamed.with_context(|| cached.display().to_string()).map(|()| cached),
         }
     });
     // If the build directory stays, it does no harm: the next build uses another name.
@@ -223,10 +223,10 @@ fn build_library(directory: &Path) -> anyhow::Result<PathBuf> {
     fs::write(directory.join("Cargo.toml"), package)?;
     fs::write(source.join("lib.rs"), "#![no_std]\n")?;
     let target = directory.join("target");
-    let mut flags = Flags::default();
+    let mut flags = RustcFlags::default();
     // Plugins need the bitcode for LTO.
     flags.push("-Cembed-bitcode=yes");
-    flags.rename_places(directory);
+    flags.remap_paths(directory);
     let mut cargo = cargo(directory);
     flags.set(&mut cargo);
     let status = cargo

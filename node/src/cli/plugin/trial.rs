@@ -14,80 +14,80 @@ use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use kuorum_base::files;
 use kuorum_base::files::removal;
-use kuorum_base::trace::{self, Level, LogConfig, LogFormat, LogOutput};
-use kuorum_maintenance::backup::{Moment, Wanted};
+use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_maintenance::backup::{RestorePoint, RestoreRequest};
 use kuorum_plugin_host::quota::{Alarm, Decision, PrefixLimit};
 use kuorum_plugin_host::{
-    AskedLimits, Compiler, Failure, FieldProblem, Host, Judged, Kind, Manifest, Plan, PluginSource, PrepareError,
-    Prepared, Spent, Trial, Urgency, Verdict, backups, describe_component,
+    RequestedLimits, Compiler, PluginFailure, FieldProblem, PluginHost, AdmissionResult, PolicyKind, Manifest, Plan, PluginSource, PrepareError,
+    PreparedPlugin, CallCost, TestInstance, Urgency, Verdict, backups, describe_component,
 };
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use serde_json::{Value, json};
 
-use super::arguments::{Output, TestArgs};
-use super::keeper::Keeper;
-use super::keeping;
+use super::arguments::{OutputFormat, TestArgs};
+use super::local_target::LocalTarget;
+use super::target_test;
 use super::load::read;
 use super::output::{self, key_text};
-use super::questions::{AdmissionCase, BackupCase, CompactionCase, Questions, QuotaCase};
+use super::cases::{AdmissionCase, BackupCase, CompactionCase, TestCases, QuotaCase};
 
 /// The most characters of a verdict in a table.
 const SHOWN_CHARS_MAX: usize = 72;
 
 /// An answer as it is shown and compared, and its cost.
-struct Answer {
+struct CaseAnswer {
     text: String,
     failed: bool,
-    spent: Spent,
+    spent: CallCost,
 }
 
 /// One test case with its three answers.
-struct Asked {
-    kind: Kind,
+struct CaseResult {
+    kind: PolicyKind,
     title: String,
     expect: Option<String>,
-    fresh: [Answer; 2],
-    warm: Answer,
+    fresh: [CaseAnswer; 2],
+    warm: CaseAnswer,
 }
 
-pub(super) fn test(output: Output, test: &TestArgs) -> anyhow::Result<bool> {
-    let (setup, lent) = (&test.setup, test.setup.lent()?);
+pub(super) fn test(output: OutputFormat, test: &TestArgs) -> anyhow::Result<bool> {
+    let (setup, grants) = (&test.setup, test.setup.local_grants()?);
     let component = read(&test.component)?;
     let shown = test.component.display();
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     super::wildcard::check_manifest(&manifest);
     let questions = match &test.questions {
-        None => Questions::suggested(&manifest, &kinds),
+        None => TestCases::suggested(&manifest, &kinds),
         Some(path) => {
             let text = files::text::read(path).with_context(|| path.display().to_string())?;
             files::json::parse(&text).map_err(|problem| anyhow!("{}: {problem}", path.display()))?
         }
     };
     let config = setup.config.text()?;
-    let scratch = Scratch::new()?;
+    let scratch = ScratchDir::new()?;
     // Hides the host's log lines about compiling.
-    trace::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
-    let lent = keeping::lend(&lent, &manifest, &scratch.0)?;
-    let host = Host::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
+    logging::init(&LogConfig { level: Level::Warn, format: LogFormat::Console, outputs: vec![LogOutput::Stderr] })?;
+    let grants = target_test::grant_temp_dirs(&grants, &manifest, &scratch.0)?;
+    let host = PluginHost::start(&scratch.0, Compiler::own(), Arc::new(questions.stored()));
     let mut host = host.map_err(|problem| anyhow!(problem))?;
-    host.set_outside(lent.outside()?);
-    let prepared = match host.prepare(&source(&manifest, component, config, (lent.granted, setup.limits.into()))) {
+    host.set_external(grants.outside()?);
+    let prepared = match host.prepare(&source(&manifest, component, config, (grants.granted, setup.limits.into()))) {
         Ok(prepared) => prepared,
         Err(PrepareError::Config(problems)) => return Ok(refuse_config(&problems)),
         Err(other) => return Err(anyhow!("{shown}: {other}")),
     };
-    let asked = ask_all(&prepared, &questions).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
-    let kept = kinds.contains(&Kind::BackupTarget).then(|| keeping::check(&prepared));
-    Ok(report(output, &manifest, &kinds, &asked, kept))
+    let results = run_cases(&prepared, &questions).map_err(|failure| anyhow!("the plugin does not start: {failure}"))?;
+    let target_result = kinds.contains(&PolicyKind::BackupTarget).then(|| target_test::check(&prepared));
+    Ok(report(output, &manifest, &kinds, &results, target_result))
 }
 
 /// Copies the newest backup that a plugin stores into a directory.
-pub(super) fn fetch(output: Output, from: &TestArgs, to: &Path) -> anyhow::Result<bool> {
+pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> anyhow::Result<bool> {
     let ids =
-        Keeper::open(&from.component, &from.setup)?.fetch(Wanted { moment: Moment::Newest, cluster: None }, to)?;
+        LocalTarget::open(&from.component, &from.setup)?.fetch(RestoreRequest { point: RestorePoint::Newest, cluster: None }, to)?;
     match output {
-        Output::Json => output::json(&json!({ "backups": ids })),
-        Output::Table => ids.iter().for_each(|id| output::line(id)),
+        OutputFormat::Json => output::json(&json!({ "backups": ids })),
+        OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),
     }
     Ok(true)
 }
@@ -97,7 +97,7 @@ pub(super) fn source(
     manifest: &Manifest,
     component: Bytes,
     config: String,
-    (outside, limits): (PluginOutside, PluginLimits),
+    (external, limits): (PluginOutside, PluginLimits),
 ) -> PluginSource {
     PluginSource {
         name: manifest.name.clone(),
@@ -105,8 +105,8 @@ pub(super) fn source(
         component,
         config: if config.is_empty() { "{}".to_owned() } else { config },
         grants: manifest.kv_read.iter().map(|prefix| prefix.0.clone()).collect(),
-        outside,
-        limits: AskedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms),
+        external,
+        limits: RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms),
         urgency: Urgency::Now,
     }
 }
@@ -114,31 +114,31 @@ pub(super) fn source(
 /// Prints a line for each wrong field. Returns false, the result of the command.
 fn refuse_config(problems: &[FieldProblem]) -> bool {
     for FieldProblem { path, message } in problems {
-        let place = if path.is_empty() { "." } else { path };
-        output::say(&format!("kuorum plugin test: the plugin does not take its configuration: {place}: {message}"));
+        let field = if path.is_empty() { "." } else { path };
+        output::say(&format!("kuorum plugin test: the plugin does not take its configuration: {field}: {message}"));
     }
     false
 }
 
 /// A temporary directory for compiled code or backups. It is removed on drop.
-pub(in crate::cli) struct Scratch(pub(in crate::cli) std::path::PathBuf);
+pub(in crate::cli) struct ScratchDir(pub(in crate::cli) std::path::PathBuf);
 
-impl Scratch {
-    pub(super) fn new() -> anyhow::Result<Scratch> {
-        Scratch::within(&std::env::temp_dir())
+impl ScratchDir {
+    pub(super) fn new() -> anyhow::Result<ScratchDir> {
+        ScratchDir::within(&std::env::temp_dir())
     }
 
-    pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<Scratch> {
+    pub(in crate::cli) fn within(dir: &Path) -> anyhow::Result<ScratchDir> {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         // The name is random, because processes in different containers can have the same PID.
         let path = dir.join(format!("kuorum-{:016x}", rand::random::<u64>()));
         // Other users must not be able to put code there, because it would be run.
         fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| path.display().to_string())?;
-        Ok(Scratch(path))
+        Ok(ScratchDir(path))
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // If this fails, some temporary files stay.
         removal::remove_dir_all(&self.0).ok();
@@ -154,40 +154,40 @@ enum Case<'a> {
 }
 
 impl Case<'_> {
-    fn ask(&self, trial: &mut Trial<'_>) -> Answer {
+    fn call(&self, instance: &mut TestInstance<'_>) -> CaseAnswer {
         match self {
-            Case::Admission(case) => case.with(|question| {
-                if !question.ops.iter().any(|op| trial.prepared().matches(op)) {
-                    return Answer::unasked();
+            Case::Admission(case) => case.with(|request| {
+                if !request.ops.iter().any(|op| instance.prepared().matches(op)) {
+                    return CaseAnswer::not_called();
                 }
-                match trial.admission(question) {
-                    Ok(Judged { verdict, read_set: _, spent }) => {
-                        Answer { text: verdict_text(&verdict), failed: false, spent }
+                match instance.admission(request) {
+                    Ok(AdmissionResult { verdict, read_set: _, spent }) => {
+                        CaseAnswer { text: verdict_text(&verdict), failed: false, spent }
                     }
-                    Err(failure) => Answer::failed(&failure),
+                    Err(failure) => CaseAnswer::failed(&failure),
                 }
             }),
-            Case::Compaction(case) => match case.with(|input| trial.compaction(input)) {
-                Ok(planned) => Answer { text: plan_text(&planned.plan), failed: false, spent: planned.spent },
-                Err(failure) => Answer::failed(&failure),
+            Case::Compaction(case) => match case.with(|input| instance.compaction(input)) {
+                Ok(planned) => CaseAnswer { text: plan_text(&planned.plan), failed: false, spent: planned.spent },
+                Err(failure) => CaseAnswer::failed(&failure),
             },
-            Case::BackupSchedule(case) => match case.with(|input| trial.backup_schedule(input)) {
-                Ok((plan, spent)) => Answer { text: backup_text(&plan), failed: false, spent },
-                Err(failure) => Answer::failed(&failure),
+            Case::BackupSchedule(case) => match case.with(|input| instance.backup_schedule(input)) {
+                Ok((plan, spent)) => CaseAnswer { text: backup_text(&plan), failed: false, spent },
+                Err(failure) => CaseAnswer::failed(&failure),
             },
-            Case::Quota(case) => match case.with(|input| trial.quota(input)) {
-                Ok(decided) => Answer { text: decision_text(&decided.decision), failed: false, spent: decided.spent },
-                Err(failure) => Answer::failed(&failure),
+            Case::Quota(case) => match case.with(|input| instance.quota(input)) {
+                Ok(decided) => CaseAnswer { text: decision_text(&decided.decision), failed: false, spent: decided.spent },
+                Err(failure) => CaseAnswer::failed(&failure),
             },
         }
     }
 
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> PolicyKind {
         match self {
-            Case::Admission(_) => Kind::Admission,
-            Case::Compaction(_) => Kind::Compaction,
-            Case::Quota(_) => Kind::Quota,
-            Case::BackupSchedule(_) => Kind::BackupSchedule,
+            Case::Admission(_) => PolicyKind::Admission,
+            Case::Compaction(_) => PolicyKind::Compaction,
+            Case::Quota(_) => PolicyKind::Quota,
+            Case::BackupSchedule(_) => PolicyKind::BackupSchedule,
         }
     }
 
@@ -210,49 +210,49 @@ impl Case<'_> {
     }
 }
 
-impl Answer {
-    fn unasked() -> Answer {
+impl CaseAnswer {
+    fn not_called() -> CaseAnswer {
         let text = "not asked: no rule of its manifest matches".to_owned();
-        Answer { text, failed: false, spent: Spent::default() }
+        CaseAnswer { text, failed: false, spent: CallCost::default() }
     }
 
-    fn failed(failure: &Failure) -> Answer {
-        Answer { text: format!("no answer: {failure}"), failed: true, spent: Spent::default() }
+    fn failed(failure: &PluginFailure) -> CaseAnswer {
+        CaseAnswer { text: format!("no answer: {failure}"), failed: true, spent: CallCost::default() }
     }
 }
 
 /// Runs all cases. The error means that an instance could not be created.
-fn ask_all(prepared: &Prepared, questions: &Questions) -> Result<Vec<Asked>, Failure> {
+fn run_cases(prepared: &PreparedPlugin, questions: &TestCases) -> Result<Vec<CaseResult>, PluginFailure> {
     let admission = questions.admission.iter().map(Case::Admission);
     let plans = questions.compaction.iter().map(Case::Compaction);
     let quotas = questions.quota.iter().map(Case::Quota);
     let backups = questions.backup_schedule.iter().map(Case::BackupSchedule);
     let cases: Vec<Case<'_>> = admission.chain(plans).chain(quotas).chain(backups).collect();
-    let fresh = || cases.iter().map(|case| Ok(case.ask(&mut prepared.trial()?))).collect::<Result<Vec<_>, Failure>>();
+    let fresh = || cases.iter().map(|case| Ok(case.call(&mut prepared.test_instance()?))).collect::<Result<Vec<_>, PluginFailure>>();
     // The plugin's own log lines are shown only the first time.
-    trace::set_level(Level::Debug);
+    logging::set_level(Level::Debug);
     let first = fresh()?;
-    trace::set_level(Level::Error);
+    logging::set_level(Level::Error);
     let second = fresh()?;
-    let mut warm = prepared.trial()?;
-    let mut ask_warm = |case: &Case<'_>| {
-        let answer = case.ask(&mut warm);
+    let mut warm = prepared.test_instance()?;
+    let mut call_warm = |case: &Case<'_>| {
+        let answer = case.call(&mut warm);
         // An instance's state is undefined after a trap, and a member drops it.
         if answer.failed {
-            warm = prepared.trial()?;
+            warm = prepared.test_instance()?;
         }
         Ok(answer)
     };
     for case in &cases {
-        ask_warm(case)?;
+        call_warm(case)?;
     }
-    let mut asked = Vec::with_capacity(cases.len());
+    let mut results = Vec::with_capacity(cases.len());
     for ((case, first), second) in cases.iter().zip(first).zip(second) {
-        let answer = ask_warm(case)?;
+        let answer = call_warm(case)?;
         let (kind, title, expect) = (case.kind(), case.title(), case.expect());
-        asked.push(Asked { kind, title, expect, fresh: [first, second], warm: answer });
+        results.push(CaseResult { kind, title, expect, fresh: [first, second], warm: answer });
     }
-    Ok(asked)
+    Ok(results)
 }
 
 pub(super) fn verdict_text(verdict: &Verdict) -> String {
@@ -301,7 +301,7 @@ fn decision_text(decision: &Decision) -> String {
     format!("{alarm}{limits}, again in {} ms: {}", decision.next_call_in_ms, decision.reason)
 }
 
-impl Asked {
+impl CaseResult {
     /// The problem with the answers, in a sentence. `None` if all is well.
     fn problem(&self) -> Option<String> {
         let [first, second] = &self.fresh;
@@ -324,7 +324,7 @@ impl Asked {
     }
 
     fn json(&self) -> Value {
-        let microseconds = |answer: &Answer| micros(answer.spent.elapsed);
+        let microseconds = |answer: &CaseAnswer| micros(answer.spent.elapsed);
         json!({
             "kind": self.kind.as_str(),
             "question": self.title,
@@ -341,7 +341,7 @@ impl Asked {
         if verdict.len() < self.fresh[0].text.len() {
             verdict.push('…');
         }
-        let microseconds = |answer: &Answer| format!("{:.1}", micros(answer.spent.elapsed));
+        let microseconds = |answer: &CaseAnswer| format!("{:.1}", micros(answer.spent.elapsed));
         vec![
             self.title.clone(),
             verdict,
@@ -359,27 +359,27 @@ pub(super) fn micros(elapsed: Duration) -> f64 {
 
 /// Prints the cases and their answers. Returns whether the test passed.
 fn report(
-    output: Output,
+    output: OutputFormat,
     manifest: &Manifest,
-    kinds: &[Kind],
-    asked: &[Asked],
-    kept: Option<Result<(), String>>,
+    kinds: &[PolicyKind],
+    results: &[CaseResult],
+    target_result: Option<Result<(), String>>,
 ) -> bool {
     let problems =
-        asked.iter().filter_map(|asked| asked.problem().map(|problem| format!("{}: {problem}", asked.title)));
-    let problems: Vec<String> = problems.chain(kept.and_then(Result::err)).collect();
+        results.iter().filter_map(|results| results.problem().map(|problem| format!("{}: {problem}", results.title)));
+    let problems: Vec<String> = problems.chain(target_result.and_then(Result::err)).collect();
     let passed = problems.is_empty();
     match output {
-        Output::Json => output::json(&json!({
+        OutputFormat::Json => output::json(&json!({
             "name": manifest.name,
             "version": manifest.version,
             "kinds": kinds.iter().map(|kind| kind.as_str()).collect::<Vec<_>>(),
-            "questions": asked.iter().map(Asked::json).collect::<Vec<_>>(),
+            "questions": results.iter().map(CaseResult::json).collect::<Vec<_>>(),
             "problems": problems,
             "passed": passed,
         })),
-        Output::Table => {
-            show(manifest, kinds, asked, passed);
+        OutputFormat::Table => {
+            show(manifest, kinds, results, passed);
             for problem in &problems {
                 output::say(&format!("kuorum plugin test: {problem}"));
             }
@@ -388,16 +388,16 @@ fn report(
     passed
 }
 
-fn show(manifest: &Manifest, kinds: &[Kind], asked: &[Asked], passed: bool) {
+fn show(manifest: &Manifest, kinds: &[PolicyKind], results: &[CaseResult], passed: bool) {
     output::line(&format!("{} {} starts, and takes its configuration", manifest.name, manifest.version));
-    if passed && kinds.contains(&Kind::BackupTarget) {
+    if passed && kinds.contains(&PolicyKind::BackupTarget) {
         output::line("it takes a backup, lists it, gives it back as it was, and forgets it");
     }
-    if asked.is_empty() {
+    if results.is_empty() {
         return;
     }
     let head = ["QUESTION", "ANSWER", "FRESH US", "WARM US", "FUEL"].map(str::to_owned).to_vec();
-    output::table(std::iter::once(head).chain(asked.iter().map(Asked::row)).collect());
+    output::table(std::iter::once(head).chain(results.iter().map(CaseResult::row)).collect());
     if passed {
         output::line("new instances and one that was asked before answer alike");
     }

@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use super::output;
 
-pub(super) fn check(place: &str, prefix: &[u8]) {
+pub(super) fn check(origin: &str, prefix: &[u8]) {
     if prefix.contains(&b'*') {
         let text = String::from_utf8_lossy(prefix);
         let meant = text.split('*').next().unwrap_or_default();
         output::say(&format!(
-            "warning: {place}: * is no wildcard in {text:?}; the prefix of all such keys is {meant:?}"
+            "warning: {origin}: * is no wildcard in {text:?}; the prefix of all such keys is {meant:?}"
         ));
     }
 }

@@ -1,13 +1,13 @@
 //! The output of the snapshot commands, in etcdutl's formats.
 
 use kuorum_base::clock::date;
-use kuorum_maintenance::snapshot::{Contents, Restored};
+use kuorum_maintenance::snapshot::{SnapshotStatus, RestoreSummary};
 use serde_json::json;
 
-use super::Format;
+use super::SnapshotFormat;
 
 /// One column: its heading in `table`, its name in `fields`, and its value.
-struct Figure {
+struct Column {
     heading: &'static str,
     field: &'static str,
     text: String,
@@ -15,32 +15,32 @@ struct Figure {
     exact: Option<String>,
 }
 
-fn figure(heading: &'static str, field: &'static str, text: impl ToString) -> Figure {
-    Figure { heading, field, text: text.to_string(), exact: None }
+fn column(heading: &'static str, field: &'static str, text: impl ToString) -> Column {
+    Column { heading, field, text: text.to_string(), exact: None }
 }
 
-pub(super) fn contents(contents: &Contents, format: Format) -> String {
-    let Contents { hash, revision, keys, file_bytes, version } = contents;
-    if format == Format::Json {
+pub(super) fn contents(contents: &SnapshotStatus, format: SnapshotFormat) -> String {
+    let SnapshotStatus { hash, revision, keys, file_bytes, version } = contents;
+    if format == SnapshotFormat::Json {
         // In etcd's order, which json! would not keep.
         return format!(
             "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{file_bytes},\"version\":{}}}\n",
             json!(version)
         );
     }
-    let figures = [
-        Figure { exact: Some(hash.to_string()), ..figure("HASH", "Hash", format!("{hash:x}")) },
-        figure("REVISION", "Revision", revision),
-        figure("TOTAL KEYS", "Keys", keys),
-        Figure { exact: Some(file_bytes.to_string()), ..figure("TOTAL SIZE", "Size", size(*file_bytes)) },
-        figure("VERSION", "Version", version),
+    let cells = [
+        Column { exact: Some(hash.to_string()), ..column("HASH", "Hash", format!("{hash:x}")) },
+        column("REVISION", "Revision", revision),
+        column("TOTAL KEYS", "Keys", keys),
+        Column { exact: Some(file_bytes.to_string()), ..column("TOTAL SIZE", "Size", size(*file_bytes)) },
+        column("VERSION", "Version", version),
     ];
-    shown(&figures, format)
+    render(&cells, format)
 }
 
-pub(super) fn restored(restored: &Restored, format: Format) -> String {
-    let Restored { revision, compacted, keys, hash, .. } = restored;
-    if format == Format::Json {
+pub(super) fn restored(restored: &RestoreSummary, format: SnapshotFormat) -> String {
+    let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
+    if format == SnapshotFormat::Json {
         let (revision, compacted) = (revision.0, compacted.0);
         let value = json!({
             "hash": hash,
@@ -52,40 +52,40 @@ pub(super) fn restored(restored: &Restored, format: Format) -> String {
         });
         return format!("{value}\n");
     }
-    let figures = [
-        figure("HASHKV", "HashKV", hash),
-        figure("REVISION", "Revision", revision),
-        figure("COMPACT REVISION", "CompactRevision", compacted),
-        figure("TOTAL KEYS", "Keys", keys),
+    let cells = [
+        column("HASHKV", "HashKV", hash),
+        column("REVISION", "Revision", revision),
+        column("COMPACT REVISION", "CompactRevision", compacted),
+        column("TOTAL KEYS", "Keys", keys),
     ];
-    shown(&figures, format)
+    render(&cells, format)
 }
 
-fn shown(figures: &[Figure], format: Format) -> String {
+fn render(cells: &[Column], format: SnapshotFormat) -> String {
     match format {
-        Format::Fields => {
+        SnapshotFormat::Fields => {
             let line =
-                |figure: &Figure| format!("\"{}\" : {}\n", figure.field, figure.exact.as_ref().unwrap_or(&figure.text));
-            figures.iter().map(line).collect()
+                |column: &Column| format!("\"{}\" : {}\n", column.field, column.exact.as_ref().unwrap_or(&column.text));
+            cells.iter().map(line).collect()
         }
-        Format::Table => table(figures),
-        Format::Simple | Format::Json => {
-            let texts: Vec<&str> = figures.iter().map(|figure| figure.text.as_str()).collect();
+        SnapshotFormat::Table => table(cells),
+        SnapshotFormat::Simple | SnapshotFormat::Json => {
+            let texts: Vec<&str> = cells.iter().map(|column| column.text.as_str()).collect();
             format!("{}\n", texts.join(", "))
         }
     }
 }
 
 /// A table of one row, with centred headings and right-aligned values.
-fn table(figures: &[Figure]) -> String {
-    let widths = figures.iter().map(|figure| figure.heading.len().max(figure.text.len()));
-    let columns: Vec<(&Figure, usize)> = figures.iter().zip(widths).collect();
+fn table(cells: &[Column]) -> String {
+    let widths = cells.iter().map(|column| column.heading.len().max(column.text.len()));
+    let columns: Vec<(&Column, usize)> = cells.iter().zip(widths).collect();
     let rule = |left: &str, middle: &str, right: &str| {
         let lines: Vec<String> = columns.iter().map(|(_, width)| "─".repeat(width + 2)).collect();
         format!("{left}{}{right}\n", lines.join(middle))
     };
-    let headings: String = columns.iter().map(|(figure, width)| format!("│ {:^width$} ", figure.heading)).collect();
-    let texts: String = columns.iter().map(|(figure, width)| format!("│ {:>width$} ", figure.text)).collect();
+    let headings: String = columns.iter().map(|(column, width)| format!("│ {:^width$} ", column.heading)).collect();
+    let texts: String = columns.iter().map(|(column, width)| format!("│ {:>width$} ", column.text)).collect();
     [rule("┌", "┬", "┐"), headings, "│\n".into(), rule("├", "┼", "┤"), texts, "│\n".into(), rule("└", "┴", "┘")]
         .concat()
 }
@@ -119,16 +119,16 @@ mod tests {
     #[test]
     fn a_file_is_shown_as_etcdutl_shows_it() {
         // Printed by etcdutl 3.7.3 of a file with these figures.
-        let file = Contents {
+        let file = SnapshotStatus {
             hash: 0x41c6_a4df,
             revision: Revision(6),
             keys: 2,
             file_bytes: 20_480,
             version: "3.7.0".to_owned(),
         };
-        assert_eq!(contents(&file, Format::Simple), "41c6a4df, 6, 2, 20 kB, 3.7.0\n");
+        assert_eq!(contents(&file, SnapshotFormat::Simple), "41c6a4df, 6, 2, 20 kB, 3.7.0\n");
         assert_eq!(
-            contents(&file, Format::Table),
+            contents(&file, SnapshotFormat::Table),
             "\
 ┌──────────┬──────────┬────────────┬────────────┬─────────┐
 │   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │
@@ -138,11 +138,11 @@ mod tests {
 "
         );
         assert_eq!(
-            contents(&file, Format::Json),
+            contents(&file, SnapshotFormat::Json),
             "{\"hash\":1103537375,\"revision\":6,\"totalKey\":2,\"totalSize\":20480,\"version\":\"3.7.0\"}\n"
         );
         assert_eq!(
-            contents(&file, Format::Fields),
+            contents(&file, SnapshotFormat::Fields),
             "\"Hash\" : 1103537375\n\"Revision\" : 6\n\"Keys\" : 2\n\"Size\" : 20480\n\"Version\" : 3.7.0\n"
         );
         assert_eq!(

@@ -13,16 +13,16 @@ use kuorum_proto::etcdserverpb::SnapshotRequest;
 use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use sha2::{Digest as _, Sha256};
 
-use crate::cli::access::Access;
+use crate::cli::access::ClientTls;
 use crate::cli::login;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a silent member is pinged.
-const PING_AFTER: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 const HASH_BYTES: usize = 32;
 
 /// Saves a snapshot. Returns etcdctl's message. The file appears only when it is complete.
-pub(super) fn save(endpoint: &str, access: &Access, file: &Path) -> anyhow::Result<String> {
+pub(super) fn save(endpoint: &str, access: &ClientTls, file: &Path) -> anyhow::Result<String> {
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
     let part = PathBuf::from(part);
@@ -47,10 +47,10 @@ pub(super) fn save(endpoint: &str, access: &Access, file: &Path) -> anyhow::Resu
 }
 
 /// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.
-async fn receive(endpoint: &str, access: &Access, mut out: File) -> anyhow::Result<String> {
-    let settings = |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_AFTER);
+async fn receive(endpoint: &str, access: &ClientTls, mut out: File) -> anyhow::Result<String> {
+    let settings = |member: Endpoint| member.connect_timeout(CONNECT_TIMEOUT).http2_keep_alive_interval(PING_INTERVAL);
     let channel = access.connect(endpoint, settings).await?;
-    let login = login::of_variable(&channel).await?;
+    let login = login::from_environment(&channel).await?;
     let mut client = MaintenanceClient::with_interceptor(channel, login).max_decoding_message_size(usize::MAX);
     let refused = |status: tonic::Status| {
         let hint = std::error::Error::source(&status).map_or("", |_| crate::cli::access::certificate_hint(endpoint));

@@ -12,10 +12,10 @@ use kuorum_net::dns;
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
 
 /// A member named by an SRV record.
-struct Found {
+struct SrvMember {
     scheme: &'static str,
     /// Host and port.
-    place: String,
+    host_port: String,
     addresses: Vec<SocketAddr>,
 }
 
@@ -29,8 +29,8 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
     for (service, scheme) in SERVICES {
         let suffix = if dns.service.is_empty() { String::new() } else { format!("-{}", dns.service) };
         let query = format!("_{service}{suffix}._tcp.{}", dns.domain);
-        match dns::places(&query) {
-            Ok(places) => found.extend(places.iter().filter_map(|(host, port)| Found::new(scheme, host, *port))),
+        match dns::lookup_srv(&query) {
+            Ok(targets) => found.extend(targets.iter().filter_map(|(host, port)| SrvMember::new(scheme, host, *port))),
             Err(error) => last = Some(anyhow::Error::from(error).context(query)),
         }
     }
@@ -38,22 +38,22 @@ pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> anyhow::Resul
         let reason = last.unwrap_or_else(|| anyhow::anyhow!("no SRV record resolves to an address"));
         return Err(reason.context(format!("--discovery-srv: no member is found below {}", dns.domain)));
     }
-    let mut own_places = Vec::new();
+    let mut own_addresses = Vec::new();
     for url in own.iter().filter(|url| url.port() != 0) {
-        own_places.extend(lookup(url.host(), url.port()).into_iter().map(|address| (address, url.scheme())));
+        own_addresses.extend(lookup(url.host(), url.port()).into_iter().map(|address| (address, url.scheme())));
     }
-    listed(&found, name, &own_places)
+    listed(&found, name, &own_addresses)
 }
 
-impl Found {
+impl SrvMember {
     /// `None` for a host without an address, as in etcd.
-    fn new(scheme: &'static str, host: &str, port: u16) -> Option<Found> {
-        let (place, addresses) = (format!("{host}:{port}"), lookup(host, port));
+    fn new(scheme: &'static str, host: &str, port: u16) -> Option<SrvMember> {
+        let (host_port, addresses) = (format!("{host}:{port}"), lookup(host, port));
         if addresses.is_empty() {
-            warn!("an SRV record names a host without an address", record = place);
+            warn!("an SRV record names a host without an address", record = host_port);
             return None;
         }
-        Some(Found { scheme, place, addresses })
+        Some(SrvMember { scheme, host_port, addresses })
     }
 }
 
@@ -62,21 +62,21 @@ fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
 }
 
 /// Names the members, since SRV records carry no names. This member is identified by its address.
-fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::Result<String> {
+fn listed(found: &[SrvMember], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::Result<String> {
     let mut listed = BTreeSet::new();
     let mut has_own = false;
-    for (number, Found { scheme, place, addresses }) in found.iter().enumerate() {
+    for (number, SrvMember { scheme, host_port, addresses }) in found.iter().enumerate() {
         let own = own.iter().find(|(address, _)| addresses.contains(address));
         let is_secure = *scheme == "https";
         match own {
-            None => drop(listed.insert(format!("{number}={scheme}://{place}"))),
+            None => drop(listed.insert(format!("{number}={scheme}://{host_port}"))),
             Some((_, own)) if (*own == Scheme::Https) == is_secure => {
                 has_own = true;
-                listed.insert(format!("{name}={scheme}://{place}"));
+                listed.insert(format!("{name}={scheme}://{host_port}"));
             }
             // The other service may have a record with the right scheme.
             Some(_) => {
-                warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = place)
+                warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = host_port)
             }
         }
     }
@@ -84,7 +84,7 @@ fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::
         bail!(
             "cannot find local etcd member {name:?} in SRV records: they name {}; --initial-advertise-peer-urls has to lead \
              to one of these addresses, with its scheme",
-            found.iter().map(|found| format!("{}://{}", found.scheme, found.place)).collect::<Vec<_>>().join(", ")
+            found.iter().map(|found| format!("{}://{}", found.scheme, found.host_port)).collect::<Vec<_>>().join(", ")
         );
     }
     Ok(listed.into_iter().collect::<Vec<_>>().join(","))
@@ -94,8 +94,8 @@ fn listed(found: &[Found], name: &str, own: &[(SocketAddr, Scheme)]) -> anyhow::
 mod tests {
     use super::*;
 
-    fn found(scheme: &'static str, host: &str, address: &str) -> Found {
-        Found { scheme, place: format!("{host}:2380"), addresses: vec![address.parse().unwrap()] }
+    fn found(scheme: &'static str, host: &str, address: &str) -> SrvMember {
+        SrvMember { scheme, host_port: format!("{host}:2380"), addresses: vec![address.parse().unwrap()] }
     }
 
     #[test]

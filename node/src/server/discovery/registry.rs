@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use kuorum_base::{info, warn};
 use kuorum_config::RegistryConfig;
-use kuorum_net::channel::{self, Endpoint, Login};
+use kuorum_net::channel::{self, Endpoint, TokenInterceptor};
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
@@ -19,21 +19,21 @@ use kuorum_state::cluster::MemberId;
 use tokio::time::{sleep, timeout};
 
 /// How often the registry is polled for the other members.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The bounds of the backoff after the registry did not answer.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Why discovery did not succeed.
-enum Failure {
+enum RegistryError {
     /// Trying again will not help.
     Refused(String),
-    Passing(anyhow::Error),
+    Transient(anyhow::Error),
 }
 
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Failure {
-        Failure::Passing(error)
+impl From<anyhow::Error> for RegistryError {
+    fn from(error: anyhow::Error) -> RegistryError {
+        RegistryError::Transient(error)
     }
 }
 
@@ -43,31 +43,31 @@ impl From<anyhow::Error> for Failure {
 /// # Errors
 /// If the operator has not prepared the token, or another cluster has used it.
 pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own: &str) -> anyhow::Result<String> {
-    let mut pause = PAUSE_MIN;
+    let mut pause = BACKOFF_MIN;
     loop {
         let mut last = anyhow!("no endpoint is named");
         for endpoint in &registry.endpoints {
             match join_at(registry, endpoint, member, own).await {
                 Ok(members) => return Ok(members),
-                Err(Failure::Refused(words)) => return Err(anyhow!("discovery at {endpoint}: {words}")),
-                Err(Failure::Passing(error)) => last = error.context(endpoint.clone()),
+                Err(RegistryError::Refused(words)) => return Err(anyhow!("discovery at {endpoint}: {words}")),
+                Err(RegistryError::Transient(error)) => last = error.context(endpoint.clone()),
             }
         }
         warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = pause);
         sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(BACKOFF_MAX);
     }
 }
 
-async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, own: &str) -> Result<String, Failure> {
+async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, own: &str) -> Result<String, RegistryError> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
-    let mut client = Client::connect(registry, endpoint).await?;
+    let mut client = RegistryClient::connect(registry, endpoint).await?;
     let size = size(client.get(&format!("{prefix}/_config/size"), false).await?.kvs.first(), &prefix)?;
     let own_key = format!("{prefix}/members/{member}");
     let members_key = format!("{prefix}/members/");
     let is_in = |members: &[KeyValue]| members.len() < size || members.iter().take(size).any(|kv| kv.key == own_key);
     let full = || {
-        Failure::Refused(format!(
+        RegistryError::Refused(format!(
             "cluster is full: {size} members have come before this one with the token {}; make a new token for each cluster",
             registry.token
         ))
@@ -86,9 +86,9 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
         if members.len() >= size {
             let members = members.iter().take(size).map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
             let members: Vec<String> = members.collect();
-            return match name_of_two(&members) {
+            return match duplicate_name(&members) {
                 // Each would mistake the other for itself, and bootstrap a cluster alone.
-                Some(name) => Err(Failure::Refused(format!(
+                Some(name) => Err(RegistryError::Refused(format!(
                     "two members call themselves {name}: give each its own --name, and use a new token"
                 ))),
                 None => Ok(members.join(",")),
@@ -98,37 +98,37 @@ async fn join_at(registry: &RegistryConfig, endpoint: &str, member: MemberId, ow
             known = members.len();
             info!("waiting for peers from discovery service", "cluster-size" = size, "found-peers" = known);
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Finds a name that two members share. Each member is a list of `NAME=URL`, one for each URL.
-fn name_of_two(members: &[String]) -> Option<&str> {
+fn duplicate_name(members: &[String]) -> Option<&str> {
     let mut names: Vec<&str> = members.iter().filter_map(|member| Some(member.split_once('=')?.0)).collect();
     names.sort_unstable();
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
 }
 
 /// Parses the cluster size that the operator has written.
-fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, Failure> {
+fn size(kv: Option<&KeyValue>, prefix: &str) -> Result<usize, RegistryError> {
     let key = format!("{prefix}/_config/size");
     let kv = kv.ok_or_else(|| {
-        Failure::Refused(format!("size key not found: put the number of members at {key} before the first starts"))
+        RegistryError::Refused(format!("size key not found: put the number of members at {key} before the first starts"))
     })?;
     let text = String::from_utf8_lossy(&kv.value);
     text.parse().ok().filter(|size| *size > 0).ok_or_else(|| {
-        Failure::Refused(format!("size key is bad: {key} is {text:?}, and has to be the number of members"))
+        RegistryError::Refused(format!("size key is bad: {key} is {text:?}, and has to be the number of members"))
     })
 }
 
 /// An authenticated client of the registry.
-struct Client {
-    kv: KvClient<channel::LoggedIn>,
-    patience: Duration,
+struct RegistryClient {
+    kv: KvClient<channel::AuthChannel>,
+    timeout: Duration,
 }
 
-impl Client {
-    async fn connect(registry: &RegistryConfig, endpoint: &str) -> anyhow::Result<Client> {
+impl RegistryClient {
+    async fn connect(registry: &RegistryConfig, endpoint: &str) -> anyhow::Result<RegistryClient> {
         let settings = |server: Endpoint| {
             let server = server.connect_timeout(registry.dial_timeout);
             server.http2_keep_alive_interval(registry.keepalive_interval).keep_alive_timeout(registry.keepalive_timeout)
@@ -136,13 +136,13 @@ impl Client {
         let connected = timeout(registry.dial_timeout, channel::connect(endpoint, &registry.security, settings));
         let channel = connected.await.context("no connection in time")??;
         let login = match &registry.user {
-            None => Login::default(),
+            None => TokenInterceptor::default(),
             Some((name, password)) => {
-                let login = timeout(registry.request_timeout, Login::of_user(&channel, name, password));
+                let login = timeout(registry.request_timeout, TokenInterceptor::authenticate(&channel, name, password));
                 login.await.context("no login in time")??
             }
         };
-        Ok(Client { kv: KvClient::with_interceptor(channel, login), patience: registry.request_timeout })
+        Ok(RegistryClient { kv: KvClient::with_interceptor(channel, login), timeout: registry.request_timeout })
     }
 
     /// Reads a key or a prefix, sorted by create revision.
@@ -159,14 +159,14 @@ impl Client {
             sort_target: SortTarget::Create.into(),
             ..RangeRequest::default()
         };
-        let answer = timeout(self.patience, self.kv.range(request)).await.context("no answer in time")?;
+        let answer = timeout(self.timeout, self.kv.range(request)).await.context("no answer in time")?;
         answer.map(|answer| answer.into_inner()).map_err(|status| anyhow!("{}", status.message()))
     }
 
     async fn put(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
         let request =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
-        let answer = timeout(self.patience, self.kv.put(request)).await.context("no answer in time")?;
+        let answer = timeout(self.timeout, self.kv.put(request)).await.context("no answer in time")?;
         answer.map(drop).map_err(|status| anyhow!("{}", status.message()))
     }
 }
@@ -179,7 +179,7 @@ mod tests {
     fn two_members_of_one_name_are_found() {
         let name_of = |members: &[&str]| {
             let members: Vec<String> = members.iter().map(|member| (*member).to_owned()).collect();
-            name_of_two(&members).map(str::to_owned)
+            duplicate_name(&members).map(str::to_owned)
         };
         assert_eq!(name_of(&["a=http://1", "b=http://2", "c=http://1"]), None);
         assert_eq!(name_of(&["a=http://1", "b=http://2", "a=http://3"]).as_deref(), Some("a"));

@@ -49,7 +49,7 @@ fn lay_out_both(root: &Path, own: &str, own_wal: &str, etcd_wal: &str) {
 }
 
 #[test]
-fn a_move_that_is_cut_short_after_any_step_ends_the_same() {
+fn a_move_that_is_interrupted_after_any_step_ends_the_same() {
     for (own, own_wal, wal_dir) in [
         ("d/kuorum", "d/kuorum/member/wal", None),
         ("d/kuorum", "w/kuorum", Some("w")),
@@ -75,17 +75,17 @@ fn a_move_that_is_cut_short_after_any_step_ends_the_same() {
             let root = tempfile::tempdir().unwrap();
             let (root, config) = (root.path(), flags(root.path(), wal_dir));
             lay_out_both(root, own, own_wal, wal);
-            let moving = Move::new(&find(&config).unwrap().config, &config);
+            let moving = DirMove::new(&find(&config).unwrap().config, &config);
             moving.begin().unwrap();
-            let is_cut_short = (0..steps).all(|_| moving.step().unwrap());
+            let is_interrupted = (0..steps).all(|_| moving.step().unwrap());
             assert!(root.join(wal).is_dir(), "tools would take the member for a new one");
 
-            assert_eq!(settle(&config).unwrap().config.member, config.member);
+            assert_eq!(settle_data_dir(&config).unwrap().config.member, config.member);
             let mut found = files(root, "");
             assert!(found.remove("d/member/snap").unwrap().contains("etcdctl snapshot save"));
             assert_eq!(found, expected, "{own_wal} after {steps} steps");
             assert!(!root.join(own).exists() && !root.join(own_wal).exists(), "{own_wal} after {steps} steps");
-            if !is_cut_short {
+            if !is_interrupted {
                 assert!(steps > expected.len());
                 break;
             }
@@ -99,7 +99,7 @@ fn data_in_two_places_is_refused_and_stays() {
         let root = tempfile::tempdir().unwrap();
         lay_out(root.path(), &laid_out.iter().map(|path| (*path, "data")).collect::<Vec<_>>());
         let before = files(root.path(), "");
-        let refused = settle(&flags(root.path(), wal_dir)).err().expect("a refusal").to_string();
+        let refused = settle_data_dir(&flags(root.path(), wal_dir)).err().expect("a refusal").to_string();
         assert!(refused.contains(words), "{refused}");
         assert_eq!(files(root.path(), ""), before);
     };
@@ -119,17 +119,17 @@ fn a_store_whose_wal_is_elsewhere_stays_where_it_is() {
     let root = tempfile::tempdir().unwrap();
     lay_out_both(root.path(), "d/kuorum", "w/kuorum", "w");
     let before = files(root.path(), "");
-    let place = settle(&flags(root.path(), None)).unwrap();
+    let place = settle_data_dir(&flags(root.path(), None)).unwrap();
     assert_eq!(place.config.member.data_dir, root.path().join("d/kuorum"));
     assert_eq!(files(root.path(), ""), before);
 }
 
 #[test]
-fn a_takeover_that_was_cut_short_goes_with_the_directory_member() {
+fn an_interrupted_takeover_is_discarded_if_etcds_data_is_gone() {
     let root = tempfile::tempdir().unwrap();
     lay_out(root.path(), &[("d/kuorum/member/restoring", "7"), ("d/kuorum/member/store.new/table", "half")]);
     let config = flags(root.path(), None);
-    assert_eq!(settle(&config).unwrap().config.member, config.member);
+    assert_eq!(settle_data_dir(&config).unwrap().config.member, config.member);
     assert_eq!(files(root.path(), ""), Files::new());
 }
 
@@ -138,7 +138,7 @@ fn the_files_of_an_earlier_takeover_are_not_overwritten() {
     let root = tempfile::tempdir().unwrap();
     lay_out_both(root.path(), "d/member/takeover", "w/takeover", "w");
     lay_out(&root.path().join("w/before-takeover"), &[(FIRST, "earlier")]);
-    settle(&flags(root.path(), Some("w"))).unwrap();
+    settle_data_dir(&flags(root.path(), Some("w"))).unwrap();
     let found = files(root.path(), "w");
     assert_eq!(found[&format!("w/before-takeover.1/{FIRST}")], "earlier");
     assert_eq!(found[&format!("w/before-takeover/{FIRST}")], "etcd 0");
@@ -154,14 +154,14 @@ fn a_stale_database_is_no_source_of_a_restore() {
     for path in ["d", "d/member/snap/db"] {
         assert!(refusal(path).unwrap().contains("a member of Kuorum has gone on from this etcd"));
     }
-    settle(&flags(root.path(), None)).unwrap();
+    settle_data_dir(&flags(root.path(), None)).unwrap();
     for path in ["d", "d/member/snap/db"] {
         assert!(refusal(path).unwrap().contains("this is a data directory of Kuorum"));
     }
 }
 
 #[test]
-fn notes_of_earlier_builds_have_no_checksum() {
+fn a_fingerprint_may_lack_its_checksum() {
     assert!(is_same("7", "7 0a") && is_same("7 0a", "7") && is_same("7 0a", "7 0a"));
     assert!(!is_same("7", "8 0a") && !is_same("7 0a", "7 0b"));
 }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use crate::http::gateway::request_of;
 
 /// The allowlist of logged fields. A new field may hold a secret, so it is not logged until it is listed here.
-const SHOWN: [&str; 25] = [
+const LOGGED_FIELDS: [&str; 25] = [
     "key",
     "range_end",
     "name",
@@ -43,74 +43,74 @@ const SHOWN: [&str; 25] = [
 ];
 /// Bytes that are logged of one request: enough for the longest key and range end. Each visited field costs [`FIELD_BYTES`]
 /// more. The remainder is left out.
-const SHOWN_BYTES_MAX: usize = 64 << 10;
+const LOGGED_BYTES_MAX: usize = 64 << 10;
 const FIELD_BYTES: usize = 4;
 
 /// The logged fields of one request.
 #[derive(Default)]
-pub(super) struct Request {
+pub(super) struct RequestSummary {
     objects: Vec<Map<String, Value>>,
-    ranges: Vec<Range>,
-    is_cut: bool,
+    ranges: Vec<RequestedKeys>,
+    is_truncated: bool,
     /// Whether a singular message field occurred twice. Protobuf merges them, which can give a range that neither has.
     is_split: bool,
 }
 
 /// The requested keys: a single key, or a range.
 #[derive(Default, PartialEq, Eq)]
-struct Range {
+struct RequestedKeys {
     key: Vec<u8>,
     end: Vec<u8>,
 }
 
 /// A message that is queued for scanning.
-struct Part<'a> {
+struct NestedMessage<'a> {
     /// The name of its parent field. Empty for the request itself.
-    place: String,
+    parent: String,
     message: MessageDescriptor,
     bytes: &'a [u8],
 }
 
-impl Request {
-    /// Reads an encoded request as far as it is valid. `is_cut` means that it is truncated.
-    pub(super) fn read(method: Method, bytes: &[u8], is_cut: bool) -> Request {
-        let mut request = Request::default();
+impl RequestSummary {
+    /// Reads an encoded request as far as it is valid. `is_truncated` means that it is truncated.
+    pub(super) fn read(method: Method, bytes: &[u8], is_truncated: bool) -> RequestSummary {
+        let mut request = RequestSummary::default();
         let Some(message) = request_of(method) else { return request };
-        let mut parts = VecDeque::from([Part { place: String::new(), message, bytes }]);
-        let mut left = SHOWN_BYTES_MAX;
+        let mut parts = VecDeque::from([NestedMessage { parent: String::new(), message, bytes }]);
+        let mut left = LOGGED_BYTES_MAX;
         while let Some(part) = parts.pop_front()
-            && !request.is_cut
+            && !request.is_truncated
         {
-            request.take(&part, &mut parts, &mut left);
+            request.scan(&part, &mut parts, &mut left);
         }
-        request.is_cut |= is_cut;
+        request.is_truncated |= is_truncated;
         request
     }
 
     /// Extracts the fields of one message, and queues its nested messages.
-    fn take<'a>(&mut self, part: &Part<'a>, parts: &mut VecDeque<Part<'a>>, left: &mut usize) {
-        let (mut object, mut range, mut rest) = (Map::new(), Range::default(), part.bytes);
+    fn scan<'a>(&mut self, part: &NestedMessage<'a>, parts: &mut VecDeque<NestedMessage<'a>>, left: &mut usize) {
+        let (mut object, mut range, mut rest) = (Map::new(), RequestedKeys::default(), part.bytes);
         let mut single_messages = BTreeSet::new();
         while let Some((number, value)) = next_field(&mut rest) {
             let Some(field) = part.message.get_field(number) else { continue };
-            let is_shown = SHOWN.contains(&field.name());
-            let text = if let (Field::Bytes(text), true) = (value, is_shown) { text } else { &[] };
+            let is_logged = LOGGED_FIELDS.contains(&field.name());
+            let text = if let (WireValue::Bytes(text), true) = (value, is_logged) { text } else { &[] };
             match left.checked_sub(FIELD_BYTES + text.len()) {
                 Some(less) => *left = less,
                 None => {
-                    self.is_cut = true;
+                    self.is_truncated = true;
                     break;
                 }
             }
             match (field.kind(), value) {
                 // The server ignores a field with the wrong wire type.
-                (Kind::Bytes | Kind::String, Field::Number(_)) | (_, Field::Other) => continue,
-                (kind, Field::Bytes(_)) if kind.wire_type() != WireType::LengthDelimited => continue,
-                (Kind::Message(message), Field::Bytes(bytes)) => {
+                (Kind::Bytes | Kind::String, WireValue::Number(_)) | (_, WireValue::Other) => continue,
+                (kind, WireValue::Bytes(_)) if kind.wire_type() != WireType::LengthDelimited => continue,
+                (Kind::Message(message), WireValue::Bytes(bytes)) => {
                     self.is_split |= !field.is_list() && !single_messages.insert(number);
-                    parts.push_back(Part { place: field.name().to_owned(), message, bytes });
+                    parts.push_back(NestedMessage { parent: field.name().to_owned(), message, bytes });
                 }
-                (kind, value) if is_shown => put(&mut object, field.name(), shown(&kind, value), field.is_list()),
+                (kind, value) if is_logged => put(&mut object, field.name(), shown(&kind, value), field.is_list()),
                 _ => {}
             }
             match field.name() {
@@ -124,42 +124,42 @@ impl Request {
             }
         }
         // The remainder is malformed.
-        self.is_cut |= !rest.is_empty();
-        if range != Range::default() {
+        self.is_truncated |= !rest.is_empty();
+        if range != RequestedKeys::default() {
             self.ranges.push(range);
         }
         if !object.is_empty() {
-            if !part.place.is_empty() {
-                object.insert("in".to_owned(), part.place.as_str().into());
+            if !part.parent.is_empty() {
+                object.insert("in".to_owned(), part.parent.as_str().into());
             }
             self.objects.push(object);
         }
     }
 
     /// Whether the request covers any key with this prefix. True when that is unknown.
-    pub(super) fn touches(&self, prefix: &[u8]) -> bool {
-        let touches = |Range { key, end }: &Range| match &end[..] {
+    pub(super) fn covers(&self, prefix: &[u8]) -> bool {
+        let covers = |RequestedKeys { key, end }: &RequestedKeys| match &end[..] {
             [] => key.starts_with(prefix),
             [0] => key.starts_with(prefix) || key[..] < *prefix,
             end => key.starts_with(prefix) || (key[..] < *prefix && *prefix < *end),
         };
-        self.is_cut || self.is_split || self.ranges.iter().any(touches)
+        self.is_truncated || self.is_split || self.ranges.iter().any(covers)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.objects.is_empty() && !self.is_cut
+        self.objects.is_empty() && !self.is_truncated
     }
 }
 
-impl Serialize for Request {
+impl Serialize for RequestSummary {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let cut = self.is_cut.then(|| Map::from_iter([("is_cut".to_owned(), true.into())]));
+        let cut = self.is_truncated.then(|| Map::from_iter([("is_cut".to_owned(), true.into())]));
         serializer.collect_seq(self.objects.iter().chain(&cut))
     }
 }
 
 #[derive(Clone, Copy)]
-enum Field<'a> {
+enum WireValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
     /// Any other wire type. The API uses none, but a client must not be able to hide later fields behind one.
@@ -167,35 +167,35 @@ enum Field<'a> {
 }
 
 /// Takes the next field. `None` at the end, or at malformed bytes.
-fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, WireValue<'a>)> {
     let (number, kind) = decode_key(bytes).ok()?;
     let field = match kind {
-        WireType::Varint => Field::Number(decode_varint(bytes).ok()?),
+        WireType::Varint => WireValue::Number(decode_varint(bytes).ok()?),
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
             let (value, rest) = bytes.split_at_checked(length)?;
             *bytes = rest;
-            Field::Bytes(value)
+            WireValue::Bytes(value)
         }
         other => {
             skip_field(other, number, bytes, DecodeContext::default()).ok()?;
-            Field::Other
+            WireValue::Other
         }
     };
     Some((number, field))
 }
 
-fn shown(kind: &Kind, value: Field<'_>) -> Value {
+fn shown(kind: &Kind, value: WireValue<'_>) -> Value {
     match (kind, value) {
-        (Kind::Bool, Field::Number(number)) => (number != 0).into(),
-        (Kind::Uint64, Field::Number(number)) => number.into(),
-        (Kind::Enum(names), Field::Number(number)) => {
+        (Kind::Bool, WireValue::Number(number)) => (number != 0).into(),
+        (Kind::Uint64, WireValue::Number(number)) => number.into(),
+        (Kind::Enum(names), WireValue::Number(number)) => {
             let name = i32::try_from(number).ok().and_then(|number| names.get_value(number));
             name.map_or_else(|| number.into(), |name| name.name().into())
         }
-        (_, Field::Number(number)) => number.cast_signed().into(),
-        (_, Field::Other) => Value::Null,
-        (_, Field::Bytes(bytes)) => match std::str::from_utf8(bytes) {
+        (_, WireValue::Number(number)) => number.cast_signed().into(),
+        (_, WireValue::Other) => Value::Null,
+        (_, WireValue::Bytes(bytes)) => match std::str::from_utf8(bytes) {
             Ok(text) => text.into(),
             Err(_) => bytes.escape_ascii().to_string().into(),
         },
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     fn check(method: Method, message: &impl Message, expected: &str) {
-        let request = Request::read(method, &message.encode_to_vec(), false);
+        let request = RequestSummary::read(method, &message.encode_to_vec(), false);
         assert_eq!(serde_json::to_string(&request).unwrap(), expected);
     }
 
@@ -253,39 +253,39 @@ mod tests {
     #[test]
     fn elections_and_locks_touch_what_lies_below_their_name() {
         let leader = kuorum_proto::v3electionpb::LeaderRequest { name: "secret".into() };
-        let touches = |prefix: &[u8]| Request::read(Method::Leader, &leader.encode_to_vec(), false).touches(prefix);
-        assert!(touches(b"secret/") && touches(b"sec") && !touches(b"other"));
+        let covers = |prefix: &[u8]| RequestSummary::read(Method::Leader, &leader.encode_to_vec(), false).covers(prefix);
+        assert!(covers(b"secret/") && covers(b"sec") && !covers(b"other"));
     }
 
     #[test]
-    fn nothing_is_hidden_behind_fields_that_nobody_knows() {
+    fn unknown_fields_hide_no_keys() {
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         // A fixed64, a fixed32 and a group.
-        for strange in [&b"\xa1\x06\0\0\0\0\0\0\0\0"[..], b"\xa5\x06\0\0\0\0", b"\xa3\x06\xa4\x06"] {
-            let request = Request::read(Method::Range, &[strange, &range].concat(), false);
+        for unknown in [&b"\xa1\x06\0\0\0\0\0\0\0\0"[..], b"\xa5\x06\0\0\0\0", b"\xa3\x06\xa4\x06"] {
+            let request = RequestSummary::read(Method::Range, &[unknown, &range].concat(), false);
             assert_eq!(serde_json::to_string(&request).unwrap(), r#"[{"key":"a"}]"#);
         }
     }
 
     #[test]
     fn a_range_touches_a_prefix_that_it_holds_in_part() {
-        let touches = |key: &'static str, range_end: &'static str| {
+        let covers = |key: &'static str, range_end: &'static str| {
             let range = pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
-            Request::read(Method::Range, &range.encode_to_vec(), false).touches(b"b/")
+            RequestSummary::read(Method::Range, &range.encode_to_vec(), false).covers(b"b/")
         };
         let asked =
             [("b/1", ""), ("b/", "b0"), ("a", "c"), ("a", "\0"), ("b/5", "b/6"), ("b", ""), ("a", "b/"), ("b0", "c")];
-        assert_eq!(asked.map(|(key, end)| touches(key, end)), [true, true, true, true, true, false, false, false]);
+        assert_eq!(asked.map(|(key, end)| covers(key, end)), [true, true, true, true, true, false, false, false]);
     }
 
     #[test]
-    fn long_requests_are_cut_and_wrong_ones_do_no_harm() {
+    fn long_requests_are_truncated_and_malformed_ones_do_no_harm() {
         let names = vec!["http://a:1".to_owned(); 10_000];
         let long = pb::MemberAddRequest { peer_ur_ls: names, is_learner: false }.encode_to_vec();
-        let request = Request::read(Method::MemberAdd, &long, false);
-        assert!(request.is_cut && serde_json::to_string(&request).unwrap().len() < 3 * SHOWN_BYTES_MAX);
+        let request = RequestSummary::read(Method::MemberAdd, &long, false);
+        assert!(request.is_truncated && serde_json::to_string(&request).unwrap().len() < 3 * LOGGED_BYTES_MAX);
         for length in 0..64 {
-            drop(Request::read(Method::MemberAdd, &long[..length], false));
+            drop(RequestSummary::read(Method::MemberAdd, &long[..length], false));
         }
     }
 
@@ -299,10 +299,10 @@ mod tests {
     fn odd_messages_hide_no_keys() {
         // The range from "x" to "z", merged with a second message that makes it begin at "a".
         let split = b"\x12\x0d\x0a\x06\x0a\x01x\x12\x01z\x0a\x03\x0a\x01a";
-        assert!(Request::read(Method::Txn, split, false).touches(b"secret"));
+        assert!(RequestSummary::read(Method::Txn, split, false).covers(b"secret"));
         // The key again, as a varint.
-        let request = Request::read(Method::Range, b"\x0a\x06secret\x08\x01", false);
-        assert!(request.touches(b"secret"));
+        let request = RequestSummary::read(Method::Range, b"\x0a\x06secret\x08\x01", false);
+        assert!(request.covers(b"secret"));
         assert_eq!(serde_json::to_string(&request).unwrap(), r#"[{"key":"secret"}]"#);
     }
 }

@@ -9,15 +9,15 @@ use std::sync::atomic::Ordering;
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::clock::unix_ms;
-use kuorum_base::{error, trace};
+use kuorum_base::{error, logging};
 
-use super::Counts;
+use super::AuditCounts;
 
 /// The size of a write batch.
-const WRITTEN_BYTES_MAX: usize = 256 << 10;
+const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// A message to the thread.
-pub(super) enum Note {
+pub(super) enum WriterMessage {
     Line(Vec<u8>),
     Reopen,
     /// Flushes all earlier lines, then signals this channel.
@@ -25,29 +25,29 @@ pub(super) enum Note {
 }
 
 /// Where the lines go.
-pub(super) enum Output {
+pub(super) enum AuditOutput {
     Stdout,
     File(PathBuf, File),
 }
 
-impl Output {
+impl AuditOutput {
     /// # Errors
     /// When the file can't be written.
-    pub(super) fn open(path: Option<PathBuf>) -> io::Result<Output> {
-        let Some(path) = path else { return Ok(Output::Stdout) };
+    pub(super) fn open(path: Option<PathBuf>) -> io::Result<AuditOutput> {
+        let Some(path) = path else { return Ok(AuditOutput::Stdout) };
         // Mode 0600: the log reveals who reads which keys.
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path)?;
-        Ok(Output::File(path, file))
+        Ok(AuditOutput::File(path, file))
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         match self {
-            Output::Stdout => {
+            AuditOutput::Stdout => {
                 let mut stdout = io::stdout().lock();
                 stdout.write_all(lines)?;
                 stdout.flush()
             }
-            Output::File(_, file) => {
+            AuditOutput::File(_, file) => {
                 let whole_bytes = file.metadata()?.len();
                 // A full disk may leave a partial line, so truncate it. That fails only if this is no regular file.
                 file.write_all(lines).inspect_err(|_| drop(file.set_len(whole_bytes)))
@@ -56,40 +56,40 @@ impl Output {
     }
 }
 
-pub(super) struct Writer {
-    output: Output,
-    counts: Arc<Counts>,
+pub(super) struct AuditWriter {
+    output: AuditOutput,
+    counts: Arc<AuditCounts>,
     /// The last write failed, and that was logged.
     is_broken: bool,
 }
 
-impl Writer {
-    pub(super) fn new(output: Output, counts: Arc<Counts>) -> Writer {
-        Writer { output, counts, is_broken: false }
+impl AuditWriter {
+    pub(super) fn new(output: AuditOutput, counts: Arc<AuditCounts>) -> AuditWriter {
+        AuditWriter { output, counts, is_broken: false }
     }
 
-    pub(super) fn run(mut self, notes: &Receiver<Note>) {
+    pub(super) fn run(mut self, queue: &Receiver<WriterMessage>) {
         let (mut lines, mut count) = (Vec::new(), 0);
-        while let Ok(first) = notes.recv() {
+        while let Ok(first) = queue.recv() {
             let mut next = Some(first);
-            while let Some(note) = next {
-                match note {
-                    Note::Line(line) => {
+            while let Some(message) = next {
+                match message {
+                    WriterMessage::Line(line) => {
                         lines.extend_from_slice(&line);
                         self.counts.waiting_bytes.fetch_sub(line.len(), Ordering::Relaxed);
                         count += 1;
                     }
-                    Note::Reopen => {
+                    WriterMessage::Reopen => {
                         self.write(&mut lines, &mut count);
                         self.reopen();
                     }
-                    Note::Finish(done) => {
+                    WriterMessage::Finish(done) => {
                         self.write(&mut lines, &mut count);
                         // The waiter may have timed out.
                         done.send(()).ok();
                     }
                 }
-                next = if lines.len() < WRITTEN_BYTES_MAX { notes.try_recv().ok() } else { None };
+                next = if lines.len() < BATCH_BYTES_MAX { queue.try_recv().ok() } else { None };
             }
             self.write(&mut lines, &mut count);
         }
@@ -98,7 +98,7 @@ impl Writer {
     fn write(&mut self, lines: &mut Vec<u8>, count: &mut u64) {
         let lost = self.counts.lost.swap(0, Ordering::Relaxed);
         if lost > 0 {
-            lines.extend_from_slice(format!("{{\"ts\":\"{}\",\"lost\":{lost}}}\n", trace::time(unix_ms())).as_bytes());
+            lines.extend_from_slice(format!("{{\"ts\":\"{}\",\"lost\":{lost}}}\n", logging::time(unix_ms())).as_bytes());
         }
         if lines.is_empty() {
             return;
@@ -107,8 +107,8 @@ impl Writer {
             Ok(()) => self.is_broken = false,
             Err(error) => {
                 self.counts.lost.fetch_add(lost, Ordering::Relaxed);
-                self.counts.lose(*count);
-                self.tell("the audit log can't be written; calls are served without it", &error);
+                self.counts.count_lost(*count);
+                self.log_once("the audit log can't be written; calls are served without it", &error);
             }
         }
         lines.clear();
@@ -116,16 +116,16 @@ impl Writer {
     }
 
     fn reopen(&mut self) {
-        let Output::File(path, _) = &self.output else { return };
-        match Output::open(Some(path.clone())) {
+        let AuditOutput::File(path, _) = &self.output else { return };
+        match AuditOutput::open(Some(path.clone())) {
             Ok(output) => self.output = output,
-            Err(error) => self.tell("the audit log can't be reopened; the previous file stays in use", &error),
+            Err(error) => self.log_once("the audit log can't be reopened; the previous file stays in use", &error),
         }
     }
 
-    fn tell(&mut self, words: &str, error: &io::Error) {
+    fn log_once(&mut self, message: &str, error: &io::Error) {
         if !std::mem::replace(&mut self.is_broken, true) {
-            error!(words, error = error.to_string());
+            error!(message, error = error.to_string());
         }
     }
 }

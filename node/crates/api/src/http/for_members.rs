@@ -14,8 +14,8 @@ use kuorum_store::mvcc::ReadError;
 use kuorum_store::mvcc::query::BadRevision;
 use serde::{Deserialize, Serialize};
 
-use super::{CLUSTER_ID, JSON, error, only_get, page};
-use crate::service::{self, Node, Unreplaced, status};
+use super::{CLUSTER_ID, JSON, error, only_get, plain_text};
+use crate::service::{self, Node, ReplaceError, status};
 
 /// Returns the hash of a member's KV data.
 pub const HASH_KV: &str = "/members/hashkv";
@@ -27,7 +27,7 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// The request to [`REPLACE`]. The response is the new id as a number.
 #[derive(Serialize, Deserialize)]
-pub struct Replacement {
+pub struct ReplaceRequest {
     /// The member's name. A request may omit it.
     #[serde(default)]
     pub name: String,
@@ -38,20 +38,20 @@ pub struct Replacement {
     pub is_again: bool,
 }
 
-pub(super) fn pages() -> Router<Arc<Node>> {
+pub(super) fn routes() -> Router<Arc<Node>> {
     let hashes = Router::new().route(HASH_KV, any(hash_kv)).layer(middleware::from_fn(only_get));
     hashes.route(REPLACE, post(replace))
 }
 
 #[derive(Deserialize)]
-struct HashRequest {
+struct PeerHashRequest {
     #[serde(default)]
     revision: i64,
 }
 
 /// etcd's response, which omits zero fields.
 #[derive(Serialize)]
-struct HashAnswer {
+struct PeerHashResponse {
     header: HashHeader,
     #[serde(skip_serializing_if = "is_zero")]
     hash: u32,
@@ -72,13 +72,13 @@ fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
 
 async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Body> {
     let (head, body) = request.into_parts();
-    if head.headers.contains_key(CLUSTER_ID) && !is_of_cluster(&node, &head.headers) {
-        return mismatch();
+    if head.headers.contains_key(CLUSTER_ID) && !has_cluster_id(&node, &head.headers) {
+        return cluster_id_mismatch();
     }
     let Ok(bytes) = to_bytes(body, REQUEST_BYTES_MAX).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
-    let Ok(HashRequest { revision }) = serde_json::from_slice(&bytes) else {
+    let Ok(PeerHashRequest { revision }) = serde_json::from_slice(&bytes) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
     let hash = match node.hash_for_members(revision).await {
@@ -87,7 +87,7 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
     };
     match hash {
         Ok(hash) => {
-            let answer = HashAnswer {
+            let answer = PeerHashResponse {
                 header: HashHeader { revision: hash.revision.0 },
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
@@ -99,16 +99,16 @@ async fn hash_kv(State(node): State<Arc<Node>>, request: Request) -> Response<Bo
             response.headers_mut().insert(CLUSTER_ID, cluster_id(&node));
             response
         }
-        Err(ReadError::Refused(refusal)) => error(StatusCode::BAD_REQUEST, unreadable(&refusal)),
-        Err(ReadError::Storage(damage)) if damage.is_damage() => {
-            error(StatusCode::INTERNAL_SERVER_ERROR, &damage.to_string())
+        Err(ReadError::Refused(refusal)) => error(StatusCode::BAD_REQUEST, revision_error_text(&refusal)),
+        Err(ReadError::Storage(failure)) if failure.is_corruption() => {
+            error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string())
         }
         Err(other) => error(StatusCode::SERVICE_UNAVAILABLE, &other.to_string()),
     }
 }
 
 /// etcd's error texts.
-fn unreadable(refusal: &BadRevision) -> &'static str {
+fn revision_error_text(refusal: &BadRevision) -> &'static str {
     match refusal {
         BadRevision::Compacted { .. } => "mvcc: required revision has been compacted",
         BadRevision::Future { .. } => "mvcc: required revision is a future revision",
@@ -117,22 +117,22 @@ fn unreadable(refusal: &BadRevision) -> &'static str {
 
 /// Replaces a member of this cluster. Requests from browsers never get here ([`super::origin`]).
 async fn replace(State(node): State<Arc<Node>>, headers: HeaderMap, body: Body) -> Response<Body> {
-    if !is_of_cluster(&node, &headers) {
-        return mismatch();
+    if !has_cluster_id(&node, &headers) {
+        return cluster_id_mismatch();
     }
     let bytes = to_bytes(body, REQUEST_BYTES_MAX).await.unwrap_or_default();
-    let Ok(Replacement { name, peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
+    let Ok(ReplaceRequest { name, peer_urls, is_again }) = serde_json::from_slice(&bytes) else {
         return error(StatusCode::BAD_REQUEST, "the request names no peer URLs");
     };
     // Spawned, so that it completes if the requester disconnects. Stopping halfway would leave one member fewer.
     let replaced = tokio::spawn(async move { service::replace_member(node, &name, &peer_urls, is_again).await });
-    match replaced.await.unwrap_or(Err(Unreplaced::HalfWay(Refusal::Stopped))) {
-        Ok(id) => page(id.0.to_string()),
-        Err(Unreplaced::Untouched(Refusal::MemberNotFound)) => {
+    match replaced.await.unwrap_or(Err(ReplaceError::MaybeRemoved(Refusal::Stopped))) {
+        Ok(id) => plain_text(id.0.to_string()),
+        Err(ReplaceError::Unchanged(Refusal::MemberNotFound)) => {
             error(StatusCode::NOT_FOUND, "no member is at these peer URLs")
         }
-        Err(Unreplaced::Untouched(refusal)) => error(StatusCode::CONFLICT, &status::text(&refusal)),
-        Err(Unreplaced::HalfWay(refusal)) => error(StatusCode::SERVICE_UNAVAILABLE, &status::text(&refusal)),
+        Err(ReplaceError::Unchanged(refusal)) => error(StatusCode::CONFLICT, &status::text(&refusal)),
+        Err(ReplaceError::MaybeRemoved(refusal)) => error(StatusCode::SERVICE_UNAVAILABLE, &status::text(&refusal)),
     }
 }
 
@@ -140,11 +140,11 @@ fn cluster_id(node: &Node) -> HeaderValue {
     HeaderValue::from_str(&node.facts.cluster_id.to_string()).expect("hexadecimal digits are a header")
 }
 
-fn is_of_cluster(node: &Node, headers: &HeaderMap) -> bool {
+fn has_cluster_id(node: &Node, headers: &HeaderMap) -> bool {
     headers.get(CLUSTER_ID) == Some(&cluster_id(node))
 }
 
-fn mismatch() -> Response<Body> {
+fn cluster_id_mismatch() -> Response<Body> {
     error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")
 }
 
@@ -153,9 +153,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replacement_is_understood_between_builds() {
+    fn a_replace_request_may_omit_the_name() {
         let earlier = r#"{"peerURLs":["http://a:1"],"again":true}"#;
-        let Replacement { name, peer_urls, is_again } = serde_json::from_str(earlier).unwrap();
+        let ReplaceRequest { name, peer_urls, is_again } = serde_json::from_str(earlier).unwrap();
         assert_eq!((name.as_str(), peer_urls, is_again), ("", vec!["http://a:1".to_owned()], true));
     }
 }

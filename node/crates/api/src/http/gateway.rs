@@ -1,8 +1,8 @@
 //! The JSON mapping of the gateway: paths to gRPC methods, JSON to protobuf and back, gRPC codes to HTTP status codes.
 //!
 //! ```text
-//!  POST /v3/kv/put  {"key": "YQ=="}     -> Method::Put, the bytes of a PutRequest     ([`read`])
-//!  {"header": {"revision": "2"}}        <- the bytes of a PutResponse                 ([`write`])
+//!  POST /v3/kv/put  {"key": "YQ=="}     -> Method::Put, the bytes of a PutRequest     ([`from_json`])
+//!  {"header": {"revision": "2"}}        <- the bytes of a PutResponse                 ([`to_json`])
 //! ```
 //!
 //! The gateway has no rules of its own. [`crate::rpc`] dispatches the transcoded request like any gRPC call. Paths, codes and
@@ -10,8 +10,8 @@
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod read;
-pub mod write;
+pub mod from_json;
+pub mod to_json;
 
 use std::sync::LazyLock;
 
@@ -85,28 +85,28 @@ pub(crate) fn method_at(path: &str) -> Option<Method> {
     ROUTES.iter().find(|(known, _)| *known == name).map(|(_, method)| *method)
 }
 
-static DESCRIPTIONS: LazyLock<DescriptorPool> =
+static DESCRIPTOR_POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(kuorum_proto::DESCRIPTORS).expect("the build wrote the descriptions"));
 
 /// The descriptors of a method's request and response.
 pub(crate) fn messages_of(method: Method) -> (MessageDescriptor, MessageDescriptor) {
-    let described = described(method).expect("the methods are those of the described services");
-    (described.input(), described.output())
+    let descriptor = descriptor(method).expect("the methods are those of the described services");
+    (descriptor.input(), descriptor.output())
 }
 
 /// The descriptor of a method's request. `None` for gRPC's health service.
 pub(crate) fn request_of(method: Method) -> Option<MessageDescriptor> {
-    described(method).map(|described| described.input())
+    descriptor(method).map(|descriptor| descriptor.input())
 }
 
-fn described(method: Method) -> Option<MethodDescriptor> {
-    let service = DESCRIPTIONS.get_service_by_name(method.service())?;
+fn descriptor(method: Method) -> Option<MethodDescriptor> {
+    let service = DESCRIPTOR_POOL.get_service_by_name(method.service())?;
     service.methods().find(|known| known.name() == method.name())
 }
 
 /// The JSON body of an error.
 #[derive(Serialize)]
-pub struct Problem<'a> {
+pub struct ErrorBody<'a> {
     /// A gRPC status code.
     #[serde(skip_serializing_if = "is_ok")]
     pub code: i32,
@@ -118,7 +118,7 @@ fn is_ok(code: &i32) -> bool {
     *code == 0
 }
 
-impl Problem<'_> {
+impl ErrorBody<'_> {
     /// The error as the last line of a stream, in place of a result.
     pub fn line(&self) -> String {
         format!("{{\"error\":{}}}\n", self.text())
@@ -129,7 +129,7 @@ impl Problem<'_> {
     }
 
     pub fn response(&self) -> Response<Body> {
-        let mut response = answer(self.status(), self.text());
+        let mut response = json_response(self.status(), self.text());
         if self.status() == StatusCode::UNAUTHORIZED
             && let Ok(message) = HeaderValue::from_str(self.message)
         {
@@ -161,12 +161,12 @@ impl Problem<'_> {
 /// Refuses a client whose certificate names a user. Browsers present client certificates for any site, which would allow
 /// cross-site request forgery (etcd: accessController). Gateway clients must use a token.
 pub(crate) fn refuse_certificate() -> Response<Body> {
-    let sentence = "CommonName of client sending a request against gateway will be ignored and not used as expected";
-    error(StatusCode::BAD_REQUEST, sentence)
+    let message = "CommonName of client sending a request against gateway will be ignored and not used as expected";
+    error(StatusCode::BAD_REQUEST, message)
 }
 
 /// A response with a JSON body.
-pub fn answer(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+pub fn json_response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, JSON);

@@ -14,53 +14,53 @@ use kuorum_proto::etcdserverpb::{AlarmMember, AlarmType};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 
-use super::{TEXT, error, not_found, page, query_values};
+use super::{TEXT, error, not_found, plain_text, query_values};
 use crate::service::{Node, status};
 
 /// An arbitrary key. The probe only checks that a read succeeds.
 const PROBED_KEY: &[u8] = b"health";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Check {
+enum HealthProbe {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
     NonLearner,
 }
 
-const LIVEZ: &[Check] = &[Check::SerializableRead];
-const READYZ: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const LIVEZ: &[HealthProbe] = &[HealthProbe::SerializableRead];
+const READYZ: &[HealthProbe] = &[HealthProbe::DataCorruption, HealthProbe::SerializableRead, HealthProbe::LinearizableRead, HealthProbe::NonLearner];
 
-impl Check {
+impl HealthProbe {
     fn name(self) -> &'static str {
         match self {
-            Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
-            Check::LinearizableRead => "linearizable_read",
-            Check::NonLearner => "non_learner",
+            HealthProbe::DataCorruption => "data_corruption",
+            HealthProbe::SerializableRead => "serializable_read",
+            HealthProbe::LinearizableRead => "linearizable_read",
+            HealthProbe::NonLearner => "non_learner",
         }
     }
 
-    async fn run(self, node: &Node) -> Outcome {
+    async fn run(self, node: &Node) -> ProbeOutcome {
         let reason = match self {
-            Check::DataCorruption => {
+            HealthProbe::DataCorruption => {
                 node.alarms.corrupt().then(|| format!("alarm activated: {}", AlarmType::Corrupt.as_str_name()))
             }
-            Check::SerializableRead => read(node, true).await.err(),
-            Check::LinearizableRead => read(node, false).await.err(),
-            Check::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
+            HealthProbe::SerializableRead => read(node, true).await.err(),
+            HealthProbe::LinearizableRead => read(node, false).await.err(),
+            HealthProbe::NonLearner => node.is_learner().then(|| "not supported for learner".to_owned()),
         };
-        Outcome { check: self, failure: reason }
+        ProbeOutcome { check: self, failure: reason }
     }
 }
 
-struct Outcome {
-    check: Check,
+struct ProbeOutcome {
+    check: HealthProbe,
     /// Why it failed, if it did.
     failure: Option<String>,
 }
 
-pub(super) fn pages() -> Router<Arc<Node>> {
+pub(super) fn routes() -> Router<Arc<Node>> {
     Router::new()
         .route("/health", any(health))
         .route("/livez", any(async |node, query| probe(node, query, "livez", LIVEZ).await))
@@ -73,11 +73,11 @@ async fn probe(
     State(node): State<Arc<Node>>,
     RawQuery(query): RawQuery,
     name: &'static str,
-    checks: &[Check],
+    checks: &[HealthProbe],
 ) -> Response<Body> {
     // As in etcd, an unknown check name excludes nothing.
-    let is_excluded = |check: &&Check| query_values(query.as_deref(), "exclude").any(|name| name == check.name());
-    let wanted: Vec<Check> = checks.iter().filter(|check| !is_excluded(check)).copied().collect();
+    let is_excluded = |check: &&HealthProbe| query_values(query.as_deref(), "exclude").any(|name| name == check.name());
+    let wanted: Vec<HealthProbe> = checks.iter().filter(|check| !is_excluded(check)).copied().collect();
     run(&node, name, &wanted, query.as_deref()).await
 }
 
@@ -86,7 +86,7 @@ async fn probe_one(
     RawQuery(query): RawQuery,
     Path(wanted): Path<String>,
     name: &'static str,
-    checks: &[Check],
+    checks: &[HealthProbe],
 ) -> Response<Body> {
     match checks.iter().find(|check| check.name() == wanted) {
         Some(check) => run(&node, name, &[*check], query.as_deref()).await,
@@ -94,20 +94,20 @@ async fn probe_one(
     }
 }
 
-async fn run(node: &Node, name: &'static str, checks: &[Check], query: Option<&str>) -> Response<Body> {
+async fn run(node: &Node, name: &'static str, checks: &[HealthProbe], query: Option<&str>) -> Response<Body> {
     let mut outcomes = Vec::with_capacity(checks.len());
     for check in checks {
         let outcome = check.run(node).await;
-        metrics::get().count_check(name, check.name(), outcome.failure.is_none());
+        metrics::get().count_health_check(name, check.name(), outcome.failure.is_none());
         outcomes.push(outcome);
     }
     describe(name, &outcomes, query_values(query, "verbose").next().is_some())
 }
 
 /// The response for these outcomes. It has details if a check failed or `verbose` is set.
-fn describe(name: &str, outcomes: &[Outcome], verbose: bool) -> Response<Body> {
+fn describe(name: &str, outcomes: &[ProbeOutcome], verbose: bool) -> Response<Body> {
     let mut details = String::new();
-    for Outcome { check, failure } in outcomes {
+    for ProbeOutcome { check, failure } in outcomes {
         let check = check.name();
         match failure {
             None => writeln!(details, "[+]{check} ok"),
@@ -119,7 +119,7 @@ fn describe(name: &str, outcomes: &[Outcome], verbose: bool) -> Response<Body> {
         error!("Health check error", path = format!("/{name}"), reason = details);
         return error(StatusCode::SERVICE_UNAVAILABLE, &details);
     }
-    page(if verbose { details + "ok\n" } else { "ok\n".to_owned() })
+    plain_text(if verbose { details + "ok\n" } else { "ok\n".to_owned() })
 }
 
 async fn health(State(node): State<Arc<Node>>, RawQuery(query): RawQuery) -> Response<Body> {
@@ -164,7 +164,7 @@ fn describe_health(failure: Option<&str>) -> Response<Body> {
 async fn read(node: &Node, serializable: bool) -> Result<(), String> {
     let served = async {
         if !serializable {
-            node.consensus.confirm().await?;
+            node.consensus.read_index().await?;
         }
         let query = RangeQuery { key: Bytes::from_static(PROBED_KEY), limit: 1, ..RangeQuery::default() };
         node.store.get().range(&query).map_err(crate::service::refusal_of)?;
@@ -185,15 +185,15 @@ mod tests {
         (code, String::from_utf8(body.to_vec()).unwrap())
     }
 
-    fn passed(check: Check) -> Outcome {
-        Outcome { check, failure: None }
+    fn passed(check: HealthProbe) -> ProbeOutcome {
+        ProbeOutcome { check, failure: None }
     }
 
     // The texts below were seen on etcd 3.7.3, or follow from its source where a healthy server does not show them.
 
     #[test]
     fn a_probe_says_ok_and_details_only_when_asked() {
-        let outcomes: Vec<Outcome> = READYZ.iter().map(|check| passed(*check)).collect();
+        let outcomes: Vec<ProbeOutcome> = READYZ.iter().map(|check| passed(*check)).collect();
         assert_eq!(text(describe("readyz", &outcomes, false)), (200, "ok\n".into()));
         let verbose =
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_failed_probe_always_gives_the_details() {
-        let failed = Outcome { check: Check::LinearizableRead, failure: Some("etcdserver: no leader".into()) };
-        let outcomes = [passed(Check::SerializableRead), failed];
+        let failed = ProbeOutcome { check: HealthProbe::LinearizableRead, failure: Some("etcdserver: no leader".into()) };
+        let outcomes = [passed(HealthProbe::SerializableRead), failed];
         let details = "[+]serializable_read ok\n[-]linearizable_read failed: etcdserver: no leader\n\n";
         assert_eq!(text(describe("readyz", &outcomes, false)), (503, details.into()));
     }

@@ -1,6 +1,6 @@
 //! The Origin check, which protects against cross-site requests from browsers.
 //!
-//! A browser sends the `Origin` header with every POST and WebSocket, and a web page cannot suppress it. CORS headers only
+//! A browser sends the `BackupOrigin` header with every POST and WebSocket, and a web page cannot suppress it. CORS headers only
 //! control who may read a response, and a text/plain POST or a WebSocket needs no preflight. So a request from an origin that
 //! `--cors` does not list is refused before routing. Requests without the header are not from browsers.
 //!
@@ -17,7 +17,7 @@ use super::{ALL, REPLACE};
 /// The path prefix of Kuorum's own gRPC services.
 const OWN_SERVICES: &str = "/kuorum.";
 /// Bytes of an origin that an error message quotes.
-const SHOWN_BYTES_MAX: usize = 256;
+const QUOTED_BYTES_MAX: usize = 256;
 
 /// The origins of `--cors`, as browsers write them.
 #[derive(Clone, Debug)]
@@ -31,17 +31,17 @@ pub struct ForeignOrigin {
 }
 
 impl Origins {
-    pub(super) fn new(named: &BTreeSet<String>) -> Origins {
-        Origins(named.iter().map(|origin| canonical(origin)).collect())
+    pub(super) fn new(listed: &BTreeSet<String>) -> Origins {
+        Origins(listed.iter().map(|origin| canonical(origin)).collect())
     }
 
     /// Refuses origins that are not listed. Kuorum's own services refuse every origin.
     pub(super) fn check(&self, path: &str, headers: &HeaderMap) -> Result<(), ForeignOrigin> {
         for origin in headers.get_all(ORIGIN) {
             let is_own_service = path.starts_with(OWN_SERVICES) || path == REPLACE;
-            if is_own_service || !(self.0.contains(ALL) || self.names(origin)) {
-                let shown = &origin.as_bytes()[..origin.len().min(SHOWN_BYTES_MAX)];
-                return Err(ForeignOrigin { origin: shown.escape_ascii().to_string(), is_own_service });
+            if is_own_service || !(self.0.contains(ALL) || self.is_listed(origin)) {
+                let quoted = &origin.as_bytes()[..origin.len().min(QUOTED_BYTES_MAX)];
+                return Err(ForeignOrigin { origin: quoted.escape_ascii().to_string(), is_own_service });
             }
         }
         Ok(())
@@ -52,10 +52,10 @@ impl Origins {
         if self.0.contains(ALL) {
             return Some(HeaderValue::from_static(ALL));
         }
-        headers.get(ORIGIN).filter(|origin| self.names(origin)).cloned()
+        headers.get(ORIGIN).filter(|origin| self.is_listed(origin)).cloned()
     }
 
-    fn names(&self, origin: &HeaderValue) -> bool {
+    fn is_listed(&self, origin: &HeaderValue) -> bool {
         origin.to_str().is_ok_and(|origin| self.0.contains(&canonical(origin)))
     }
 }
@@ -82,15 +82,15 @@ mod tests {
 
     use super::*;
 
-    fn is_served(named: &[&str], path: &str, origins: &[&[u8]]) -> bool {
+    fn is_served(listed: &[&str], path: &str, origins: &[&[u8]]) -> bool {
         let headers = origins.iter().map(|origin| (ORIGIN, HeaderValue::from_bytes(origin).unwrap())).collect();
-        Origins::new(&named.iter().map(ToString::to_string).collect()).check(path, &headers).is_ok()
+        Origins::new(&listed.iter().map(ToString::to_string).collect()).check(path, &headers).is_ok()
     }
 
     #[test]
     fn only_named_origins_are_served() {
-        let named = ["https://App.example:443", "http://b.example:80", "http://[::1]:8080"];
-        let served = |origins: &[&[u8]]| is_served(&named, "/v3/kv/put", origins);
+        let listed = ["https://App.example:443", "http://b.example:80", "http://[::1]:8080"];
+        let served = |origins: &[&[u8]]| is_served(&listed, "/v3/kv/put", origins);
         assert!(served(&[]));
         for origin in ["https://app.example", "https://app.example:443", "http://b.example", "http://[::1]:8080"] {
             assert!(served(&[origin.as_bytes()]), "{origin}");
@@ -107,9 +107,9 @@ mod tests {
         for method in Method::ALL {
             let path = format!("/{}/{}", method.service(), method.name());
             let is_etcds = ["/etcdserverpb.", "/v3", "/grpc."].iter().any(|start| path.starts_with(start));
-            for named in ["*", "http://a:1"] {
-                assert_eq!(is_served(&[named], &path, &[b"http://a:1"]), is_etcds, "{path}");
-                assert!(is_served(&[named], &path, &[]));
+            for listed in ["*", "http://a:1"] {
+                assert_eq!(is_served(&[listed], &path, &[b"http://a:1"]), is_etcds, "{path}");
+                assert!(is_served(&[listed], &path, &[]));
             }
         }
         assert!(!is_served(&["*"], REPLACE, &[b"null"]));

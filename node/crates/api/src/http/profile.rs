@@ -11,10 +11,10 @@ use axum::extract::State;
 use axum::http::{Response, StatusCode, Uri};
 use axum::routing::any;
 use axum::{Extension, Router};
-use kuorum_base::metrics::Threads;
+use kuorum_base::metrics::ThreadSample;
 use tokio::sync::Semaphore;
 
-use super::{busy, error, page, query_values};
+use super::{busy, error, plain_text, query_values};
 use crate::service::Node;
 use crate::service::caller::Caller;
 
@@ -24,12 +24,12 @@ const SECONDS: RangeInclusive<u64> = 1..=60;
 const PROFILES_MAX: usize = 4;
 const NOT_GO: &str = "there are no profiles of Go here; /debug/pprof/ shows what each thread does";
 
-static PLACES: Semaphore = Semaphore::const_new(PROFILES_MAX);
+static PERMITS: Semaphore = Semaphore::const_new(PROFILES_MAX);
 
-pub(super) fn pages() -> Router<Arc<Node>> {
+pub(super) fn routes() -> Router<Arc<Node>> {
     let not_go = any(async || error(StatusCode::NOT_FOUND, NOT_GO));
-    let pages = Router::new().route("/debug/pprof", any(threads)).route("/debug/pprof/", any(threads));
-    pages.route("/debug/pprof/{*name}", not_go)
+    let routes = Router::new().route("/debug/pprof", any(threads)).route("/debug/pprof/", any(threads));
+    routes.route("/debug/pprof/{*name}", not_go)
 }
 
 async fn threads(
@@ -42,13 +42,13 @@ async fn threads(
     let Some(seconds) = seconds.filter(|seconds| SECONDS.contains(seconds)) else {
         return Err(error(StatusCode::BAD_REQUEST, &format!("seconds must be a number from {least} to {most}")));
     };
-    let _place = PLACES.try_acquire().map_err(|_| busy())?;
+    let _permit = PERMITS.try_acquire().map_err(|_| busy())?;
     let earlier = count(&node, &caller).await?;
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    Ok(page(count(&node, &caller).await?.since(&earlier)))
+    Ok(plain_text(count(&node, &caller).await?.since(&earlier)))
 }
 
-async fn count(node: &Node, caller: &Caller) -> Result<Threads, Response<Body>> {
-    let counted = node.lanes.medium.run(caller.peer, Threads::now).await.map_err(|_| busy())?;
+async fn count(node: &Node, caller: &Caller) -> Result<ThreadSample, Response<Body>> {
+    let counted = node.pools.medium.run(caller.peer, ThreadSample::now).await.map_err(|_| busy())?;
     counted.map_err(|cause| error(StatusCode::NOT_IMPLEMENTED, &format!("cannot read threads from /proc: {cause}")))
 }

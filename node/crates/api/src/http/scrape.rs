@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, Response, StatusCode};
-use kuorum_base::budget::Use;
+use kuorum_base::budget::BudgetUse;
 use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::MemberId;
@@ -27,15 +27,15 @@ pub(super) async fn metrics(
     Extension(caller): Extension<Arc<Caller>>,
 ) -> Response<Body> {
     let busy = || error(StatusCode::SERVICE_UNAVAILABLE, "the client buffer is full; try again later");
-    if node.room(Use::Page).await.is_err() {
+    if node.wait_for_budget(BudgetUse::MetricsScrape).await.is_err() {
         return busy();
     }
     sample(&node);
     // Rendering takes some milliseconds.
     let budget = node.budget.clone();
-    let page = node.lanes.medium.run(caller.peer, move || counted(metrics::get().render().into(), &budget));
-    let Ok(page) = page.await else { return busy() };
-    let mut response = Response::new(page.into());
+    let body = node.pools.medium.run(caller.peer, move || counted(metrics::get().render().into(), &budget));
+    let Ok(body) = body.await else { return busy() };
+    let mut response = Response::new(body.into());
     response.headers_mut().insert(CONTENT_TYPE, FORMAT);
     response
 }
@@ -47,16 +47,16 @@ fn sample(node: &Node) {
     let server = &metrics.server;
     server.has_leader.set(flag(raft.leader.is_some()));
     let epoch = node.plugins.epoch().get();
-    if epoch > 0 || node.roster.has_plugins() {
+    if epoch > 0 || node.loaded_plugins.has_plugins() {
         metrics.policies().epoch.set(epoch as f64);
         let alarm = node.plugins.quota().decision().map_or(0, |decision| decision.alarm);
         metrics.policies().quota_alarm.set(alarm);
-        node.roster.show_quarantined();
+        node.loaded_plugins.update_quarantine_gauges();
     }
     server.quota_backend_bytes.set(node.quota_bytes() as f64);
     server.is_leader.set(flag(raft.is_leader));
     server.is_learner.set(flag(node.is_learner()));
-    server.auth_revision.set(node.users.auth.see().revision() as f64);
+    server.auth_revision.set(node.users.auth.view().revision() as f64);
     server.leader_changes_seen.absolute(raft.leader_changes);
     server.proposals_pending.set(raft.pending as f64);
     server.proposals_committed.set(raft.committed.get() as f64);
@@ -66,9 +66,9 @@ fn sample(node: &Node) {
         let alarm = AlarmType::try_from(raised.alarm).ok()?;
         Some((MemberId(raised.member_id).to_string(), alarm.as_str_name()))
     });
-    metrics.show_alarms(named.collect());
+    metrics.set_alarms(named.collect());
     let client_buffer = metrics.client_buffer();
-    client_buffer.bytes.set(node.budget.held_bytes() as f64);
+    client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);
     let mvcc = &metrics.mvcc;
     let sizes = node.sizes();

@@ -20,7 +20,7 @@ pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
         (false, true) => "StateLearner",
         (false, false) => "StateFollower",
     };
-    let page = json!({
+    let body = json!({
         "file_descriptor_limit": files::limit(),
         "raft.status": {
             "id": node.facts.member_id.to_string(),
@@ -31,7 +31,7 @@ pub(super) async fn variables(State(node): State<Arc<Node>>) -> Response<Body> {
             "applied": status.applied.get(),
         },
     });
-    let mut response = Response::new(format!("{page}\n").into());
+    let mut response = Response::new(format!("{body}\n").into());
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     response
 }

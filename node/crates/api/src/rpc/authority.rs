@@ -17,7 +17,7 @@ const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 /// The longest string that is parsed, far above h2's limit. It keeps lengths from overflowing.
-const TEXT_BYTES_MAX: usize = 1 << 24;
+const STRING_BYTES_MAX: usize = 1 << 24;
 
 /// The parser state in a client's header block, which may span several frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl HeaderBlock {
     }
 
     /// Parses the next bytes of the block, and overwrites those of an authority.
-    pub(super) fn pass(&mut self, mut bytes: &mut [u8]) {
+    pub(super) fn rewrite(&mut self, mut bytes: &mut [u8]) {
         while !bytes.is_empty() {
             let passed = self.step(bytes);
             bytes = &mut bytes[passed..];
@@ -83,14 +83,14 @@ impl HeaderBlock {
                 }
                 match bytes {
                     0x7f => HeaderBlock::Length { text, bytes, shift: 0 },
-                    _ => within(text, bytes),
+                    _ => in_string(text, bytes),
                 }
             }
             HeaderBlock::Length { text, bytes, shift } => {
                 let bytes = bytes + (usize::from(*byte & !HIGH_BIT) << shift);
-                match (*byte & HIGH_BIT, bytes > TEXT_BYTES_MAX || shift > 21) {
+                match (*byte & HIGH_BIT, bytes > STRING_BYTES_MAX || shift > 21) {
                     (_, true) => HeaderBlock::Untouched,
-                    (0, false) => within(text, bytes),
+                    (0, false) => in_string(text, bytes),
                     _ => HeaderBlock::Length { text, bytes, shift: shift + 7 },
                 }
             }
@@ -99,7 +99,7 @@ impl HeaderBlock {
                 if text == Text::Authority {
                     bytes[..passed].fill(b'a');
                 }
-                *self = within(text, left - passed);
+                *self = in_string(text, left - passed);
                 return passed;
             }
         };
@@ -124,12 +124,12 @@ fn field(byte: u8) -> HeaderBlock {
     }
 }
 
-fn indexed(goes_on: bool) -> HeaderBlock {
-    if goes_on { HeaderBlock::Number { before_text: false } } else { HeaderBlock::Field }
+fn indexed(continues: bool) -> HeaderBlock {
+    if continues { HeaderBlock::Number { before_text: false } } else { HeaderBlock::Field }
 }
 
 /// The state when `left` bytes of a string remain.
-fn within(text: Text, left: usize) -> HeaderBlock {
+fn in_string(text: Text, left: usize) -> HeaderBlock {
     match (left, text) {
         (0, Text::Name) => HeaderBlock::Text(Text::Value),
         (0, _) => HeaderBlock::Field,
@@ -144,8 +144,8 @@ mod tests {
     /// `block` after it was read in pieces of `step` bytes.
     fn passed(flags: u8, block: &[u8], step: usize) -> Vec<u8> {
         let mut block = block.to_vec();
-        let mut place = HeaderBlock::begin(flags);
-        block.chunks_mut(step).for_each(|piece| place.pass(piece));
+        let mut state = HeaderBlock::begin(flags);
+        block.chunks_mut(step).for_each(|piece| state.rewrite(piece));
         block
     }
 
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_passed_over() {
+    fn padded_or_malformed_blocks_are_left_alone() {
         let padded = b"\x02\x41\x05#a=[]\0\0";
         assert_eq!(passed(PADDED, padded, 3), padded);
         // A length without an end.

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use ::metrics::Counter;
 use hyper::header::{AUTHORIZATION, HeaderMap};
-use kuorum_base::method::{Kind, Method};
+use kuorum_base::method::{StreamingType, Method};
 use kuorum_base::metrics;
 use kuorum_state::refusal::Refusal;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::client::Client;
-use super::fault::Fault;
+use super::client::ClientState;
+use super::error::RpcError;
 use super::frame::{Encoding, Inflater};
-use super::noted::Noted;
-use super::shards::{Front, becomes_true};
+use super::audited::AuditedCall;
+use super::io_workers::{ApiContext, becomes_true};
 use crate::service;
 use crate::service::caller::Caller;
 
@@ -32,8 +32,8 @@ const TOKEN_BYTES_MAX: usize = 8 << 10;
 
 /// A call in flight, as its headers describe it.
 pub(super) struct Call {
-    pub(super) front: Arc<Front>,
-    pub(super) client: Arc<Client>,
+    pub(super) api: Arc<ApiContext>,
+    pub(super) client: Arc<ClientState>,
     /// The caller's identity, for the handlers.
     pub(super) caller: Arc<Caller>,
     pub(super) method: Method,
@@ -46,11 +46,11 @@ pub(super) struct Call {
 
 impl Call {
     pub(super) fn new(
-        front: Arc<Front>,
-        client: Arc<Client>,
+        api: Arc<ApiContext>,
+        client: Arc<ClientState>,
         method: Method,
         headers: &HeaderMap,
-    ) -> Result<Call, Fault> {
+    ) -> Result<Call, RpcError> {
         let version = match headers.get("client-api-version") {
             None => Some("unknown".to_owned()),
             Some(version) => std::str::from_utf8(version.as_bytes()).ok().map(|version| {
@@ -58,9 +58,9 @@ impl Call {
                 if is_short { version } else { OTHER_VERSION }.to_owned()
             }),
         };
-        let encoding = encoding(headers, &front, &client)?;
+        let encoding = encoding(headers, &api, &client)?;
         Ok(Call {
-            front,
+            api,
             // The token is kept even with authentication off, since this member's state may be stale.
             caller: match token(headers) {
                 None => Arc::clone(client.caller()),
@@ -76,35 +76,35 @@ impl Call {
     }
 
     /// The checks that etcd makes before a handler is called.
-    pub(super) async fn check(&self) -> Result<(), Fault> {
-        if !self.method.is_for_learners() && self.front.node.is_still_learner().await {
+    pub(super) async fn check(&self) -> Result<(), RpcError> {
+        if !self.method.is_for_learners() && self.api.node.is_still_learner().await {
             return Err(Refusal::NotForLearner.into());
         }
-        if self.method.reads_keys() && self.front.node.is_distrusted() {
+        if self.method.reads_keys() && self.api.node.is_corrupt() {
             return Err(Refusal::Corrupt.into());
         }
         let Some(version) = &self.version else {
-            return Err(Fault::InvalidClientVersion);
+            return Err(RpcError::InvalidClientVersion);
         };
         count_version(self.method, version);
-        if self.requires_leader && self.front.node.consensus.status().leader.is_none() {
+        if self.requires_leader && self.api.node.consensus.status().leader.is_none() {
             return Err(Refusal::NoLeader.into());
         }
         Ok(())
     }
 
     /// Refuses the call if the caller may not use the method.
-    pub(super) async fn guard(&self) -> Result<(), Fault> {
-        Ok(service::users::guard(&self.front.node, &self.caller, self.method).await?)
+    pub(super) async fn authorize(&self) -> Result<(), RpcError> {
+        Ok(service::users::authorize_method(&self.api.node, &self.caller, self.method).await?)
     }
 
     /// Resolves when a stream must be aborted: at shutdown, on loss of a required leader, or at the deadline.
-    pub(super) async fn cut_short(front: Arc<Front>, requires_leader: bool, deadline: Option<Instant>) -> Fault {
+    pub(super) async fn aborted(api: Arc<ApiContext>, requires_leader: bool, deadline: Option<Instant>) -> RpcError {
         tokio::select! {
-            () = becomes_true(front.stopping.clone()) => Refusal::Stopped.into(),
-            () = loses_leader(&front), if requires_leader => Refusal::NoLeader.into(),
+            () = becomes_true(api.stopping.clone()) => Refusal::Stopped.into(),
+            () = loses_leader(&api), if requires_leader => Refusal::NoLeader.into(),
             () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                Fault::DeadlineExceeded
+                RpcError::DeadlineExceeded
             }
         }
     }
@@ -115,10 +115,10 @@ impl Call {
 }
 
 /// Resolves once there has been no leader for several election timeouts.
-async fn loses_leader(front: &Front) {
-    let mut leaderless = front.leaderless.clone();
+async fn loses_leader(api: &ApiContext) {
+    let mut leaderless = api.leaderless.clone();
     while leaderless.wait_for(|leaderless| *leaderless).await.is_ok() {
-        if front.node.consensus.status().leader.is_none() {
+        if api.node.consensus.status().leader.is_none() {
             return;
         }
         // There is a leader again, and the flag is not updated yet.
@@ -139,20 +139,20 @@ fn token(headers: &HeaderMap) -> Option<String> {
     Some(text.strip_prefix("Bearer ").unwrap_or(&text).to_owned())
 }
 
-fn encoding(headers: &HeaderMap, front: &Front, client: &Client) -> Result<Encoding, Fault> {
+fn encoding(headers: &HeaderMap, api: &ApiContext, client: &ClientState) -> Result<Encoding, RpcError> {
     match headers.get("grpc-encoding").map(|value| value.as_bytes()) {
         None | Some(b"identity" | b"") => Ok(Encoding::Identity),
-        Some(b"gzip") => Ok(Encoding::Gzip(Inflater { client: client.address, lane: front.node.lanes.medium.clone() })),
-        Some(other) => Err(Fault::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
+        Some(b"gzip") => Ok(Encoding::Gzip(Inflater { client: client.address, pool: api.node.pools.medium.clone() })),
+        Some(other) => Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
     }
 }
 
-fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, Fault> {
+fn deadline(headers: &HeaderMap) -> Result<Option<Instant>, RpcError> {
     let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
     let timeout = value.to_str().ok().and_then(parse_timeout);
     match timeout {
         Some(timeout) => Ok(Instant::now().checked_add(timeout)),
-        None => Err(Fault::MalformedTimeout(String::from_utf8_lossy(value.as_bytes()).into_owned())),
+        None => Err(RpcError::MalformedTimeout(String::from_utf8_lossy(value.as_bytes()).into_owned())),
     }
 }
 
@@ -180,7 +180,7 @@ thread_local! {
 }
 
 fn count_version(method: Method, version: &str) {
-    let kind = usize::from(method.kind() != Kind::Unary);
+    let kind = usize::from(method.kind() != StreamingType::Unary);
     VERSIONS.with_borrow_mut(|versions| {
         if let Some((_, counters)) = versions.iter().find(|(known, _)| known == version) {
             counters[kind].increment(1);
@@ -196,21 +196,21 @@ fn count_version(method: Method, version: &str) {
 }
 
 /// Records a call's metrics and audit line. If it is dropped before `end`, the call counts as canceled by the client.
-pub(super) struct Tally {
+pub(super) struct CallRecorder {
     method: Method,
     /// Set only when latency histograms are enabled.
     started: Option<Instant>,
     is_open: bool,
     /// Set only when the audit log is on.
-    noted: Option<Box<Noted>>,
+    audited: Option<Box<AuditedCall>>,
 }
 
-impl Tally {
-    pub(super) fn start(call: &Call) -> Tally {
+impl CallRecorder {
+    pub(super) fn start(call: &Call) -> CallRecorder {
         let (methods, method) = (&metrics::get().methods, call.method);
         methods.count_started(method);
         let started = methods.is_extensive().then(Instant::now);
-        Tally { method, started, is_open: true, noted: Noted::begin(call) }
+        CallRecorder { method, started, is_open: true, audited: AuditedCall::begin(call) }
     }
 
     pub(super) fn received(&self) {
@@ -218,8 +218,8 @@ impl Tally {
     }
 
     /// The call's audit state, if the audit log is on.
-    pub(super) fn noted(&self) -> Option<&Noted> {
-        self.noted.as_deref()
+    pub(super) fn audited(&self) -> Option<&AuditedCall> {
+        self.audited.as_deref()
     }
 
     pub(super) fn sent(&self, messages: usize, bytes: usize) {
@@ -233,14 +233,14 @@ impl Tally {
         if std::mem::take(&mut self.is_open) {
             let seconds = self.started.map(|started| started.elapsed().as_secs_f64());
             metrics::get().methods.count_handled(self.method, code as usize, seconds);
-            if let Some(noted) = &self.noted {
-                noted.end(code);
+            if let Some(audited) = &self.audited {
+                audited.end(code);
             }
         }
     }
 }
 
-impl Drop for Tally {
+impl Drop for CallRecorder {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }

@@ -30,15 +30,15 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tower::Service as _;
 
-use super::client::{Client, OpenCall};
-use super::entrance::{Entered, Socket, enter};
-use super::fault::Fault;
-use super::gateway::Later;
-use super::inflow::{Body, Inflow, Turns};
-use super::listen::{Entrance, Role};
-use super::places::Place;
-use super::reply::{self, Open, Reply};
-use super::shards::{Front, becomes_true};
+use super::client::{ClientState, OpenCall};
+use super::establish::{Established, HttpSocket, establish};
+use super::error::RpcError;
+use super::gateway::UpgradeTask;
+use super::inbound::{CountedBody, InboundSocket, PollCounter};
+use super::listen::{ListenEndpoint, ListenerRole};
+use super::connection_slots::ConnectionSlot;
+use super::reply::{self, OpenReply, ReplyBody};
+use super::io_workers::{ApiContext, becomes_true};
 use super::{gateway, grpc};
 use crate::http::{self, ForeignOrigin};
 
@@ -59,124 +59,124 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Streams that a client may reset before they are accepted. hyper's default of 20 disconnects legitimate clients that cancel a
 /// burst of calls. Without a limit, a rapid reset attack could keep a core busy.
-const CANCELED_UNSEEN_MAX: usize = 1024;
+const PENDING_RESETS_MAX: usize = 1024;
 
 /// How often an I/O worker logs a request from a disallowed origin. A web page can send them endlessly.
-const FOREIGN_LOGGED_EVERY: Duration = Duration::from_secs(10);
+const ORIGIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 thread_local! {
     /// When this I/O worker last logged one.
-    static FOREIGN_LOGGED: Cell<Option<Instant>> = const { Cell::new(None) };
+    static ORIGIN_LOGGED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// The HTTP routers for each kind of listener. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Pages {
+pub(super) struct Routers {
     client: Router,
     metrics: Router,
     peer: Router,
 }
 
-impl Pages {
-    pub(super) fn new(front: &Arc<Front>) -> Pages {
-        let node = &front.node;
-        Pages {
-            client: http::client_pages(Arc::clone(node), &front.options.access, gateway::pages(front)),
-            metrics: http::metrics_pages(Arc::clone(node)),
-            peer: http::peer_pages(Arc::clone(node)),
+impl Routers {
+    pub(super) fn new(api: &Arc<ApiContext>) -> Routers {
+        let node = &api.node;
+        Routers {
+            client: http::client_routes(Arc::clone(node), &api.options.access, gateway::routes(api)),
+            metrics: http::metrics_routes(Arc::clone(node)),
+            peer: http::peer_routes(Arc::clone(node)),
         }
     }
 }
 
 /// Serves a connection until either side closes it.
 pub(super) async fn serve(
-    front: Arc<Front>,
-    pages: Pages,
-    (socket, entrance): (TcpStream, Entrance),
-    client: Arc<Client>,
-    place: Place,
+    api: Arc<ApiContext>,
+    routes: Routers,
+    (socket, endpoint): (TcpStream, ListenEndpoint),
+    client: Arc<ClientState>,
+    slot: ConnectionSlot,
 ) {
-    let mut quiet = place.quiet();
-    let entered = tokio::select! {
-        entered = enter(socket, &entrance, &client) => entered,
-        () = &mut quiet => return,
+    let mut idle = slot.idle();
+    let established = tokio::select! {
+        established = establish(socket, &endpoint, &client) => established,
+        () = &mut idle => return,
     };
-    match entered {
+    match established {
         None => {}
-        Some(Entered::Member(socket)) => {
+        Some(Established::Member(socket)) => {
             // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
-            drop(quiet);
-            front.node.peers.accept(socket, place);
+            drop(idle);
+            api.node.peers.accept(socket, slot);
         }
-        Some(Entered::Http(socket)) => {
-            let gives_way = poll_fn(|context| {
-                if client.is_at_work() {
-                    quiet.no_more();
+        Some(Established::Http(socket)) => {
+            let evicted = poll_fn(|context| {
+                if client.is_active() {
+                    idle.disarm();
                 }
-                Pin::new(&mut quiet).poll(context)
+                Pin::new(&mut idle).poll(context)
             });
             tokio::select! {
-                () = serve_http(&front, pages, socket, &client) => {}
-                () = gives_way => {}
+                () = serve_http(&api, routes, socket, &client) => {}
+                () = evicted => {}
             }
         }
     }
 }
 
-async fn serve_http(front: &Arc<Front>, pages: Pages, socket: Socket, client: &Arc<Client>) {
-    let is_secure = matches!(socket, Socket::Secure(_));
-    let builder = builder(front, client.role);
-    let pages = match client.role {
-        Role::Client | Role::Grpc | Role::ClientPages => pages.client,
-        Role::Metrics => pages.metrics,
-        Role::Peer => pages.peer,
+async fn serve_http(api: &Arc<ApiContext>, routes: Routers, socket: HttpSocket, client: &Arc<ClientState>) {
+    let is_secure = matches!(socket, HttpSocket::Secure(_));
+    let builder = builder(api, client.role);
+    let routes = match client.role {
+        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp => routes.client,
+        ListenerRole::Metrics => routes.metrics,
+        ListenerRole::Peer => routes.peer,
     };
-    let later = Later::default();
+    let upgraded = UpgradeTask::default();
     let service = service_fn(|request: Request<Incoming>| {
-        client.asks();
-        let mut request = request.map(|body| Body::new(body, client, front));
+        client.record_request();
+        let mut request = request.map(|body| CountedBody::new(body, client, api));
         // Only HTTP/1.1 can be upgraded to a WebSocket, so gRPC calls allocate no extension map.
         if request.version() != Version::HTTP_2 {
-            request.extensions_mut().insert(later.clone());
+            request.extensions_mut().insert(upgraded.clone());
         }
-        let open = OpenCall::begin(&front.calls, client);
+        let open = OpenCall::begin(&api.calls, client);
         let answer = match open {
-            Some(_) => route(front, &pages, client, request, is_secure),
+            Some(_) => route(api, &routes, client, request, is_secure),
             None => Box::pin(ready(refuse(&request, client))),
         };
-        async move { Ok::<_, Infallible>(answer.await.map(|reply| Open { reply, _call: open })) }
+        async move { Ok::<_, Infallible>(answer.await.map(|reply| OpenReply { reply, _call: open })) }
     });
-    let turns = Turns::default();
-    let socket = TokioIo::new(Inflow::new(socket, turns.clone(), Arc::clone(client)));
+    let polls = PollCounter::default();
+    let socket = TokioIo::new(InboundSocket::new(socket, polls.clone(), Arc::clone(client)));
     match client.role {
-        Role::Client | Role::ClientPages => {
-            until_closed(front, builder.serve_connection_with_upgrades(socket, service), turns).await;
+        ListenerRole::Client | ListenerRole::ClientHttp => {
+            until_closed(api, builder.serve_connection_with_upgrades(socket, service), polls).await;
             tokio::select! {
-                () = later.go_on() => {}
-                () = becomes_true(front.stopping.clone()) => {}
+                () = upgraded.run() => {}
+                () = becomes_true(api.stopping.clone()) => {}
             }
         }
-        Role::Grpc | Role::Metrics | Role::Peer => {
-            until_closed(front, builder.serve_connection(socket, service), turns).await;
+        ListenerRole::Grpc | ListenerRole::Metrics | ListenerRole::Peer => {
+            until_closed(api, builder.serve_connection(socket, service), polls).await;
         }
     }
 }
 
 /// Serves requests until either side closes the connection, or the node stops. Boxed, because the compiler cannot otherwise prove
 /// that the future is `Send`.
-fn until_closed<'a, C>(front: &'a Front, connection: C, turns: Turns) -> BoxFuture<'a, ()>
+fn until_closed<'a, C>(api: &'a ApiContext, connection: C, polls: PollCounter) -> BoxFuture<'a, ()>
 where
     C: GracefulConnection<Error: Display + Send> + Send + 'a,
 {
     Box::pin(async move {
         let mut connection = pin!(connection);
         let poll = |connection: Pin<&mut C>, context: &mut Context<'_>| {
-            turns.next();
+            polls.next();
             connection.poll(context)
         };
         let closed = tokio::select! {
             closed = poll_fn(|context| poll(connection.as_mut(), context)) => closed,
-            () = becomes_true(front.stopping.clone()) => {
+            () = becomes_true(api.stopping.clone()) => {
                 connection.as_mut().graceful_shutdown();
                 poll_fn(|context| poll(connection.as_mut(), context)).await
             }
@@ -189,65 +189,65 @@ where
 }
 
 /// Refuses a request because too many are in flight.
-fn refuse(request: &Request<Body>, client: &Arc<Client>) -> Response<Reply> {
+fn refuse(request: &Request<CountedBody>, client: &Arc<ClientState>) -> Response<ReplyBody> {
     if is_grpc(request) {
-        return reply::refused(&Fault::from(Refusal::TooManyRequests).status());
+        return reply::refused(&RpcError::from(Refusal::TooManyRequests).status());
     }
-    http::busy().map(|page| Reply::Page(page, Arc::clone(client)))
+    http::busy().map(|body| ReplyBody::Http(body, Arc::clone(client)))
 }
 
-fn refuse_origin(request: &Request<Body>, client: &Arc<Client>, foreign: ForeignOrigin) -> Response<Reply> {
-    if FOREIGN_LOGGED.get().is_none_or(|logged| logged.elapsed() >= FOREIGN_LOGGED_EVERY) {
-        FOREIGN_LOGGED.set(Some(Instant::now()));
+fn refuse_origin(request: &Request<CountedBody>, client: &Arc<ClientState>, foreign: ForeignOrigin) -> Response<ReplyBody> {
+    if ORIGIN_LOGGED_AT.get().is_none_or(|logged| logged.elapsed() >= ORIGIN_LOG_INTERVAL) {
+        ORIGIN_LOGGED_AT.set(Some(Instant::now()));
         warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());
     }
     if request.version() == Version::HTTP_2 && is_grpc(request) {
-        return reply::refused(&Fault::ForeignOrigin(foreign).status());
+        return reply::refused(&RpcError::ForeignOrigin(foreign).status());
     }
-    http::forbidden(&foreign).map(|page| Reply::Page(page, Arc::clone(client)))
+    http::forbidden(&foreign).map(|body| ReplyBody::Http(body, Arc::clone(client)))
 }
 
-fn is_grpc(request: &Request<Body>) -> bool {
+fn is_grpc(request: &Request<CountedBody>) -> bool {
     request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC))
 }
 
 /// Plaintext HTTP/2 is always gRPC, as in etcd. With TLS, HTTP clients use HTTP/2 too, so the content type decides. All other
 /// requests, and all on an HTTP-only listener, go to the HTTP endpoints.
 fn route(
-    front: &Arc<Front>,
-    pages: &Router,
-    client: &Arc<Client>,
-    mut request: Request<Body>,
+    api: &Arc<ApiContext>,
+    routes: &Router,
+    client: &Arc<ClientState>,
+    mut request: Request<CountedBody>,
     is_secure: bool,
-) -> grpc::Answer {
-    if let Err(foreign) = front.options.access.check_origin(request.uri().path(), request.headers()) {
+) -> grpc::ResponseFuture {
+    if let Err(foreign) = api.options.access.check_origin(request.uri().path(), request.headers()) {
         return Box::pin(ready(refuse_origin(&request, client, foreign)));
     }
-    let may_call = client.role != Role::ClientPages && request.version() == Version::HTTP_2;
+    let may_call = client.role != ListenerRole::ClientHttp && request.version() == Version::HTTP_2;
     if may_call && (!is_secure || is_grpc(&request)) {
-        return grpc::answer(Arc::clone(front), Arc::clone(client), request);
+        return grpc::answer(Arc::clone(api), Arc::clone(client), request);
     }
     request.extensions_mut().insert(Arc::clone(client.caller()));
     request.extensions_mut().insert(Arc::clone(client));
     if is_secure {
         request.extensions_mut().insert(http::OverTls);
     }
-    let (mut pages, client) = (pages.clone(), Arc::clone(client));
+    let (mut routes, client) = (routes.clone(), Arc::clone(client));
     Box::pin(async move {
-        let Ok(response): Result<Response<axum::body::Body>, Infallible> = pages.call(request).await;
-        response.map(|page| Reply::Page(page, client))
+        let Ok(response): Result<Response<axum::body::Body>, Infallible> = routes.call(request).await;
+        response.map(|body| ReplyBody::Http(body, client))
     })
 }
 
-fn builder(front: &Front, role: Role) -> Builder<TokioExecutor> {
-    let options = &front.options;
+fn builder(api: &ApiContext, role: ListenerRole) -> Builder<TokioExecutor> {
+    let options = &api.options;
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
-        // Forced, because `Inflow` denies vectored writes until its first write. hyper would then copy response bodies.
+        // Forced, because `InboundSocket` denies vectored writes until its first write. hyper would then copy response bodies.
         .writev(true);
     builder
         .http2()
@@ -257,13 +257,13 @@ fn builder(front: &Front, role: Role) -> Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
-        .max_pending_accept_reset_streams(CANCELED_UNSEEN_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_concurrent_streams(options.concurrent_streams_max)
         .keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout);
     match role {
-        Role::Client => builder,
-        Role::Grpc => builder.http2_only(),
-        Role::ClientPages | Role::Metrics | Role::Peer => builder.http1_only(),
+        ListenerRole::Client => builder,
+        ListenerRole::Grpc => builder.http2_only(),
+        ListenerRole::ClientHttp | ListenerRole::Metrics | ListenerRole::Peer => builder.http1_only(),
     }
 }

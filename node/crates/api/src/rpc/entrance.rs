@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use kuorum_base::{debug, warn};
-use kuorum_net::tls::{Credentials, Shown, address};
+use kuorum_net::tls::{TlsCredentials, ClientCertificate, address};
 use kuorum_raft::transport::{self, MAGIC};
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -26,8 +26,8 @@ use tokio::time::Instant;
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::client::Client;
-use super::listen::{Entrance, Role};
+use super::client::ClientState;
+use super::listen::{ListenEndpoint, ListenerRole};
 
 /// How long a client may stay silent before its first byte (grpc-go: connectionTimeout).
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,63 +35,63 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// tlsHandshakeTimeout).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for the preface of a plaintext connection.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first bytes of every HTTP/2 connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 /// Log lines about rejected connections, per I/O worker and second.
-const LINES_MAX: u32 = 20;
+const LOG_LINES_MAX: u32 = 20;
 
 /// A connection that carries HTTP.
-pub(super) enum Socket {
+pub(super) enum HttpSocket {
     Plain(TcpStream),
     Secure(Box<TlsStream<TcpStream>>),
 }
 
 /// An established connection: from a peer, or from an HTTP client.
-pub(super) enum Entered {
-    Member(transport::Socket),
-    Http(Socket),
+pub(super) enum Established {
+    Member(transport::PeerSocket),
+    Http(HttpSocket),
 }
 
 /// Establishes a connection. `None` if it was closed or rejected.
-pub(super) async fn enter(socket: TcpStream, entrance: &Entrance, client: &Client) -> Option<Entered> {
-    let patience = if entrance.is_open { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+pub(super) async fn establish(socket: TcpStream, endpoint: &ListenEndpoint, client: &ClientState) -> Option<Established> {
+    let timeout = if endpoint.allows_plain { FIRST_BYTE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
     let mut first = [0];
-    if tokio::time::timeout(patience, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
+    if tokio::time::timeout(timeout, socket.peek(&mut first)).await.ok()?.ok()? == 0 {
         return None;
     }
-    match (first == [TLS_HANDSHAKE], &entrance.credentials) {
-        (true, Some(credentials)) => secure(socket, credentials, client).await,
+    match (first == [TLS_HANDSHAKE], &endpoint.credentials) {
+        (true, Some(credentials)) => establish_tls(socket, credentials, client).await,
         (true, None) => {
-            refuse(
+            log_rejection(
                 client,
-                &Known::default(),
+                &HandshakeDetails::default(),
                 "client uses TLS, but this URL begins with http://: call http://, or serve https://",
             );
             None
         }
-        (false, _) if !entrance.is_open => {
-            refuse(client, &Known::default(), "client uses no TLS, but this URL begins with https://: call https://");
+        (false, _) if !endpoint.allows_plain => {
+            log_rejection(client, &HandshakeDetails::default(), "client uses no TLS, but this URL begins with https://: call https://");
             None
         }
-        (false, _) => plain(socket, client.role).await,
+        (false, _) => establish_plain(socket, client.role).await,
     }
 }
 
 /// Tells peers from HTTP clients by the preface. `None` if it does not arrive in time.
-async fn plain(socket: TcpStream, role: Role) -> Option<Entered> {
-    let words = match role {
-        Role::Peer => &MAGIC,
-        Role::Client | Role::Grpc => PREFACE,
-        Role::ClientPages | Role::Metrics => return Some(Entered::Http(Socket::Plain(socket))),
+async fn establish_plain(socket: TcpStream, role: ListenerRole) -> Option<Established> {
+    let prefix = match role {
+        ListenerRole::Peer => &MAGIC,
+        ListenerRole::Client | ListenerRole::Grpc => PREFACE,
+        ListenerRole::ClientHttp | ListenerRole::Metrics => return Some(Established::Http(HttpSocket::Plain(socket))),
     };
-    let begins = tokio::time::timeout(HEAD_TIMEOUT, begins_with(&socket, words)).await.ok()?.ok()?;
-    if begins && role == Role::Peer {
-        return Some(Entered::Member(blocking(socket)?.into()));
+    let begins = tokio::time::timeout(PREFACE_TIMEOUT, begins_with(&socket, prefix)).await.ok()?.ok()?;
+    if begins && role == ListenerRole::Peer {
+        return Some(Established::Member(blocking(socket)?.into()));
     }
-    Some(Entered::Http(Socket::Plain(socket)))
+    Some(Established::Http(HttpSocket::Plain(socket)))
 }
 
 /// Converts the socket to blocking mode, for a dedicated thread. `None` if the connection is closed.
@@ -100,14 +100,14 @@ fn blocking(socket: TcpStream) -> Option<std::net::TcpStream> {
 }
 
 /// Peeks whether the connection begins with these bytes. Waits while only a prefix of them has arrived.
-async fn begins_with(socket: &TcpStream, words: &[u8]) -> io::Result<bool> {
+async fn begins_with(socket: &TcpStream, prefix: &[u8]) -> io::Result<bool> {
     let mut head = [0; PREFACE.len()];
-    let head = &mut head[..words.len()];
+    let head = &mut head[..prefix.len()];
     loop {
         let ready = socket.ready(Interest::READABLE).await?;
         let count = socket.peek(head).await?;
-        if count == 0 || count == words.len() || !words.starts_with(&head[..count]) || ready.is_read_closed() {
-            return Ok(head[..count] == *words);
+        if count == 0 || count == prefix.len() || !prefix.starts_with(&head[..count]) || ready.is_read_closed() {
+            return Ok(head[..count] == *prefix);
         }
         // Peeked bytes keep the socket readable. Clear tokio's readiness, so that the loop waits for new bytes.
         let nothing_new = socket.try_io(Interest::READABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
@@ -117,22 +117,22 @@ async fn begins_with(socket: &TcpStream, words: &[u8]) -> io::Result<bool> {
 
 /// The details that are logged about a rejected client.
 #[derive(Default)]
-struct Known {
+struct HandshakeDetails {
     /// The SNI name.
     server_name: String,
-    shown: Shown,
+    presented: ClientCertificate,
 }
 
-async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -> Option<Entered> {
-    let mut known = Known::default();
+async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: &ClientState) -> Option<Established> {
+    let mut details = HandshakeDetails::default();
     let handshake = async {
-        let stream = handshake(socket, credentials, client.role, &mut known).await?;
-        if let Some(certificate) = known.shown.certificate() {
-            let (shown, from) = (certificate.names().clone(), client.address.ip());
+        let stream = handshake(socket, credentials, client.role, &mut details).await?;
+        if let Some(certificate) = details.presented.certificate() {
+            let (presented, from) = (certificate.names().clone(), client.address.ip());
             // A unix socket has no remote address to check.
-            if client.role == Role::Peer && credentials.checks_address() && !from.is_unspecified() {
+            if client.role == ListenerRole::Peer && credentials.checks_address() && !from.is_unspecified() {
                 // Blocks on DNS.
-                let checked = tokio::task::spawn_blocking(move || address::check(&shown, from)).await?;
+                let checked = tokio::task::spawn_blocking(move || address::check(&presented, from)).await?;
                 checked.map_err(io::Error::other)?;
             }
             client.identify(certificate.subject.common_name.clone());
@@ -143,20 +143,20 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
     match outcome {
         Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(transport::PROTOCOL) => {
             let (socket, tls) = stream.into_inner();
-            Some(Entered::Member(transport::Socket::accepted(blocking(socket)?, tls)))
+            Some(Established::Member(transport::PeerSocket::accepted(blocking(socket)?, tls)))
         }
-        Ok(Ok(stream)) => Some(Entered::Http(Socket::Secure(Box::new(stream)))),
+        Ok(Ok(stream)) => Some(Established::Http(HttpSocket::Secure(Box::new(stream)))),
         Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             // Only at debug level, since every TCP health probe causes this.
             debug!("a connection ended during the TLS handshake", "remote-addr" = client.address.to_string());
             None
         }
         Ok(Err(error)) => {
-            refuse(client, &known, &known.shown.reason(error));
+            log_rejection(client, &details, &details.presented.reason(error));
             None
         }
         Err(_) => {
-            refuse(client, &known, "the handshake took longer than ten seconds");
+            log_rejection(client, &details, "the handshake took longer than ten seconds");
             None
         }
     }
@@ -164,37 +164,37 @@ async fn secure(socket: TcpStream, credentials: &Credentials, client: &Client) -
 
 async fn handshake(
     socket: TcpStream,
-    credentials: &Credentials,
-    role: Role,
-    known: &mut Known,
+    credentials: &TlsCredentials,
+    role: ListenerRole,
+    details: &mut HandshakeDetails,
 ) -> io::Result<TlsStream<TcpStream>> {
     let protocols: &[&[u8]] = match role {
-        Role::Client => &[b"h2", b"http/1.1"],
-        Role::Grpc => &[b"h2"],
-        Role::ClientPages | Role::Metrics => &[b"http/1.1"],
-        Role::Peer => &[transport::PROTOCOL, b"http/1.1"],
+        ListenerRole::Client => &[b"h2", b"http/1.1"],
+        ListenerRole::Grpc => &[b"h2"],
+        ListenerRole::ClientHttp | ListenerRole::Metrics => &[b"http/1.1"],
+        ListenerRole::Peer => &[transport::PROTOCOL, b"http/1.1"],
     };
-    let greeted = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
-    known.server_name = greeted.client_hello().server_name().unwrap_or_default().to_owned();
-    let (config, shown) =
-        credentials.for_caller(protocols).ok_or_else(|| io::Error::other("there is no certificate"))?;
-    known.shown = shown;
-    in_turns(greeted.into_stream(config)).await
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
+    details.server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
+    let (config, presented) =
+        credentials.for_incoming(protocols).ok_or_else(|| io::Error::other("there is no certificate"))?;
+    details.presented = presented;
+    one_poll_at_a_time(hello.into_stream(config)).await
 }
 
 thread_local! {
     /// The permit to compute for a handshake. Each I/O worker has one.
-    static TURN: Arc<Semaphore> = Arc::new(Semaphore::new(1));
+    static HANDSHAKE_PERMIT: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
 /// Runs a future whose polls are CPU-heavy. After one such poll, the I/O worker's other tasks run before the next.
-async fn in_turns<T>(work: impl Future<Output = T>) -> T {
-    let turns = TURN.with(Arc::clone);
+async fn one_poll_at_a_time<T>(work: impl Future<Output = T>) -> T {
+    let permits = HANDSHAKE_PERMIT.with(Arc::clone);
     let mut work = pin!(work);
     loop {
-        let turn = turns.acquire().await.expect("the semaphore is never closed");
+        let permit = permits.acquire().await.expect("the semaphore is never closed");
         let polled = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
-        drop(turn);
+        drop(permit);
         if let Poll::Ready(done) = polled {
             return done;
         }
@@ -206,29 +206,29 @@ async fn in_turns<T>(work: impl Future<Output = T>) -> T {
 
 thread_local! {
     /// The start of the rate limit window, and the lines logged in it.
-    static LINES: Cell<(Option<Instant>, u32)> = const { Cell::new((None, 0)) };
+    static LOG_WINDOW: Cell<(Option<Instant>, u32)> = const { Cell::new((None, 0)) };
 }
 
 /// Logs a rejected connection. The message and the field names are etcd's.
-fn refuse(client: &Client, known: &Known, error: &str) {
-    let (since, lines) = LINES.get();
+fn log_rejection(client: &ClientState, details: &HandshakeDetails, error: &str) {
+    let (since, lines) = LOG_WINDOW.get();
     let since = since.filter(|since| since.elapsed() < Duration::from_secs(1));
     let lines = if since.is_some() { lines + 1 } else { 1 };
-    LINES.set((Some(since.unwrap_or_else(Instant::now)), lines));
-    if lines > LINES_MAX {
+    LOG_WINDOW.set((Some(since.unwrap_or_else(Instant::now)), lines));
+    if lines > LOG_LINES_MAX {
         return;
     }
-    let words = match client.role {
-        Role::Peer => "rejected connection on peer endpoint",
-        Role::Client | Role::Grpc | Role::ClientPages | Role::Metrics => "rejected connection on client endpoint",
+    let message = match client.role {
+        ListenerRole::Peer => "rejected connection on peer endpoint",
+        ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp | ListenerRole::Metrics => "rejected connection on client endpoint",
     };
     let address = client.address.to_string();
-    match known.shown.certificate() {
-        None => warn!(words, "remote-addr" = address, "server-name" = known.server_name, error = error),
+    match details.presented.certificate() {
+        None => warn!(message, "remote-addr" = address, "server-name" = details.server_name, error = error),
         Some(certificate) => warn!(
-            words,
+            message,
             "remote-addr" = address,
-            "server-name" = known.server_name,
+            "server-name" = details.server_name,
             subject = certificate.subject.text,
             "not-after" = certificate.not_after(),
             "ip-addresses" = certificate.names().ips.iter().map(ToString::to_string).collect::<Vec<_>>(),
@@ -238,20 +238,20 @@ fn refuse(client: &Client, known: &Known, error: &str) {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for HttpSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
-            Socket::Secure(socket) => Pin::new(socket).poll_read(context, buffer),
+            HttpSocket::Plain(socket) => Pin::new(socket).poll_read(context, buffer),
+            HttpSocket::Secure(socket) => Pin::new(socket).poll_read(context, buffer),
         }
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for HttpSocket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Socket::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
-            Socket::Secure(socket) => Pin::new(socket).poll_write(context, bytes),
+            HttpSocket::Plain(socket) => Pin::new(socket).poll_write(context, bytes),
+            HttpSocket::Secure(socket) => Pin::new(socket).poll_write(context, bytes),
         }
     }
 
@@ -261,29 +261,29 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Socket::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
-            Socket::Secure(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            HttpSocket::Plain(socket) => Pin::new(socket).poll_write_vectored(context, slices),
+            HttpSocket::Secure(socket) => Pin::new(socket).poll_write_vectored(context, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
-            Socket::Plain(socket) => socket.is_write_vectored(),
-            Socket::Secure(socket) => socket.is_write_vectored(),
+            HttpSocket::Plain(socket) => socket.is_write_vectored(),
+            HttpSocket::Secure(socket) => socket.is_write_vectored(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Plain(socket) => Pin::new(socket).poll_flush(context),
-            Socket::Secure(socket) => Pin::new(socket).poll_flush(context),
+            HttpSocket::Plain(socket) => Pin::new(socket).poll_flush(context),
+            HttpSocket::Secure(socket) => Pin::new(socket).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Plain(socket) => Pin::new(socket).poll_shutdown(context),
-            Socket::Secure(socket) => Pin::new(socket).poll_shutdown(context),
+            HttpSocket::Plain(socket) => Pin::new(socket).poll_shutdown(context),
+            HttpSocket::Secure(socket) => Pin::new(socket).poll_shutdown(context),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::io;
 
-use kuorum_base::method::NoMethod;
+use kuorum_base::method::UnknownMethod;
 use kuorum_state::refusal::Refusal;
 use tonic::{Code, Status};
 
@@ -15,9 +15,9 @@ use crate::http::ForeignOrigin;
 use crate::service::status;
 
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub(crate) enum RpcError {
     ForeignOrigin(ForeignOrigin),
-    NoMethod(NoMethod),
+    NoMethod(UnknownMethod),
     NotGrpc {
         content_type: String,
     },
@@ -50,19 +50,19 @@ pub(crate) enum Fault {
     Refused(Refusal),
 }
 
-impl From<Refusal> for Fault {
-    fn from(refusal: Refusal) -> Fault {
-        Fault::Refused(refusal)
+impl From<Refusal> for RpcError {
+    fn from(refusal: Refusal) -> RpcError {
+        RpcError::Refused(refusal)
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for RpcError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.describe().1)
     }
 }
 
-impl Fault {
+impl RpcError {
     pub(crate) fn status(&self) -> Status {
         let (code, text) = self.describe();
         Status::new(code, text)
@@ -71,56 +71,56 @@ impl Fault {
     /// The status for a streaming call. grpc-go uses another code there for a truncated message.
     pub(crate) fn stream_status(&self) -> Status {
         let (code, text) = self.describe();
-        Status::new(if matches!(self, Fault::Truncated) { Code::Internal } else { code }, text)
+        Status::new(if matches!(self, RpcError::Truncated) { Code::Internal } else { code }, text)
     }
 
     fn describe(&self) -> (Code, Cow<'static, str>) {
         match self {
-            Fault::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
-            Fault::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
-            Fault::NotGrpc { content_type } => {
+            RpcError::ForeignOrigin(foreign) => (Code::PermissionDenied, format!("kuorum: {foreign}").into()),
+            RpcError::NoMethod(no_method) => (Code::Unimplemented, no_method.to_string().into()),
+            RpcError::NotGrpc { content_type } => {
                 (Code::InvalidArgument, format!("invalid gRPC request content-type {content_type:?}").into())
             }
-            Fault::NotPost { method } => (
+            RpcError::NotPost { method } => (
                 Code::Internal,
                 format!("received a HEADERS frame with :method {method:?} which should be POST").into(),
             ),
-            Fault::MalformedTimeout(text) => (Code::Internal, format!("malformed grpc-timeout: {text:?}").into()),
-            Fault::UnknownEncoding(encoding) => (
+            RpcError::MalformedTimeout(text) => (Code::Internal, format!("malformed grpc-timeout: {text:?}").into()),
+            RpcError::UnknownEncoding(encoding) => (
                 Code::Unimplemented,
                 format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}").into(),
             ),
-            Fault::CompressedWithoutEncoding => {
+            RpcError::CompressedWithoutEncoding => {
                 (Code::Internal, "grpc: compressed flag set with identity or empty encoding".into())
             }
-            Fault::UnknownFlag(flag) => {
+            RpcError::UnknownFlag(flag) => {
                 (Code::Internal, format!("grpc: received unexpected payload format {flag}").into())
             }
-            Fault::Inflate(error) => {
+            RpcError::Inflate(error) => {
                 (Code::Internal, format!("grpc: failed to decompress the received message: {error}").into())
             }
-            Fault::InflatedTooLarge { bytes_max } => (
+            RpcError::InflatedTooLarge { bytes_max } => (
                 Code::ResourceExhausted,
                 format!("grpc: received message after decompression larger than max {bytes_max}").into(),
             ),
-            Fault::MessageTooLarge { bytes, bytes_max } => (
+            RpcError::MessageTooLarge { bytes, bytes_max } => (
                 Code::ResourceExhausted,
                 format!("grpc: received message larger than max ({bytes} vs. {bytes_max})").into(),
             ),
-            Fault::Truncated => (Code::Unknown, "unexpected EOF".into()),
-            Fault::NoMessage => (Code::Unknown, "EOF".into()),
-            Fault::UndecodableRequest => (
+            RpcError::Truncated => (Code::Unknown, "unexpected EOF".into()),
+            RpcError::NoMessage => (Code::Unknown, "EOF".into()),
+            RpcError::UndecodableRequest => (
                 Code::Internal,
                 "grpc: error unmarshalling request: proto: cannot parse invalid wire-format data".into(),
             ),
-            Fault::UndecodableMessage => (
+            RpcError::UndecodableMessage => (
                 Code::Internal,
                 "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data".into(),
             ),
-            Fault::InvalidClientVersion => (Code::InvalidArgument, "etcdserver: invalid client api version".into()),
-            Fault::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded".into()),
-            Fault::Canceled => (Code::Cancelled, "context canceled".into()),
-            Fault::Refused(refusal) => status::describe(refusal),
+            RpcError::InvalidClientVersion => (Code::InvalidArgument, "etcdserver: invalid client api version".into()),
+            RpcError::DeadlineExceeded => (Code::DeadlineExceeded, "context deadline exceeded".into()),
+            RpcError::Canceled => (Code::Cancelled, "context canceled".into()),
+            RpcError::Refused(refusal) => status::describe(refusal),
         }
     }
 }
@@ -132,14 +132,14 @@ mod tests {
     #[test]
     fn what_clients_match_on_is_that_of_grpc_go() {
         // Seen on etcd 3.7.3.
-        let large = Fault::MessageTooLarge { bytes: 3_000_008, bytes_max: 2_097_152 }.status();
+        let large = RpcError::MessageTooLarge { bytes: 3_000_008, bytes_max: 2_097_152 }.status();
         assert_eq!(large.code(), Code::ResourceExhausted);
         assert_eq!(large.message(), "grpc: received message larger than max (3000008 vs. 2097152)");
-        let deflate = Fault::UnknownEncoding("deflate".into()).status();
+        let deflate = RpcError::UnknownEncoding("deflate".into()).status();
         assert_eq!(deflate.message(), "grpc: Decompressor is not installed for grpc-encoding \"deflate\"");
-        let json = Fault::NotGrpc { content_type: "application/json".into() }.status();
+        let json = RpcError::NotGrpc { content_type: "application/json".into() }.status();
         assert_eq!(json.code(), Code::InvalidArgument);
-        assert_eq!(Fault::Truncated.status().code(), Code::Unknown);
-        assert_eq!(Fault::Truncated.stream_status().code(), Code::Internal);
+        assert_eq!(RpcError::Truncated.status().code(), Code::Unknown);
+        assert_eq!(RpcError::Truncated.stream_status().code(), Code::Internal);
     }
 }

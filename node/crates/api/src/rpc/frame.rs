@@ -18,24 +18,24 @@ use flate2::read::GzDecoder;
 use futures::stream::{BoxStream, StreamExt as _};
 use hyper::body::{Body, Frame};
 
-use super::fault::Fault;
-use super::inflow;
-use super::unfinished::{Part, Unfinished};
-use crate::service::lanes::Lane;
+use super::error::RpcError;
+use super::inbound;
+use super::partial::{PartialRequest, PartialRequests};
+use crate::service::thread_pool::ThreadPool;
 
 /// A flag byte and a length.
 const HEADER_BYTES: usize = 5;
 /// Bytes that are inflated on an I/O worker, which takes a tenth of a millisecond.
-const INFLATED_HERE_MAX: usize = 32 << 10;
+const INLINE_INFLATE_BYTES_MAX: usize = 32 << 10;
 
 /// The framed messages that a client sends in one call.
-pub(crate) enum Asked {
-    Grpc(inflow::Body),
+pub(crate) enum RequestStream {
+    Grpc(inbound::CountedBody),
     /// From the JSON gateway, which frames them.
     Json(BoxStream<'static, Bytes>),
 }
 
-impl Body for Asked {
+impl Body for RequestStream {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -44,8 +44,8 @@ impl Body for Asked {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            Asked::Grpc(body) => Pin::new(body).poll_frame(context),
-            Asked::Json(messages) => {
+            RequestStream::Grpc(body) => Pin::new(body).poll_frame(context),
+            RequestStream::Json(messages) => {
                 messages.poll_next_unpin(context).map(|next| next.map(|data| Ok(Frame::data(data))))
             }
         }
@@ -60,56 +60,56 @@ pub(crate) enum Encoding {
 }
 
 /// The messages of one request body, in order.
-pub(crate) struct Messages<B> {
+pub(crate) struct MessageDecoder<B> {
     body: B,
     encoding: Encoding,
     message_bytes_max: usize,
     /// Buffered input: either one frame as it arrived (`slice`), or several joined (`joined`). Never both.
     slice: Bytes,
     joined: BytesMut,
-    unfinished: Unfinished,
+    partials: PartialRequests,
     /// Set while a message is incomplete.
-    part: Option<Part>,
+    partial: Option<PartialRequest>,
 }
 
-impl<B> Messages<B>
+impl<B> MessageDecoder<B>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, unfinished: Unfinished) -> Messages<B> {
+    pub(crate) fn new(body: B, encoding: Encoding, message_bytes_max: usize, partials: PartialRequests) -> MessageDecoder<B> {
         let (slice, joined) = (Bytes::new(), BytesMut::new());
-        Messages { body, encoding, message_bytes_max, slice, joined, unfinished, part: None }
+        MessageDecoder { body, encoding, message_bytes_max, slice, joined, partials, partial: None }
     }
 
     /// The next message, or `None` at the end of the body. Cancellation safe.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
-        if self.held().is_empty() && !self.receive().await? {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, RpcError> {
+        if self.buffered().is_empty() && !self.receive().await? {
             return Ok(None);
         }
-        if self.length()?.is_none_or(|length| self.held().len() < HEADER_BYTES + length) {
+        if self.length()?.is_none_or(|length| self.buffered().len() < HEADER_BYTES + length) {
             self.receive_rest().await?;
         }
         self.take().await.map(Some)
     }
 
     /// Receives the rest of a partial message.
-    async fn receive_rest(&mut self) -> Result<(), Fault> {
+    async fn receive_rest(&mut self) -> Result<(), RpcError> {
         loop {
-            let (bytes, length) = (self.held().len(), self.length()?);
-            let part = self.part.get_or_insert_with(|| self.unfinished.begin());
-            part.grow(bytes);
-            if !part.patience(length).wait(self.receive()).await?? {
-                return Err(Fault::Truncated);
+            let (bytes, length) = (self.buffered().len(), self.length()?);
+            let partial = self.partial.get_or_insert_with(|| self.partials.begin());
+            partial.grow(bytes);
+            if !partial.timeout(length).wait(self.receive()).await?? {
+                return Err(RpcError::Truncated);
             }
-            if self.length()?.is_some_and(|length| self.held().len() >= HEADER_BYTES + length) {
-                self.part = None;
+            if self.length()?.is_some_and(|length| self.buffered().len() >= HEADER_BYTES + length) {
+                self.partial = None;
                 return Ok(());
             }
         }
     }
 
     /// Receives another piece of the body; false at its end.
-    async fn receive(&mut self) -> Result<bool, Fault> {
+    async fn receive(&mut self) -> Result<bool, RpcError> {
         loop {
             match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
                 Some(Ok(frame)) => {
@@ -117,21 +117,21 @@ where
                     if let Ok(data) = frame.into_data()
                         && !data.is_empty()
                     {
-                        self.hold(data);
+                        self.append(data);
                         return Ok(true);
                     }
                 }
-                Some(Err(_)) => return Err(Fault::Canceled),
+                Some(Err(_)) => return Err(RpcError::Canceled),
                 None => return Ok(false),
             }
         }
     }
 
-    fn held(&self) -> &[u8] {
+    fn buffered(&self) -> &[u8] {
         if self.joined.is_empty() { &self.slice } else { &self.joined }
     }
 
-    fn hold(&mut self, data: Bytes) {
+    fn append(&mut self, data: Bytes) {
         if self.slice.is_empty() && self.joined.is_empty() {
             self.slice = data;
             return;
@@ -144,28 +144,28 @@ where
     }
 
     /// The length of the next message, once its header has arrived.
-    fn length(&self) -> Result<Option<usize>, Fault> {
-        let Some([_, length @ ..]) = self.held().first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    fn length(&self) -> Result<Option<usize>, RpcError> {
+        let Some([_, length @ ..]) = self.buffered().first_chunk::<HEADER_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(*length) as usize;
         if length > self.message_bytes_max {
-            return Err(Fault::MessageTooLarge { bytes: length, bytes_max: self.message_bytes_max });
+            return Err(RpcError::MessageTooLarge { bytes: length, bytes_max: self.message_bytes_max });
         }
         Ok(Some(length))
     }
 
     /// The next message, if it is already buffered in full and is not compressed.
-    pub(crate) fn received(&mut self) -> Result<Option<Bytes>, Fault> {
-        let is_here = self.length()?.is_some_and(|length| self.held().len() >= HEADER_BYTES + length);
-        if !is_here || self.held()[0] != 0 {
+    pub(crate) fn next_buffered(&mut self) -> Result<Option<Bytes>, RpcError> {
+        let is_here = self.length()?.is_some_and(|length| self.buffered().len() >= HEADER_BYTES + length);
+        if !is_here || self.buffered()[0] != 0 {
             return Ok(None);
         }
         let (_, message) = self.first()?;
-        self.pass(HEADER_BYTES + message.len());
+        self.consume(HEADER_BYTES + message.len());
         Ok(Some(message))
     }
 
     /// Peeks at the first message and its compression flag. The message must be complete.
-    fn first(&mut self) -> Result<(u8, Bytes), Fault> {
+    fn first(&mut self) -> Result<(u8, Bytes), RpcError> {
         if !self.joined.is_empty() {
             self.slice = std::mem::take(&mut self.joined).freeze();
         }
@@ -175,20 +175,20 @@ where
 
     /// Takes and inflates the first message, which must be complete. It leaves the buffer only afterwards, for cancellation
     /// safety.
-    async fn take(&mut self) -> Result<Bytes, Fault> {
+    async fn take(&mut self) -> Result<Bytes, RpcError> {
         let (flag, message) = self.first()?;
         let bytes = HEADER_BYTES + message.len();
         let plain = match (flag, &self.encoding) {
             (0, _) => message,
             (1, Encoding::Gzip(inflater)) => inflater.inflate(message, self.message_bytes_max).await?,
-            (1, Encoding::Identity) => return Err(Fault::CompressedWithoutEncoding),
-            (flag, _) => return Err(Fault::UnknownFlag(flag)),
+            (1, Encoding::Identity) => return Err(RpcError::CompressedWithoutEncoding),
+            (flag, _) => return Err(RpcError::UnknownFlag(flag)),
         };
-        self.pass(bytes);
+        self.consume(bytes);
         Ok(plain)
     }
 
-    fn pass(&mut self, bytes: usize) {
+    fn consume(&mut self, bytes: usize) {
         self.slice.advance(bytes);
         if self.slice.is_empty() {
             // An empty slice would keep the whole buffer alive until the call ends.
@@ -201,26 +201,26 @@ where
 #[derive(Clone)]
 pub(crate) struct Inflater {
     pub(super) client: SocketAddr,
-    pub(super) lane: Lane,
+    pub(super) pool: ThreadPool,
 }
 
 impl Inflater {
-    async fn inflate(&self, message: Bytes, bytes_max: usize) -> Result<Bytes, Fault> {
-        match inflate(&message, bytes_max.min(INFLATED_HERE_MAX)) {
-            Err(Fault::InflatedTooLarge { .. }) if bytes_max > INFLATED_HERE_MAX => {
-                self.lane.run(self.client, move || inflate(&message, bytes_max)).await?
+    async fn inflate(&self, message: Bytes, bytes_max: usize) -> Result<Bytes, RpcError> {
+        match inflate(&message, bytes_max.min(INLINE_INFLATE_BYTES_MAX)) {
+            Err(RpcError::InflatedTooLarge { .. }) if bytes_max > INLINE_INFLATE_BYTES_MAX => {
+                self.pool.run(self.client, move || inflate(&message, bytes_max)).await?
             }
             inflated => inflated,
         }
     }
 }
 
-fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, Fault> {
+fn inflate(message: &[u8], bytes_max: usize) -> Result<Bytes, RpcError> {
     let mut inflated = Vec::new();
     // Reading one byte past the limit detects an oversized message without inflating a zip bomb.
-    GzDecoder::new(message).take(bytes_max as u64 + 1).read_to_end(&mut inflated).map_err(Fault::Inflate)?;
+    GzDecoder::new(message).take(bytes_max as u64 + 1).read_to_end(&mut inflated).map_err(RpcError::Inflate)?;
     if inflated.len() > bytes_max {
-        return Err(Fault::InflatedTooLarge { bytes_max });
+        return Err(RpcError::InflatedTooLarge { bytes_max });
     }
     Ok(inflated.into())
 }
@@ -238,9 +238,9 @@ mod tests {
 
     use super::*;
 
-    struct Frames(VecDeque<Bytes>);
+    struct FrameBody(VecDeque<Bytes>);
 
-    impl Body for Frames {
+    impl Body for FrameBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -254,8 +254,8 @@ mod tests {
 
     const BYTES_MAX: usize = 100_000;
 
-    fn unfinished() -> Unfinished {
-        Unfinished::new(Budget::new(1 << 20), BYTES_MAX)
+    fn partials() -> PartialRequests {
+        PartialRequests::new(Budget::new(1 << 20), BYTES_MAX)
     }
 
     fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
@@ -264,22 +264,22 @@ mod tests {
     }
 
     fn gzip() -> Encoding {
-        Encoding::Gzip(Inflater { client: ([127, 0, 0, 1], 1).into(), lane: Lane::start("test", 1, 0).unwrap() })
+        Encoding::Gzip(Inflater { client: ([127, 0, 0, 1], 1).into(), pool: ThreadPool::start("test", 1, 0).unwrap() })
     }
 
     /// The messages in `stream` when it arrives in frames of `step` bytes.
     fn check(stream: &[u8], step: usize, encoding: Encoding) -> Result<Vec<Bytes>, String> {
         let frames = stream.chunks(step).map(Bytes::copy_from_slice).collect();
         let budget = Budget::new(1 << 20);
-        let unfinished = Unfinished::new(budget.clone(), BYTES_MAX);
-        let mut messages = Messages::new(Frames(frames), encoding, BYTES_MAX, unfinished);
+        let partials = PartialRequests::new(budget.clone(), BYTES_MAX);
+        let mut messages = MessageDecoder::new(FrameBody(frames), encoding, BYTES_MAX, partials);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
             let mut out = Vec::new();
             while let Some(message) = messages.next().await.map_err(|fault| fault.to_string())? {
                 out.push(message);
             }
-            assert_eq!(budget.held_bytes(), 0);
+            assert_eq!(budget.reserved_bytes(), 0);
             Ok(out)
         })
     }
@@ -298,7 +298,7 @@ mod tests {
         let (empty, message) = (Bytes::new(), Bytes::from(framed(0, b"one")));
         let (head, tail) = (message.slice(..3), message.slice(3..));
         let frames = [empty.clone(), head, empty.clone(), tail, empty];
-        let mut messages = Messages::new(Frames(frames.into()), Encoding::Identity, BYTES_MAX, unfinished());
+        let mut messages = MessageDecoder::new(FrameBody(frames.into()), Encoding::Identity, BYTES_MAX, partials());
         assert_eq!(messages.next().await.unwrap().unwrap(), "one");
         assert_eq!(messages.next().await.unwrap(), None);
     }
@@ -322,7 +322,7 @@ mod tests {
             encoder.write_all(message).unwrap();
             framed(1, &encoder.finish().unwrap())
         };
-        for bytes in [1, INFLATED_HERE_MAX, INFLATED_HERE_MAX + 1, BYTES_MAX] {
+        for bytes in [1, INLINE_INFLATE_BYTES_MAX, INLINE_INFLATE_BYTES_MAX + 1, BYTES_MAX] {
             assert_eq!(check(&packed(&vec![7; bytes]), 10, gzip()).unwrap(), [vec![7; bytes]]);
         }
         let refusal = check(&packed(&[7; BYTES_MAX + 1]), 10, gzip()).unwrap_err();
@@ -332,9 +332,9 @@ mod tests {
     }
 
     /// A body that yields one frame and then stalls.
-    struct Stuck(Option<Bytes>);
+    struct StalledBody(Option<Bytes>);
 
-    impl Body for Stuck {
+    impl Body for StalledBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -347,25 +347,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_part_of_a_message_holds_room() {
+    async fn a_partial_message_counts_against_the_budget() {
         for (bytes, counted) in [(4, 0), (4_095, 0), (5_000, 5_000), (90_000, 90_000)] {
             let budget = Budget::new(1 << 20);
-            let part = framed(0, &[0; BYTES_MAX])[..bytes].to_vec();
-            let unfinished = Unfinished::new(budget.clone(), BYTES_MAX);
-            let mut messages = Messages::new(Stuck(Some(part.into())), Encoding::Identity, BYTES_MAX, unfinished);
+            let partial = framed(0, &[0; BYTES_MAX])[..bytes].to_vec();
+            let partials = PartialRequests::new(budget.clone(), BYTES_MAX);
+            let mut messages = MessageDecoder::new(StalledBody(Some(partial.into())), Encoding::Identity, BYTES_MAX, partials);
             assert!(messages.next().now_or_never().is_none());
-            assert_eq!(budget.held_bytes(), counted);
+            assert_eq!(budget.reserved_bytes(), counted);
             drop(messages);
-            assert_eq!(budget.held_bytes(), 0);
+            assert_eq!(budget.reserved_bytes(), 0);
         }
     }
 
     #[tokio::test]
-    async fn a_message_whose_inflating_is_waited_for_no_more_is_not_lost() {
+    async fn canceling_during_inflation_loses_no_message() {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(&[7; BYTES_MAX]).unwrap();
         let stream = Bytes::from(framed(1, &encoder.finish().unwrap()));
-        let mut messages = Messages::new(Frames([stream].into()), gzip(), BYTES_MAX, unfinished());
+        let mut messages = MessageDecoder::new(FrameBody([stream].into()), gzip(), BYTES_MAX, partials());
         // The thread pool may or may not have finished by then.
         let first = messages.next().now_or_never();
         let message = match first {

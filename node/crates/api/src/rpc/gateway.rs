@@ -6,10 +6,10 @@
 //!
 //! The JSON mapping itself is in [`crate::http::gateway`].
 
-mod asked;
-mod given;
+mod request;
+mod response;
 mod incoming;
-mod socket;
+mod websocket;
 
 use std::sync::Arc;
 
@@ -23,122 +23,122 @@ use hyper::{Method as HttpMethod, Response};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use self::given::Given;
-pub(super) use self::socket::Later;
-use kuorum_base::method::{Kind, Method};
+use self::response::JsonResponse;
+pub(super) use self::websocket::UpgradeTask;
+use kuorum_base::method::{StreamingType, Method};
 use kuorum_state::refusal::Refusal;
 
 use super::call::Call;
-use super::client::Client;
-use super::fault::Fault;
-use super::frame::Asked;
-use super::shards::Front;
-use super::{Options, grpc};
-use crate::http::gateway::{self, Problem};
+use super::client::ClientState;
+use super::error::RpcError;
+use super::frame::RequestStream;
+use super::io_workers::ApiContext;
+use super::{RpcOptions, grpc};
+use crate::http::gateway::{self, ErrorBody};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The prefix of HTTP headers that become gRPC metadata.
-const FOR_CALL: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// The routes of the gateway. Empty when it is disabled.
-pub(super) fn pages(front: &Arc<Front>) -> Router {
-    if !front.options.has_gateway {
+pub(super) fn routes(api: &Arc<ApiContext>) -> Router {
+    if !api.options.has_gateway {
         return Router::new();
     }
     let paths = ["/v3/", "/v3/{*path}", "/v3beta/", "/v3beta/{*path}"];
-    let pages = paths.into_iter().fold(Router::new(), |pages, path| pages.route(path, any(enter)));
-    pages.with_state(Arc::clone(front))
+    let routes = paths.into_iter().fold(Router::new(), |routes, path| routes.route(path, any(handle)));
+    routes.with_state(Arc::clone(api))
 }
 
 /// Permits for as many calls as one gRPC connection may have. etcd's gateway is one such connection, which all its clients share.
-pub(super) fn places(options: &Options) -> Arc<Semaphore> {
-    let places = usize::try_from(options.concurrent_streams_max).unwrap_or(usize::MAX);
-    Arc::new(Semaphore::new(places.min(Semaphore::MAX_PERMITS)))
+pub(super) fn permits(options: &RpcOptions) -> Arc<Semaphore> {
+    let permits = usize::try_from(options.concurrent_streams_max).unwrap_or(usize::MAX);
+    Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)))
 }
 
-async fn enter(State(front): State<Arc<Front>>, request: Request) -> Response<Body> {
-    if is_named_by_certificate(&front, &request) {
+async fn handle(State(api): State<Arc<ApiContext>>, request: Request) -> Response<Body> {
+    if is_named_by_certificate(&api, &request) {
         return gateway::refuse_certificate();
     }
-    if socket::is_wanted(request.headers()) {
-        return socket::accept(&front, request);
+    if websocket::is_upgrade(request.headers()) {
+        return websocket::accept(&api, request);
     }
-    answer(front, request).await
+    answer(api, request).await
 }
 
-fn is_named_by_certificate(front: &Front, request: &Request) -> bool {
-    let users = &front.node.users;
+fn is_named_by_certificate(api: &ApiContext, request: &Request) -> bool {
+    let users = &api.node.users;
     let has_name = || client_of(request).caller().certificate.as_ref().is_some_and(|name| !name.is_empty());
-    users.names_by_certificate && users.auth.is_enabled() && has_name()
+    users.cert_auth && users.auth.is_enabled() && has_name()
 }
 
 /// Marks a request whose body ends only with its connection.
 #[derive(Clone)]
-struct Endless;
+struct EndlessBody;
 
-fn client_of(request: &Request) -> &Arc<Client> {
+fn client_of(request: &Request) -> &Arc<ClientState> {
     request.extensions().get().expect("a connection names its client with each request")
 }
 
-async fn answer(front: Arc<Front>, request: Request) -> Response<Body> {
+async fn answer(api: Arc<ApiContext>, request: Request) -> Response<Body> {
     let answered = match gateway::method_at(request.uri().path()) {
         None => Err(Status::not_found("Not Found")),
         Some(_) if request.method() != HttpMethod::POST => Err(Status::unimplemented("Method Not Allowed")),
-        Some(method) => call(front, method, request).await,
+        Some(method) => call(api, method, request).await,
     };
-    answered.unwrap_or_else(|status| problem(&status).response())
+    answered.unwrap_or_else(|status| error_body(&status).response())
 }
 
-fn problem(status: &Status) -> Problem<'_> {
-    Problem { code: status.code().into(), message: status.message() }
+fn error_body(status: &Status) -> ErrorBody<'_> {
+    ErrorBody { code: status.code().into(), message: status.message() }
 }
 
-async fn call(front: Arc<Front>, method: Method, request: Request) -> Result<Response<Body>, Status> {
+async fn call(api: Arc<ApiContext>, method: Method, request: Request) -> Result<Response<Body>, Status> {
     let client = Arc::clone(client_of(&request));
-    let has_end = request.extensions().get::<Endless>().is_none();
+    let has_end = request.extensions().get::<EndlessBody>().is_none();
     let (head, body) = request.into_parts();
-    let mut call = Call::new(front, client, method, &call_headers(&head.headers)).map_err(|fault| match fault {
-        Fault::MalformedTimeout(text) => Status::invalid_argument(format!("invalid grpc-timeout: {text}")),
+    let mut call = Call::new(api, client, method, &call_headers(&head.headers)).map_err(|fault| match fault {
+        RpcError::MalformedTimeout(text) => Status::invalid_argument(format!("invalid grpc-timeout: {text}")),
         fault => fault.status(),
     })?;
     if let Some(caller) = call.caller.without_nameless_certificate() {
         call.caller = caller;
     }
-    let places = Arc::clone(&call.front.gateway_places);
-    let (takes, gives) = gateway::messages_of(method);
-    let budget = call.front.node.budget.clone();
-    let texts = asked::Texts::new(body, takes, &call);
+    let permits = Arc::clone(&call.api.gateway_permits);
+    let (input, output) = gateway::messages_of(method);
+    let budget = call.api.node.budget.clone();
+    let objects = request::JsonObjects::new(body, input, &call);
     let messages = match method.kind() {
-        Kind::Unary | Kind::ServerStream => {
-            let message = texts.only(has_end).await?;
+        StreamingType::Unary | StreamingType::ServerStream => {
+            let message = objects.single(has_end).await?;
             stream::iter([message]).boxed()
         }
-        Kind::ClientStream | Kind::BothStream => texts.messages(),
+        StreamingType::ClientStream | StreamingType::BidiStream => objects.messages(),
     };
-    let place = places.acquire_owned().await.map_err(|_| Fault::from(Refusal::Stopped).status())?;
-    let (head, reply) = grpc::begin(call, Asked::Json(messages)).await.into_parts();
+    let permit = permits.acquire_owned().await.map_err(|_| RpcError::from(Refusal::Stopped).status())?;
+    let (head, reply) = grpc::begin(call, RequestStream::Json(messages)).await.into_parts();
     // A trailers-only response has its status in the headers.
     let refused = Status::from_header_map(&head.headers).filter(|status| status.code() != tonic::Code::Ok);
-    let given = Given::new(reply, gives, budget, place);
+    let transcoder = JsonResponse::new(reply, output, budget, permit);
     match (method.kind(), refused) {
-        (Kind::Unary | Kind::ClientStream, None) => given.whole().await,
-        (Kind::Unary | Kind::ClientStream, Some(status)) => Err(status),
-        (Kind::ServerStream | Kind::BothStream, None) => Ok(given.lines().await),
-        (Kind::ServerStream | Kind::BothStream, Some(status)) => Ok(given::refused(&status)),
+        (StreamingType::Unary | StreamingType::ClientStream, None) => transcoder.unary().await,
+        (StreamingType::Unary | StreamingType::ClientStream, Some(status)) => Err(status),
+        (StreamingType::ServerStream | StreamingType::BidiStream, None) => Ok(transcoder.lines().await),
+        (StreamingType::ServerStream | StreamingType::BidiStream, Some(status)) => Ok(response::refused(&status)),
     }
 }
 
 /// Derives the gRPC metadata from the HTTP headers.
 fn call_headers(headers: &HeaderMap) -> HeaderMap {
-    let mut of_call = HeaderMap::new();
+    let mut grpc_headers = HeaderMap::new();
     for (name, value) in headers {
         if name == TIMEOUT || name == AUTHORIZATION {
-            of_call.insert(name.clone(), value.clone());
+            grpc_headers.insert(name.clone(), value.clone());
         }
-        let meant = name.as_str().strip_prefix(FOR_CALL).filter(|name| !name.starts_with("grpc-"));
-        if let Some(name) = meant.and_then(|name| HeaderName::try_from(name).ok()) {
-            of_call.insert(name, value.clone());
+        let metadata = name.as_str().strip_prefix(METADATA_PREFIX).filter(|name| !name.starts_with("grpc-"));
+        if let Some(name) = metadata.and_then(|name| HeaderName::try_from(name).ok()) {
+            grpc_headers.insert(name, value.clone());
         }
     }
-    of_call
+    grpc_headers
 }

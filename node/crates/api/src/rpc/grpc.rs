@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
-use kuorum_base::budget::Use;
+use kuorum_base::budget::BudgetUse;
 use kuorum_base::method::Method;
 use kuorum_base::{metrics, warn};
 use kuorum_proto::etcdserverpb::TxnRequest;
@@ -23,64 +23,64 @@ use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::call::{Call, Tally};
-use super::client::Client;
-use super::fault::Fault;
-use super::frame::{Asked, Messages};
-use super::inflow;
-use super::reply::{self, Reply};
-use super::shards::{Front, becomes_true};
+use super::call::{Call, CallRecorder};
+use super::client::ClientState;
+use super::error::RpcError;
+use super::frame::{RequestStream, MessageDecoder};
+use super::inbound;
+use super::reply::{self, ReplyBody};
+use super::io_workers::{ApiContext, becomes_true};
 use crate::service::caller::Caller;
-use crate::service::election::Observing;
-use crate::service::encoded::Encoded;
-use crate::service::plugin::{Following, Loading};
+use crate::service::election::ElectionObserver;
+use crate::service::encoded::EncodedResponse;
+use crate::service::plugin::{PluginTail, LoadProgress};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::{Node, auth, backup, cluster, election, health, kv, lease, lock, maintenance, plugin, quota};
 
 /// A future response. Boxed, since an I/O worker holds one for every open stream and they differ much in size.
-pub(super) type Answer = Pin<Box<dyn Future<Output = Response<Reply>> + Send>>;
+pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response<ReplyBody>> + Send>>;
 
-type Body = Messages<Asked>;
+type Body = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
-pub(super) fn answer(front: Arc<Front>, client: Arc<Client>, request: Request<inflow::Body>) -> Answer {
+pub(super) fn answer(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<inbound::CountedBody>) -> ResponseFuture {
     let (head, body) = request.into_parts();
     if let Err((code, fault)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
-        return now(reply::not_grpc(code, &fault.status()));
+        return immediate(reply::not_grpc(code, &fault.status()));
     }
-    let call = Method::at(head.uri.path())
-        .map_err(Fault::NoMethod)
-        .and_then(|method| Call::new(front, client, method, &head.headers));
+    let call = Method::from_path(head.uri.path())
+        .map_err(RpcError::NoMethod)
+        .and_then(|method| Call::new(api, client, method, &head.headers));
     match call {
-        Ok(call) => begin(call, Asked::Grpc(body)),
-        Err(fault) => now(reply::refused(&fault.status())),
+        Ok(call) => begin(call, RequestStream::Grpc(body)),
+        Err(fault) => immediate(reply::refused(&fault.status())),
     }
 }
 
 /// Starts a call, from gRPC or from the gateway.
-pub(super) fn begin(call: Call, body: Asked) -> Answer {
-    let Front { options, unfinished, .. } = &*call.front;
-    let messages = Messages::new(body, call.encoding.clone(), options.message_bytes_max, unfinished.clone());
+pub(super) fn begin(call: Call, body: RequestStream) -> ResponseFuture {
+    let ApiContext { options, partials, .. } = &*call.api;
+    let messages = MessageDecoder::new(body, call.encoding.clone(), options.message_bytes_max, partials.clone());
     dispatch(call, messages)
 }
 
-fn check_protocol(method: &HttpMethod, content_type: Option<&[u8]>) -> Result<(), (StatusCode, Fault)> {
+fn check_protocol(method: &HttpMethod, content_type: Option<&[u8]>) -> Result<(), (StatusCode, RpcError)> {
     let content_type = content_type.unwrap_or_default();
     if !content_type.starts_with(b"application/grpc") {
         let content_type = String::from_utf8_lossy(content_type).into_owned();
-        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, Fault::NotGrpc { content_type }));
+        return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, RpcError::NotGrpc { content_type }));
     }
     if method != HttpMethod::POST {
-        return Err((StatusCode::METHOD_NOT_ALLOWED, Fault::NotPost { method: method.to_string() }));
+        return Err((StatusCode::METHOD_NOT_ALLOWED, RpcError::NotPost { method: method.to_string() }));
     }
     Ok(())
 }
 
-fn now(response: Response<Reply>) -> Answer {
+fn immediate(response: Response<ReplyBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
-fn dispatch(call: Call, messages: Body) -> Answer {
+fn dispatch(call: Call, messages: Body) -> ResponseFuture {
     match call.method {
         Method::Range => unary(call, messages, kv::range),
         Method::Put => unary(call, messages, kv::put),
@@ -101,17 +101,17 @@ fn dispatch(call: Call, messages: Body) -> Answer {
         Method::Hash => unary(call, messages, maintenance::hash),
         Method::HashKv => unary(call, messages, maintenance::hash_kv),
         Method::MoveLeader => unary(call, messages, maintenance::move_leader),
-        Method::Snapshot => Box::pin(streams::answers(call, messages, SnapshotStream::open)),
+        Method::Snapshot => Box::pin(streams::server_stream(call, messages, SnapshotStream::open)),
         Method::AuthStatus => unary(call, messages, auth::status),
         Method::HealthCheck => unary(call, messages, health::check),
         Method::HealthList => unary(call, messages, health::list),
-        Method::HealthWatch => Box::pin(streams::answers(call, messages, health::watch)),
+        Method::HealthWatch => Box::pin(streams::server_stream(call, messages, health::watch)),
         Method::MemberAdd => unary(call, messages, cluster::member_add),
         Method::MemberRemove => unary(call, messages, cluster::member_remove),
         Method::MemberUpdate => unary(call, messages, cluster::member_update),
         Method::MemberPromote => unary(call, messages, cluster::member_promote),
         Method::PluginUpload => Box::pin(streams::upload(call, messages)),
-        Method::PluginLoad => Box::pin(streams::answers_for_root(call, messages, Loading::begin)),
+        Method::PluginLoad => Box::pin(streams::root_server_stream(call, messages, LoadProgress::begin)),
         Method::PluginList => unary(call, messages, plugin::list),
         Method::PluginInspect => unary(call, messages, plugin::inspect),
         Method::PluginSetMode => unary(call, messages, plugin::set_mode),
@@ -119,8 +119,8 @@ fn dispatch(call: Call, messages: Body) -> Answer {
         Method::PluginRemove => unary(call, messages, plugin::remove),
         Method::BackupTake => unary(call, messages, backup::take),
         Method::BackupList => unary(call, messages, backup::list),
-        Method::PluginTail => Box::pin(streams::answers_for_root(call, messages, Following::begin)),
-        Method::PluginRecord => Box::pin(streams::answers_for_root(call, messages, plugin::record)),
+        Method::PluginTail => Box::pin(streams::root_server_stream(call, messages, PluginTail::begin)),
+        Method::PluginRecord => Box::pin(streams::root_server_stream(call, messages, plugin::record)),
         Method::QuotaSet => unary(call, messages, quota::set),
         Method::QuotaShow => unary(call, messages, quota::show),
         Method::Downgrade => unary(call, messages, maintenance::downgrade),
@@ -143,7 +143,7 @@ fn dispatch(call: Call, messages: Body) -> Answer {
         Method::Campaign => unary_until_stop(call, messages, election::campaign),
         Method::Proclaim => unary(call, messages, election::proclaim),
         Method::Leader => unary(call, messages, election::leader),
-        Method::Observe => Box::pin(streams::answers(call, messages, Observing::begin)),
+        Method::Observe => Box::pin(streams::server_stream(call, messages, ElectionObserver::begin)),
         Method::Resign => unary(call, messages, election::resign),
         Method::Lock => unary_until_stop(call, messages, lock::lock),
         Method::Unlock => unary(call, messages, lock::unlock),
@@ -151,42 +151,42 @@ fn dispatch(call: Call, messages: Body) -> Answer {
 }
 
 /// The grace period at shutdown for a call that waits for a lock or an election.
-const LAST_STEPS: Duration = Duration::from_millis(300);
+const WAITER_STOP_GRACE: Duration = Duration::from_millis(300);
 
 /// Records the failure of a stream, and returns its status.
-fn close(tally: &mut Tally, fault: &Fault) -> Status {
+fn close(recorder: &mut CallRecorder, fault: &RpcError) -> Status {
     let status = fault.stream_status();
-    tally.end(status.code());
+    recorder.end(status.code());
     status
 }
 
-fn unary<Q, A, F, W>(call: Call, messages: Body, handler: F) -> Answer
+fn unary<Q, A, F, W>(call: Call, messages: Body, handler: F) -> ResponseFuture
 where
     Q: Message + Name + Default + 'static,
-    A: reply::UnaryAnswer + Send + 'static,
+    A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send + 'static,
     W: Future<Output = Result<A, Refusal>> + Send,
 {
-    let decode = |_: &Node, bytes| kuorum_proto::decode(bytes).map_err(|_| Fault::UndecodableRequest);
+    let decode = |_: &Node, bytes| kuorum_proto::decode(bytes).map_err(|_| RpcError::UndecodableRequest);
     unary_decoded(call, messages, decode, handler)
 }
 
 /// A unary call that may wait indefinitely. It is canceled at shutdown, which deletes its key from the wait queue.
-fn unary_until_stop<Q, A, F, W>(call: Call, messages: Body, handler: F) -> Answer
+fn unary_until_stop<Q, A, F, W>(call: Call, messages: Body, handler: F) -> ResponseFuture
 where
     Q: Message + Name + Default + 'static,
-    A: reply::UnaryAnswer + Send + 'static,
+    A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send + 'static,
     W: Future<Output = Result<A, Refusal>> + Send,
 {
-    let stopping = call.front.stopping.clone();
+    let stopping = call.api.stopping.clone();
     unary(call, messages, |node, caller, request| async move {
         tokio::select! {
             answer = handler(node, caller, request) => answer,
             () = async {
                 becomes_true(stopping).await;
                 // Long enough to finish creating the key, which can be deleted only then.
-                tokio::time::sleep(LAST_STEPS).await;
+                tokio::time::sleep(WAITER_STOP_GRACE).await;
             } => Err(Refusal::Stopped),
         }
     })
@@ -196,19 +196,19 @@ where
 fn unary_decoded<Q, A, F, W>(
     call: Call,
     messages: Body,
-    decode: fn(&Node, Bytes) -> Result<Q, Fault>,
+    decode: fn(&Node, Bytes) -> Result<Q, RpcError>,
     handler: F,
-) -> Answer
+) -> ResponseFuture
 where
     Q: Send + 'static,
-    A: reply::UnaryAnswer + Send + 'static,
+    A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W + Send + 'static,
     W: Future<Output = Result<A, Refusal>> + Send,
 {
     Box::pin(async move {
         let begun = Instant::now();
-        let mut tally = None;
-        let exchanged = within(call.deadline, exchange(&call, messages, decode, handler, &mut tally)).await;
+        let mut recorder = None;
+        let exchanged = within(call.deadline, exchange(&call, messages, decode, handler, &mut recorder)).await;
         let (response, code) = match exchanged {
             Ok(response) => (response, Code::Ok),
             Err(fault) => {
@@ -216,11 +216,11 @@ where
                 (reply::refused(&status), status.code())
             }
         };
-        if let Some(tally) = &mut tally {
-            tally.end(code);
+        if let Some(recorder) = &mut recorder {
+            recorder.end(code);
         }
         let took = begun.elapsed();
-        if took > call.front.options.slow_unary {
+        if took > call.api.options.slow_unary {
             let method = format!("/{}/{}", call.method.service(), call.method.name());
             warn!("request stats", "response type" = method, took = took, code = code.to_string());
         }
@@ -231,43 +231,43 @@ where
 async fn exchange<Q, A, F, W>(
     call: &Call,
     mut messages: Body,
-    decode: fn(&Node, Bytes) -> Result<Q, Fault>,
+    decode: fn(&Node, Bytes) -> Result<Q, RpcError>,
     handler: F,
-    tally: &mut Option<Tally>,
-) -> Result<Response<Reply>, Fault>
+    recorder: &mut Option<CallRecorder>,
+) -> Result<Response<ReplyBody>, RpcError>
 where
-    A: reply::UnaryAnswer + Send + 'static,
+    A: reply::UnaryResponse + Send + 'static,
     F: FnOnce(Arc<Node>, Arc<Caller>, Q) -> W,
     W: Future<Output = Result<A, Refusal>>,
 {
-    let node = &call.front.node;
-    let message = messages.next().await?.ok_or(Fault::NoMessage)?;
+    let node = &call.api.node;
+    let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
     metrics::get().client.received_bytes.increment(message.len() as u64);
-    let shown = call.front.options.audit.is_some().then(|| message.clone());
+    let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
     let request = decode(node, message)?;
-    let tally = tally.insert(Tally::start(call));
-    tally.received();
-    if let (Some(noted), Some(message)) = (tally.noted(), &shown) {
-        noted.asked(message);
+    let recorder = recorder.insert(CallRecorder::start(call));
+    recorder.received();
+    if let (Some(audited), Some(message)) = (recorder.audited(), &audit_copy) {
+        audited.keep_request(message);
     }
     // Frees the encoded request, since the call may wait for long.
-    drop(shown);
+    drop(audit_copy);
     call.check().await?;
-    call.guard().await?;
+    call.authorize().await?;
     let answer = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
     let (response, bytes) = reply::unary(encoded(call, answer).await?, &call.client);
-    tally.sent(1, bytes);
+    recorder.sent(1, bytes);
     Ok(response)
 }
 
 /// Encodes a response: on the I/O worker if it is small, else in a thread pool.
-async fn encoded<A: reply::UnaryAnswer + Send + 'static>(call: &Call, answer: A) -> Result<Encoded, Refusal> {
-    let node = &call.front.node;
-    let is_full = !A::HAS_ROOM && node.budget.is_full(Use::SmallAnswer);
+async fn encoded<A: reply::UnaryResponse + Send + 'static>(call: &Call, answer: A) -> Result<EncodedResponse, Refusal> {
+    let node = &call.api.node;
+    let is_full = !A::HAS_CAPACITY && node.budget.is_full(BudgetUse::SmallResponse);
     let answer = match answer.is_long() {
         true => {
             let budget = node.budget.clone();
-            node.lanes.medium.run(call.caller.peer, move || answer.encoded(&budget)).await?
+            node.pools.medium.run(call.caller.peer, move || answer.encoded(&budget)).await?
         }
         false => answer.encoded(&node.budget),
     };
@@ -276,16 +276,16 @@ async fn encoded<A: reply::UnaryAnswer + Send + 'static>(call: &Call, answer: A)
 }
 
 /// Cancels the work at the deadline.
-async fn within<T>(deadline: Option<Instant>, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+async fn within<T>(deadline: Option<Instant>, work: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
     match deadline {
         None => work.await,
-        Some(deadline) => tokio::time::timeout_at(deadline, work).await.unwrap_or(Err(Fault::DeadlineExceeded)),
+        Some(deadline) => tokio::time::timeout_at(deadline, work).await.unwrap_or(Err(RpcError::DeadlineExceeded)),
     }
 }
 
-fn decode_txn(node: &Node, bytes: Bytes) -> Result<TxnRequest, Fault> {
-    node.gate.decode_txn(bytes).map_err(|refusal| match refusal {
-        Refusal::Internal(_) => Fault::UndecodableRequest,
+fn decode_txn(node: &Node, bytes: Bytes) -> Result<TxnRequest, RpcError> {
+    node.admitter.decode_txn(bytes).map_err(|refusal| match refusal {
+        Refusal::Internal(_) => RpcError::UndecodableRequest,
         other => other.into(),
     })
 }

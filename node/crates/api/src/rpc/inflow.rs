@@ -22,14 +22,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 
 use super::authority::HeaderBlock;
-use super::client::Client;
-use super::shards::{Front, becomes_true};
+use super::client::ClientState;
+use super::io_workers::{ApiContext, becomes_true};
 
 /// Bytes that are read before yielding to this connection's calls and to other connections. At most six thousand frames fit
 /// into them, which is below h2's limit.
-const TURN_BYTES: usize = 64 << 10;
-/// The same limit in frames. [`TURN_BYTES`] alone could start hundreds of calls, which takes milliseconds.
-const TURN_FRAMES: usize = 64;
+const POLL_BYTES_MAX: usize = 64 << 10;
+/// The same limit in frames. [`POLL_BYTES_MAX`] alone could start hundreds of calls, which takes milliseconds.
+const POLL_FRAMES_MAX: usize = 64;
 /// The HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The frame header: length, type, flags and stream id.
@@ -41,7 +41,7 @@ const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const SETTINGS: u8 = 4;
 /// How long a request body is drained after its response.
-const REST_PATIENCE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// SETTINGS frames that one connection may send. Each visits all its streams, and ordinary clients send a dozen.
 const SETTINGS_MAX: usize = 500;
 /// The default maximum frame size, which this server does not raise (RFC 9113, 4.2).
@@ -49,9 +49,9 @@ const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 /// Counts the polls of a connection's task. h2 reads again after each accepted stream, so reads alone do not mark a new poll.
 #[derive(Clone, Default)]
-pub(super) struct Turns(Arc<AtomicU64>);
+pub(super) struct PollCounter(Arc<AtomicU64>);
 
-impl Turns {
+impl PollCounter {
     /// Must be called before each poll of the connection.
     pub(super) fn next(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
@@ -59,36 +59,36 @@ impl Turns {
 }
 
 /// A request body that reports consumed bytes to its [`Client`].
-pub(crate) struct Body {
+pub(crate) struct CountedBody {
     /// `None` after the end of the body.
     body: Option<Incoming>,
-    client: Arc<Client>,
-    front: Arc<Front>,
+    client: Arc<ClientState>,
+    api: Arc<ApiContext>,
 }
 
-impl Body {
-    pub(super) fn new(body: Incoming, client: &Arc<Client>, front: &Arc<Front>) -> Body {
-        Body { body: Some(body), client: Arc::clone(client), front: Arc::clone(front) }
+impl CountedBody {
+    pub(super) fn new(body: Incoming, client: &Arc<ClientState>, api: &Arc<ApiContext>) -> CountedBody {
+        CountedBody { body: Some(body), client: Arc::clone(client), api: Arc::clone(api) }
     }
 }
 
-impl Drop for Body {
+impl Drop for CountedBody {
     /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection once it
     /// has reset a thousand such streams. Drained bytes count as consumed.
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
-        let (Some(passing), Ok(runtime)) = (self.client.passes_over(), Handle::try_current()) else { return };
-        let (client, stopping) = (Arc::clone(&self.client), self.front.stopping.clone());
+        let (Some(permit), Ok(runtime)) = (self.client.try_drain(), Handle::try_current()) else { return };
+        let (client, stopping) = (Arc::clone(&self.client), self.api.stopping.clone());
         runtime.spawn(async move {
-            let _passing = passing;
+            let _permit = permit;
             let rest = async {
                 while let Some(Ok(frame)) = body.frame().await {
-                    client.sent(-bytes_of(&frame));
+                    client.count_inbound(-bytes_of(&frame));
                 }
             };
             tokio::select! {
                 () = rest => {}
-                () = tokio::time::sleep(REST_PATIENCE) => {}
+                () = tokio::time::sleep(DRAIN_TIMEOUT) => {}
                 () = becomes_true(stopping) => {}
             }
         });
@@ -99,7 +99,7 @@ fn bytes_of(frame: &Frame<Bytes>) -> isize {
     frame.data_ref().map_or(0, Bytes::len).cast_signed()
 }
 
-impl hyper::body::Body for Body {
+impl hyper::body::Body for CountedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -110,7 +110,7 @@ impl hyper::body::Body for Body {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(context));
         match &frame {
-            Some(Ok(frame)) => self.client.sent(-bytes_of(frame)),
+            Some(Ok(frame)) => self.client.count_inbound(-bytes_of(frame)),
             Some(Err(_)) | None => self.body = None,
         }
         Poll::Ready(frame)
@@ -126,13 +126,13 @@ impl hyper::body::Body for Body {
 }
 
 /// A socket that coalesces small inbound DATA frames.
-pub(super) struct Inflow<S> {
+pub(super) struct InboundSocket<S> {
     socket: S,
-    client: Arc<Client>,
-    frames: Frames,
+    client: Arc<ClientState>,
+    frames: FrameParser,
     headers: HeaderBlock,
-    turns: Turns,
-    turn: u64,
+    polls: PollCounter,
+    poll_number: u64,
     /// Read since the last yield.
     read_bytes: usize,
     read_frames: usize,
@@ -141,35 +141,35 @@ pub(super) struct Inflow<S> {
     has_written: bool,
 }
 
-impl<S> Inflow<S> {
-    pub(super) fn new(socket: S, turns: Turns, client: Arc<Client>) -> Inflow<S> {
-        let frames = Frames::Preface { seen: 0 };
+impl<S> InboundSocket<S> {
+    pub(super) fn new(socket: S, polls: PollCounter, client: Arc<ClientState>) -> InboundSocket<S> {
+        let frames = FrameParser::Preface { seen: 0 };
         let headers = HeaderBlock::Untouched;
-        let (turn, read_bytes, read_frames, settings) = (0, 0, 0, 0);
-        Inflow { socket, client, frames, headers, turns, turn, read_bytes, read_frames, settings, has_written: false }
+        let (poll_number, read_bytes, read_frames, settings) = (0, 0, 0, 0);
+        InboundSocket { socket, client, frames, headers, polls, poll_number, read_bytes, read_frames, settings, has_written: false }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Inflow<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let turn = self.turns.0.load(Ordering::Relaxed);
-        if std::mem::replace(&mut self.turn, turn) != turn {
+        let poll_number = self.polls.0.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.poll_number, poll_number) != poll_number {
             (self.read_bytes, self.read_frames) = (0, 0);
         }
-        if self.read_bytes >= TURN_BYTES || self.read_frames >= TURN_FRAMES {
-            if matches!(self.frames, Frames::Foreign) {
+        if self.read_bytes >= POLL_BYTES_MAX || self.read_frames >= POLL_FRAMES_MAX {
+            if matches!(self.frames, FrameParser::NotHttp2) {
                 // HTTP/1.1 reads once per poll, and a WebSocket does not count polls.
                 (self.read_bytes, self.read_frames) = (0, 0);
             }
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        if self.client.sends_in_vain() {
-            self.client.warn_of_vain();
+        if self.client.is_flooding() {
+            self.client.warn_of_flood();
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
         let start = buffer.filled().len();
@@ -179,20 +179,20 @@ impl<S: AsyncRead + Unpin> AsyncRead for Inflow<S> {
         };
         let read = &mut buffer.filled_mut()[start..];
         self.read_bytes += read.len();
-        let inflow = &mut *self;
-        let Joined { kept, frames, data_bytes, settings } = inflow.frames.join(read, &mut inflow.headers);
+        let inbound = &mut *self;
+        let Coalesced { kept, frames, data_bytes, settings } = inbound.frames.coalesce(read, &mut inbound.headers);
         self.settings += settings;
         if self.settings > SETTINGS_MAX {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
-        self.client.sent(data_bytes.cast_signed());
+        self.client.count_inbound(data_bytes.cast_signed());
         self.read_frames += frames;
         buffer.set_filled(start + kept);
         Poll::Ready(outcome)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for InboundSocket<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.has_written = true;
         Pin::new(&mut self.socket).poll_write(context, bytes)
@@ -225,7 +225,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Inflow<S> {
 
 /// The parser state in the client's byte stream.
 #[derive(Clone, Copy)]
-enum Frames {
+enum FrameParser {
     /// In the preface, after `seen` bytes.
     Preface { seen: usize },
     /// In a frame header, after `seen` bytes.
@@ -233,11 +233,11 @@ enum Frames {
     /// In a payload.
     Payload { left: usize, kind: u8 },
     /// The connection is not HTTP/2.
-    Foreign,
+    NotHttp2,
 }
 
-/// The outcome of [`Frames::join`].
-struct Joined {
+/// The outcome of [`FrameParser::coalesce`].
+struct Coalesced {
     /// Bytes that remain after coalescing.
     kept: usize,
     /// Frames that begin in those bytes.
@@ -248,17 +248,17 @@ struct Joined {
     settings: usize,
 }
 
-const NEXT_FRAME: Frames = Frames::Head { bytes: [0; HEAD_BYTES], seen: 0 };
+const NEXT_FRAME: FrameParser = FrameParser::Head { bytes: [0; HEAD_BYTES], seen: 0 };
 
-impl Frames {
+impl FrameParser {
     /// Coalesces complete, adjacent DATA frames of one stream in place. Passes header blocks to `headers`.
-    fn join(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> Joined {
+    fn coalesce(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> Coalesced {
         let (mut from, mut to, mut frames, mut data_bytes, mut settings) = (0, 0, 0, 0, 0);
         // The offset of the previous frame's header, if the next frame may be appended to it.
         let mut last: Option<usize> = None;
         while from < bytes.len() {
             let whole = match self {
-                Frames::Head { seen: 0, .. } => data_frame(&bytes[from..]),
+                FrameParser::Head { seen: 0, .. } => data_frame(&bytes[from..]),
                 _ => None,
             };
             let passed = match whole {
@@ -273,11 +273,11 @@ impl Frames {
                 }
                 None => {
                     last = None;
-                    frames += usize::from(matches!(self, Frames::Head { seen: 0, .. }));
-                    let is_data = matches!(self, Frames::Payload { kind: DATA, .. });
-                    let is_head = matches!(self, Frames::Head { .. });
-                    let passed = self.pass(&mut bytes[from..], headers);
-                    settings += usize::from(is_head && matches!(self, Frames::Payload { kind: SETTINGS, .. }));
+                    frames += usize::from(matches!(self, FrameParser::Head { seen: 0, .. }));
+                    let is_data = matches!(self, FrameParser::Payload { kind: DATA, .. });
+                    let is_head = matches!(self, FrameParser::Head { .. });
+                    let passed = self.advance(&mut bytes[from..], headers);
+                    settings += usize::from(is_head && matches!(self, FrameParser::Payload { kind: SETTINGS, .. }));
                     data_bytes += if is_data { passed } else { 0 };
                     passed
                 }
@@ -287,25 +287,25 @@ impl Frames {
             }
             (from, to) = (from + passed, to + passed);
         }
-        Joined { kept: to, frames, data_bytes, settings }
+        Coalesced { kept: to, frames, data_bytes, settings }
     }
 
     /// Advances over bytes that are not coalesced, and returns their number.
-    fn pass(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
+    fn advance(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
         match self {
-            Frames::Foreign => bytes.len(),
-            Frames::Preface { seen } => {
+            FrameParser::NotHttp2 => bytes.len(),
+            FrameParser::Preface { seen } => {
                 let passed = bytes.len().min(PREFACE.len() - *seen);
                 let is_http2 = bytes[..passed] == PREFACE[*seen..*seen + passed];
                 *seen += passed;
                 match (is_http2, *seen == PREFACE.len()) {
-                    (false, _) => *self = Frames::Foreign,
+                    (false, _) => *self = FrameParser::NotHttp2,
                     (true, true) => *self = NEXT_FRAME,
                     (true, false) => {}
                 }
                 passed
             }
-            Frames::Head { bytes: head, seen } => {
+            FrameParser::Head { bytes: head, seen } => {
                 let passed = bytes.len().min(HEAD_BYTES - *seen);
                 head[*seen..*seen + passed].copy_from_slice(&bytes[..passed]);
                 *seen += passed;
@@ -313,14 +313,14 @@ impl Frames {
                     if head[3] == HEADERS {
                         *headers = HeaderBlock::begin(head[4]);
                     }
-                    *self = Frames::Payload { left: payload_bytes(head), kind: head[3] };
+                    *self = FrameParser::Payload { left: payload_bytes(head), kind: head[3] };
                 }
                 passed
             }
-            Frames::Payload { left, kind } => {
+            FrameParser::Payload { left, kind } => {
                 let passed = bytes.len().min(*left);
                 if matches!(*kind, HEADERS | CONTINUATION) {
-                    headers.pass(&mut bytes[..passed]);
+                    headers.rewrite(&mut bytes[..passed]);
                 }
                 *left -= passed;
                 if *left == 0 {
@@ -365,7 +365,7 @@ mod tests {
     use kuorum_base::budget::Budget;
     use tokio::io::AsyncReadExt as _;
 
-    use super::super::listen::Role;
+    use super::super::listen::ListenerRole;
     use super::*;
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
@@ -389,13 +389,13 @@ mod tests {
         (frames, streams)
     }
 
-    /// Rewrites `sent`, read in pieces of `step` bytes.
+    /// Rewrites `count_inbound`, read in pieces of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
-        let (mut frames, mut headers) = (Frames::Preface { seen: 0 }, HeaderBlock::Untouched);
+        let (mut frames, mut headers) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();
         for piece in sent.chunks(step) {
             let mut piece = piece.to_vec();
-            let Joined { kept, .. } = frames.join(&mut piece, &mut headers);
+            let Coalesced { kept, .. } = frames.coalesce(&mut piece, &mut headers);
             assert!(kept > 0, "a read of nothing would be the end");
             left.extend_from_slice(&piece[..kept]);
         }
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_http2_is_left_alone() {
+    fn other_protocols_are_left_alone() {
         let data = frame(DATA, 0, 3, b"x");
         let page = [b"GET / HTTP/1.1\r\n\r\n", &data[..], &data].concat();
         for step in [1, 5, page.len()] {
@@ -433,49 +433,49 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_sends_in_vain_is_sent_away_and_whoever_is_heard_is_not() {
+    async fn a_client_is_disconnected_only_if_its_input_is_not_consumed() {
         let budget = Budget::new(8 << 20);
         let sent = [PREFACE, &frame(DATA, 0, 3, &[7; 16_000]).repeat(200)].concat();
-        for is_heard in [true, false] {
-            let client = Arc::new(Client::new(([127, 0, 0, 1], 1).into(), Role::Client, budget.clone()));
-            let turns = Turns::default();
-            let mut inflow = Inflow::new(&sent[..], turns.clone(), Arc::clone(&client));
+        for is_consumed in [true, false] {
+            let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, budget.clone()));
+            let polls = PollCounter::default();
+            let mut inbound = InboundSocket::new(&sent[..], polls.clone(), Arc::clone(&client));
             let (mut buffer, mut read) = (vec![0; 64 << 10], 0);
             let outcome = loop {
-                turns.next();
-                match inflow.read(&mut buffer).await {
+                polls.next();
+                match inbound.read(&mut buffer).await {
                     Ok(0) => break Ok(()),
                     Ok(bytes) => read += bytes,
                     Err(error) => break Err(error.kind()),
                 }
-                if is_heard {
-                    client.sent(-client.untaken_bytes());
+                if is_consumed {
+                    client.count_inbound(-client.unconsumed_bytes());
                 }
             };
             assert_eq!(
                 outcome,
-                if is_heard { Ok(()) } else { Err(io::ErrorKind::QuotaExceeded) },
+                if is_consumed { Ok(()) } else { Err(io::ErrorKind::QuotaExceeded) },
                 "after {read} bytes"
             );
         }
     }
 
     #[tokio::test]
-    async fn others_get_their_turn_while_a_client_sends() {
-        assert_eq!(turns_for(&vec![b'x'; 3 * TURN_BYTES], 8 << 10).await, 2);
+    async fn reading_yields_while_a_client_sends() {
+        assert_eq!(yields_for(&vec![b'x'; 3 * POLL_BYTES_MAX], 8 << 10).await, 2);
         // Calls without a body.
-        let calls: Vec<u8> = (0..3 * TURN_FRAMES - 1).flat_map(|_| frame(1, 5, 3, &[0; 90])).collect();
-        assert_eq!(turns_for(&[PREFACE, &calls].concat(), 99).await, 2);
+        let calls: Vec<u8> = (0..3 * POLL_FRAMES_MAX - 1).flat_map(|_| frame(1, 5, 3, &[0; 90])).collect();
+        assert_eq!(yields_for(&[PREFACE, &calls].concat(), 99).await, 2);
     }
 
-    async fn turns_for(sent: &[u8], step: usize) -> usize {
-        let pace = Turns::default();
-        let client = Arc::new(Client::new(([127, 0, 0, 1], 1).into(), Role::Client, Budget::new(8 << 20)));
-        let mut inflow = Inflow::new(sent, pace.clone(), client);
+    async fn yields_for(sent: &[u8], step: usize) -> usize {
+        let pace = PollCounter::default();
+        let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, Budget::new(8 << 20)));
+        let mut inbound = InboundSocket::new(sent, pace.clone(), client);
         let mut buffer = vec![0; step];
-        let (mut read, mut turns) = (0, 0);
+        let (mut read, mut polls) = (0, 0);
         while read < sent.len() {
-            let mut reading = std::pin::pin!(inflow.read(&mut buffer));
+            let mut reading = std::pin::pin!(inbound.read(&mut buffer));
             read += std::future::poll_fn(|context| {
                 let polled = reading.as_mut().poll(context);
                 if polled.is_pending() {
@@ -483,13 +483,13 @@ mod tests {
                         assert!(reading.as_mut().poll(context).is_pending(), "it reads on in the same turn");
                     }
                     pace.next();
-                    turns += 1;
+                    polls += 1;
                 }
                 polled
             })
             .await
             .unwrap();
         }
-        turns
+        polls
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kuorum_config::{ListenConfig, Scheme, Url};
-use kuorum_net::tls::{Credentials, Security};
+use kuorum_net::tls::{TlsCredentials, MemberTls};
 use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
@@ -23,13 +23,13 @@ const BIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Role {
+pub(crate) enum ListenerRole {
     /// gRPC and HTTP endpoints on one port, told apart by the protocol.
     Client,
     /// Only gRPC, when the HTTP endpoints have their own port.
     Grpc,
     /// Only the HTTP endpoints for clients.
-    ClientPages,
+    ClientHttp,
     /// Only metrics and health.
     Metrics,
     /// The peer transport, and the HTTP endpoints for peers.
@@ -38,19 +38,19 @@ pub(crate) enum Role {
 
 /// The role and TLS settings of one listener.
 #[derive(Clone)]
-pub(super) struct Entrance {
-    pub(super) role: Role,
+pub(super) struct ListenEndpoint {
+    pub(super) role: ListenerRole,
     /// Plaintext connections are accepted.
-    pub(super) is_open: bool,
+    pub(super) allows_plain: bool,
     /// The TLS credentials. `None` if the listener is plaintext only.
-    pub(super) credentials: Option<Credentials>,
+    pub(super) credentials: Option<TlsCredentials>,
 }
 
 /// Listeners that are bound but do not accept yet.
-pub struct Bound {
+pub struct BoundListeners {
     /// The runtime that the listeners are registered with; it accepts for all of them.
     pub(super) runtime: Runtime,
-    pub(super) listeners: Vec<(Listener, Entrance)>,
+    pub(super) listeners: Vec<(Listener, ListenEndpoint)>,
 }
 
 /// A failure to bind. It uses Go's wording, which operators search for.
@@ -84,62 +84,62 @@ impl std::error::Error for BindError {}
 ///
 /// # Errors
 /// The first bind failure. Listeners that were already bound are closed.
-pub fn bind(listen: &ListenConfig, security: &Security) -> Result<Bound, BindError> {
+pub fn bind(listen: &ListenConfig, security: &MemberTls) -> Result<BoundListeners, BindError> {
     let no_runtime = |source| BindError { url: "anywhere".into(), address: None, source };
     let runtime = Builder::new_current_thread().enable_all().thread_name("accept").build().map_err(no_runtime)?;
-    let client = if listen.client_http.is_empty() { Role::Client } else { Role::Grpc };
-    let of = |urls: &[Url], role: Role| urls.iter().cloned().map(|url| (url, role)).collect::<Vec<_>>();
+    let client = if listen.client_http.is_empty() { ListenerRole::Client } else { ListenerRole::Grpc };
+    let of = |urls: &[Url], role: ListenerRole| urls.iter().cloned().map(|url| (url, role)).collect::<Vec<_>>();
     let wanted = [
-        of(&listen.peer, Role::Peer),
+        of(&listen.peer, ListenerRole::Peer),
         of(&listen.client, client),
-        of(&listen.client_http, Role::ClientPages),
-        of(&listen.metrics, Role::Metrics),
+        of(&listen.client_http, ListenerRole::ClientHttp),
+        of(&listen.metrics, ListenerRole::Metrics),
     ];
     let entered = runtime.enter();
-    let mut listeners: Vec<(Listener, Entrance)> = Vec::new();
+    let mut listeners: Vec<(Listener, ListenEndpoint)> = Vec::new();
     let mut urls: Vec<Url> = Vec::new();
     let wanted: Vec<_> = wanted.into_iter().flatten().collect();
-    let is_of_6 = |url: &Url| matches!(url.socket_address(), Some(SocketAddr::V6(_)));
-    let ports_of_6: Vec<u16> = wanted.iter().filter(|(url, _)| is_of_6(url)).map(|(url, _)| url.port()).collect();
+    let is_ipv6 = |url: &Url| matches!(url.socket_address(), Some(SocketAddr::V6(_)));
+    let ipv6_ports: Vec<u16> = wanted.iter().filter(|(url, _)| is_ipv6(url)).map(|(url, _)| url.port()).collect();
     for (url, role) in wanted {
         // A dual-stack wildcard would collide with an IPv6 listener on the same port.
-        let is_only_4 = ports_of_6.contains(&url.port());
+        let is_ipv4_only = ipv6_ports.contains(&url.port());
         let is_secure = matches!(url.scheme(), Scheme::Https | Scheme::Unixs);
-        let credentials = if role == Role::Peer { &security.peers } else { &security.clients };
+        let credentials = if role == ListenerRole::Peer { &security.peers } else { &security.clients };
         let credentials = is_secure.then(|| credentials.clone());
         // One port may serve both http:// and https://.
         let is_bound = |other: &Url| url.port() != 0 && other.socket_address() == url.socket_address();
-        match urls.iter().position(is_bound).filter(|place| listeners[*place].1.role == role) {
-            Some(place) => {
-                let entrance = &mut listeners[place].1;
-                entrance.is_open |= !is_secure;
-                entrance.credentials = entrance.credentials.take().or(credentials);
+        match urls.iter().position(is_bound).filter(|index| listeners[*index].1.role == role) {
+            Some(index) => {
+                let endpoint = &mut listeners[index].1;
+                endpoint.allows_plain |= !is_secure;
+                endpoint.credentials = endpoint.credentials.take().or(credentials);
             }
             None => {
-                listeners.push((bind_when_free(&url, is_only_4)?, Entrance { role, is_open: !is_secure, credentials }));
+                listeners.push((bind_when_free(&url, is_ipv4_only)?, ListenEndpoint { role, allows_plain: !is_secure, credentials }));
                 urls.push(url);
             }
         }
     }
     drop(entered);
-    Ok(Bound { runtime, listeners })
+    Ok(BoundListeners { runtime, listeners })
 }
 
 /// Retries while the port's previous owner exits.
-fn bind_when_free(url: &Url, is_only_4: bool) -> Result<Listener, BindError> {
+fn bind_when_free(url: &Url, is_ipv4_only: bool) -> Result<Listener, BindError> {
     for _ in 1..BIND_ATTEMPTS_MAX {
-        match bind_one(url, is_only_4) {
+        match bind_one(url, is_ipv4_only) {
             Err(error) if error.source.kind() == ErrorKind::AddrInUse => std::thread::sleep(BIND_PAUSE),
             bound => return bound,
         }
     }
-    bind_one(url, is_only_4)
+    bind_one(url, is_ipv4_only)
 }
 
-fn bind_one(url: &Url, is_only_4: bool) -> Result<Listener, BindError> {
+fn bind_one(url: &Url, is_ipv4_only: bool) -> Result<Listener, BindError> {
     if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) {
         let error = |source| BindError { url: url.text().to_owned(), address: None, source };
-        return Listener::on_file(Path::new(url.host())).map_err(error);
+        return Listener::bind_unix(Path::new(url.host())).map_err(error);
     }
     let Some(address) = url.socket_address() else {
         let source =
@@ -147,11 +147,11 @@ fn bind_one(url: &Url, is_only_4: bool) -> Result<Listener, BindError> {
         return Err(BindError { url: url.text().to_owned(), address: None, source });
     };
     let error = |source| BindError { url: url.text().to_owned(), address: Some(address), source };
-    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
     let listener = match address.ip() {
         // As in Go, 0.0.0.0 means all addresses, including IPv6. Some machines have no IPv6.
-        IpAddr::V4(ip) if ip.is_unspecified() && !is_only_4 => {
-            listen_on(everywhere).or_else(|failed| match failed.kind() {
+        IpAddr::V4(ip) if ip.is_unspecified() && !is_ipv4_only => {
+            listen_on(wildcard).or_else(|failed| match failed.kind() {
                 ErrorKind::AddrInUse => Err(failed),
                 _ => listen_on(address),
             })

@@ -13,7 +13,7 @@ use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepi
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 
 /// The idle time and interval of TCP keepalive, as Go sets them for etcd.
-const ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) enum Listener {
     Tcp(TcpListener),
@@ -31,9 +31,9 @@ impl Drop for SocketFile {
 }
 
 /// Enables TCP keepalive.
-fn watch_over(socket: &TcpStream) -> rustix::io::Result<()> {
-    set_tcp_keepidle(socket, ALIVE_INTERVAL)?;
-    set_tcp_keepintvl(socket, ALIVE_INTERVAL)?;
+fn enable_keepalive(socket: &TcpStream) -> rustix::io::Result<()> {
+    set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
+    set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     set_socket_keepalive(socket, true)
 }
 
@@ -42,7 +42,7 @@ impl Listener {
     ///
     /// # Errors
     /// When a process listens there, or the path is not a socket.
-    pub(super) fn on_file(path: &Path) -> io::Result<Listener> {
+    pub(super) fn bind_unix(path: &Path) -> io::Result<Listener> {
         if lstat(path).is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::Socket) {
             if UnixStream::connect(path).is_ok() {
                 return Err(ErrorKind::AddrInUse.into());
@@ -61,7 +61,7 @@ impl Listener {
                 // Fails only if the client has closed the connection, which the first read detects.
                 socket.set_nodelay(true).ok();
                 // Detects a client whose machine has died.
-                watch_over(&socket).ok();
+                enable_keepalive(&socket).ok();
                 // On a dual-stack socket, an IPv4 client has an IPv4-mapped address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok((socket.into_std()?, address))

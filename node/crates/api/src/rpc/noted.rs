@@ -3,14 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use kuorum_base::method::{Kind, Method};
+use kuorum_base::method::{StreamingType, Method};
 use kuorum_base::metrics::CODES;
 use tokio::time::Instant;
 use tonic::Code;
 
 use super::call::Call;
-use super::shards::Front;
-use crate::audit::{Audit, Entry};
+use super::io_workers::ApiContext;
+use crate::audit::{AuditLog, AuditEntry};
 use crate::service::caller::Caller;
 use crate::service::users::name_of;
 
@@ -18,9 +18,9 @@ use crate::service::users::name_of;
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// The audit state of a call in flight.
-pub(super) struct Noted {
-    audit: Audit,
-    front: Arc<Front>,
+pub(super) struct AuditedCall {
+    audit: AuditLog,
+    api: Arc<ApiContext>,
     caller: Arc<Caller>,
     method: Method,
     begun: Instant,
@@ -30,27 +30,27 @@ pub(super) struct Noted {
     request: OnceLock<(Bytes, bool)>,
 }
 
-impl Noted {
+impl AuditedCall {
     /// `None` when the audit log is off.
-    pub(super) fn begin(call: &Call) -> Option<Box<Noted>> {
-        let audit = call.front.options.audit.clone()?;
-        Some(Box::new(Noted {
+    pub(super) fn begin(call: &Call) -> Option<Box<AuditedCall>> {
+        let audit = call.api.options.audit.clone()?;
+        Some(Box::new(AuditedCall {
             audit,
-            front: Arc::clone(&call.front),
+            api: Arc::clone(&call.api),
             caller: Arc::clone(&call.caller),
             method: call.method,
             begun: Instant::now(),
-            user: name_of(&call.front.node, &call.caller),
+            user: name_of(&call.api.node, &call.caller),
             request: OnceLock::new(),
         }))
     }
 
     /// Keeps the client's first message, truncated for a long-running call.
-    pub(super) fn asked(&self, message: &Bytes) {
+    pub(super) fn keep_request(&self, message: &Bytes) {
         // Watches are logged one by one as they are created.
         if self.method != Method::Watch {
             // These calls may last indefinitely, and their logged fields are short.
-            let is_long = self.method.kind() != Kind::Unary || matches!(self.method, Method::Lock | Method::Campaign);
+            let is_long = self.method.kind() != StreamingType::Unary || matches!(self.method, Method::Lock | Method::Campaign);
             self.request.get_or_init(|| match message.get(..KEPT_BYTES_MAX).filter(|_| is_long) {
                 Some(beginning) => (Bytes::copy_from_slice(beginning), true),
                 None if is_long => (Bytes::copy_from_slice(message), false),
@@ -59,28 +59,28 @@ impl Noted {
         }
     }
 
-    pub(super) fn watches(&self, request: &[u8], code: Code) {
-        self.note((request, false), code, false);
+    pub(super) fn record_watch(&self, request: &[u8], code: Code) {
+        self.record((request, false), code, false);
     }
 
     pub(super) fn end(&self, code: Code) {
-        let asked = self.request.get().map_or((&[][..], false), |(request, is_cut)| (&request[..], *is_cut));
-        self.note(asked, code, true);
+        let keep_request = self.request.get().map_or((&[][..], false), |(request, is_truncated)| (&request[..], *is_truncated));
+        self.record(keep_request, code, true);
     }
 
-    fn note(&self, (request, is_cut): (&[u8], bool), code: Code, is_over: bool) {
+    fn record(&self, (request, is_truncated): (&[u8], bool), code: Code, has_ended: bool) {
         // The token may come from another member, and be known here only by now.
-        let user = self.user.clone().or_else(|| name_of(&self.front.node, &self.caller));
-        self.audit.note(&Entry {
+        let user = self.user.clone().or_else(|| name_of(&self.api.node, &self.caller));
+        self.audit.record(&AuditEntry {
             method: self.method,
             remote: self.caller.peer,
             user: user.as_deref(),
             certificate: self.caller.certificate.as_deref(),
             request,
-            is_cut,
+            is_truncated,
             code: CODES[code as usize],
             is_refused: code != Code::Ok,
-            took: is_over.then(|| self.begun.elapsed()),
+            took: has_ended.then(|| self.begun.elapsed()),
         });
     }
 }

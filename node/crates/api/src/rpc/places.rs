@@ -13,41 +13,41 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// How long to wait for an evicted connection to close before evicting the next.
-const GIVE_WAY_PATIENCE: Duration = Duration::from_millis(100);
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The slots of one kind of listener. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Places(Arc<Inner>);
+pub(super) struct ConnectionSlots(Arc<Inner>);
 
 struct Inner {
     free: Arc<Semaphore>,
     // A lock, since all I/O workers use it. Taken when a connection opens and when it stops being idle.
-    quiet: Mutex<Quiet>,
+    idle: Mutex<IdleList>,
     /// Wakes a waiting acceptor when a connection becomes idle.
-    became_quiet: Notify,
+    became_idle: Notify,
 }
 
 /// The idle connections, oldest first, each with its eviction signal.
 #[derive(Default)]
-struct Quiet {
+struct IdleList {
     next: u64,
     connections: BTreeMap<u64, oneshot::Sender<()>>,
 }
 
 /// One slot, released on drop.
-pub(super) struct Place {
-    places: Places,
+pub(super) struct ConnectionSlot {
+    slots: ConnectionSlots,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Places {
-    pub(super) fn new(count: usize) -> Places {
+impl ConnectionSlots {
+    pub(super) fn new(count: usize) -> ConnectionSlots {
         let free = Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)));
-        Places(Arc::new(Inner { free, quiet: Mutex::default(), became_quiet: Notify::new() }))
+        ConnectionSlots(Arc::new(Inner { free, idle: Mutex::default(), became_idle: Notify::new() }))
     }
 
     /// Takes a slot for an accepted connection. Waits if none is free and no connection is idle.
-    pub(super) async fn take(&self) -> Place {
+    pub(super) async fn take(&self) -> ConnectionSlot {
         let free = || Arc::clone(&self.0.free);
         let permit = match free().try_acquire_owned() {
             Ok(permit) => permit,
@@ -59,24 +59,24 @@ impl Places {
                         permit = &mut freed => break permit,
                         // A connection that has just sent a request ignores its eviction, so this loops.
                         () = async {
-                            self.end_quietest().await;
-                            tokio::time::sleep(GIVE_WAY_PATIENCE).await;
+                            self.evict_oldest_idle().await;
+                            tokio::time::sleep(EVICTION_TIMEOUT).await;
                         } => {}
                     }
                 };
                 permit.expect("the semaphore is never closed")
             }
         };
-        Place { places: self.clone(), _permit: permit }
+        ConnectionSlot { slots: self.clone(), _permit: permit }
     }
 
     /// Evicts the oldest idle connection. If there is none, waits for one: the slots' holders may have only just arrived.
-    async fn end_quietest(&self) {
+    async fn evict_oldest_idle(&self) {
         loop {
-            let became_quiet = self.0.became_quiet.notified();
-            let quietest = self.0.quiet.lock().connections.pop_first();
-            let Some((_, end)) = quietest else {
-                became_quiet.await;
+            let became_idle = self.0.became_idle.notified();
+            let oldest = self.0.idle.lock().connections.pop_first();
+            let Some((_, end)) = oldest else {
+                became_idle.await;
                 continue;
             };
             // A connection that is already closing frees its slot for an earlier waiter.
@@ -87,42 +87,42 @@ impl Places {
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Marks the connection as idle.
-    pub(super) fn quiet(&self) -> GivesWay {
+    pub(super) fn idle(&self) -> Eviction {
         let (end, ended) = oneshot::channel();
-        let mut quiet = self.places.0.quiet.lock();
-        let number = quiet.next;
-        quiet.next += 1;
-        quiet.connections.insert(number, end);
-        drop(quiet);
-        self.places.0.became_quiet.notify_waiters();
-        GivesWay { places: self.places.clone(), number, ended: Some(ended) }
+        let mut idle = self.slots.0.idle.lock();
+        let number = idle.next;
+        idle.next += 1;
+        idle.connections.insert(number, end);
+        drop(idle);
+        self.slots.0.became_idle.notify_waiters();
+        Eviction { slots: self.slots.clone(), number, ended: Some(ended) }
     }
 }
 
 /// Resolves when an idle connection is evicted. Dropping or disarming it ends the idle state.
-pub(super) struct GivesWay {
-    places: Places,
+pub(super) struct Eviction {
+    slots: ConnectionSlots,
     number: u64,
     ended: Option<oneshot::Receiver<()>>,
 }
 
-impl GivesWay {
-    pub(super) fn no_more(&mut self) {
+impl Eviction {
+    pub(super) fn disarm(&mut self) {
         if self.ended.take().is_some() {
-            self.places.0.quiet.lock().connections.remove(&self.number);
+            self.slots.0.idle.lock().connections.remove(&self.number);
         }
     }
 }
 
-impl Drop for GivesWay {
+impl Drop for Eviction {
     fn drop(&mut self) {
-        self.no_more();
+        self.disarm();
     }
 }
 
-impl Future for GivesWay {
+impl Future for Eviction {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
@@ -138,39 +138,39 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_finds_all_places_taken_a_moment_ago_waits_for_the_first_that_is_quiet() {
-        let places = Places::new(1);
-        let first = places.take().now_or_never().unwrap();
-        let mut newcomer = Box::pin(places.take());
+    async fn a_newcomer_waits_for_the_first_idle_connection() {
+        let slots = ConnectionSlots::new(1);
+        let first = slots.take().now_or_never().unwrap();
+        let mut newcomer = Box::pin(slots.take());
         assert!(newcomer.as_mut().now_or_never().is_none());
-        let mut quiet = first.quiet();
+        let mut idle = first.idle();
         assert!(newcomer.as_mut().now_or_never().is_none());
-        assert_eq!((&mut quiet).now_or_never(), Some(()));
-        drop((quiet, first));
+        assert_eq!((&mut idle).now_or_never(), Some(()));
+        drop((idle, first));
         assert!(newcomer.now_or_never().is_some());
     }
 
     #[tokio::test]
-    async fn the_connection_that_was_quiet_for_longest_makes_room() {
-        let places = Places::new(3);
-        let take = || places.take().now_or_never();
+    async fn the_oldest_idle_connection_is_evicted() {
+        let slots = ConnectionSlots::new(3);
+        let take = || slots.take().now_or_never();
         let [first, second, third] = [take().unwrap(), take().unwrap(), take().unwrap()];
-        let [mut asks, mut is_quiet, mut later] = [&first, &second, &third].map(Place::quiet);
-        asks.no_more();
+        let [mut active, mut oldest_idle, mut later] = [&first, &second, &third].map(ConnectionSlot::idle);
+        active.disarm();
 
-        let mut newcomer = Box::pin(places.take());
+        let mut newcomer = Box::pin(slots.take());
         assert!(newcomer.as_mut().now_or_never().is_none());
-        assert_eq!((&mut is_quiet).now_or_never(), Some(()));
-        assert_eq!(((&mut asks).now_or_never(), (&mut later).now_or_never()), (None, None));
-        drop((is_quiet, second));
+        assert_eq!((&mut oldest_idle).now_or_never(), Some(()));
+        assert_eq!(((&mut active).now_or_never(), (&mut later).now_or_never()), (None, None));
+        drop((oldest_idle, second));
         let newcomer = newcomer.now_or_never().unwrap();
 
         // Without idle connections a newcomer waits, and that evicts no connection that opens later.
-        later.no_more();
-        let mut last = Box::pin(places.take());
+        later.disarm();
+        let mut last = Box::pin(slots.take());
         assert!(last.as_mut().now_or_never().is_none());
         drop(first);
         let last = last.now_or_never().unwrap();
-        assert_eq!((newcomer.quiet().now_or_never(), last.quiet().now_or_never()), (None, None));
+        assert_eq!((newcomer.idle().now_or_never(), last.idle().now_or_never()), (None, None));
     }
 }

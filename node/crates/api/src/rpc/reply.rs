@@ -1,6 +1,6 @@
 //! Response bodies: framed messages and the trailers that carry the status.
 //!
-//! A response arrives encoded ([`Encoded`]) and is not copied again. Unless it is small, the client's progress in reading it is
+//! A response arrives encoded ([`EncodedResponse`]) and is not copied again. Unless it is small, the client's progress in reading it is
 //! tracked (see [`super::client`]).
 
 use std::collections::VecDeque;
@@ -19,9 +19,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::call::Call;
-use super::client::{Client, OpenCall};
-use super::fault::Fault;
-use crate::service::encoded::{COUNTED_BYTES_MIN, Encoded, PIECE_BYTES, cut};
+use super::client::{ClientState, OpenCall};
+use super::error::RpcError;
+use crate::service::encoded::{COUNTED_BYTES_MIN, EncodedResponse, PIECE_BYTES, split_pieces};
 
 const CONTENT_TYPE_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -30,42 +30,42 @@ const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
 /// A flag byte and a length.
 pub(super) const HEADER_BYTES: usize = 5;
 /// Messages up to this size are encoded on the I/O worker: a tenth of a millisecond, or more if they have many fields.
-const ENCODED_HERE_MAX: usize = 128 << 10;
+const INLINE_ENCODE_BYTES_MAX: usize = 128 << 10;
 /// Message parts up to this size are copied into the preceding piece instead of becoming a separate one.
 const JOINED_BYTES_MAX: usize = 1 << 10;
 
 /// The response body of one request, for gRPC or HTTP.
-pub(crate) enum Reply {
+pub(crate) enum ReplyBody {
     /// The one message of a unary call, perhaps in several pieces, then the trailers of success.
-    Unary { first: Option<Chunk>, rest: std::vec::IntoIter<Bytes> },
+    Unary { first: Option<BodyChunk>, rest: std::vec::IntoIter<Bytes> },
     /// Messages or parts of them as they come; the first error, or the end, becomes the trailers.
-    Stream(BoxStream<'static, Result<Chunk, Status>>),
+    Stream(BoxStream<'static, Result<BodyChunk, Status>>),
     /// The body has ended.
     Done,
     /// The body of an HTTP endpoint.
-    Page(axum::body::Body, Arc<Client>),
+    Http(axum::body::Body, Arc<ClientState>),
 }
 
 /// The response to a unary call.
-pub(crate) trait UnaryAnswer {
+pub(crate) trait UnaryResponse {
     /// Whether the handler has already waited for capacity in the budget.
-    const HAS_ROOM: bool;
+    const HAS_CAPACITY: bool;
 
     /// Whether encoding it would block the I/O worker for too long.
     fn is_long(&self) -> bool;
 
-    fn encoded(self, budget: &Budget) -> Encoded;
+    fn encoded(self, budget: &Budget) -> EncodedResponse;
 }
 
-impl<M: Message> UnaryAnswer for M {
+impl<M: Message> UnaryResponse for M {
     const HAS_ROOM: bool = false;
 
     fn is_long(&self) -> bool {
-        self.encoded_len() > ENCODED_HERE_MAX
+        self.encoded_len() > INLINE_ENCODE_BYTES_MAX
     }
 
-    fn encoded(self, budget: &Budget) -> Encoded {
-        Encoded::of(&self, budget)
+    fn encoded(self, budget: &Budget) -> EncodedResponse {
+        EncodedResponse::of(&self, budget)
     }
 }
 
@@ -78,42 +78,42 @@ pub(crate) fn put_framed(message: &impl Message, out: &mut BytesMut) -> usize {
     bytes
 }
 
-impl UnaryAnswer for Encoded {
+impl UnaryResponse for EncodedResponse {
     const HAS_ROOM: bool = true;
 
     fn is_long(&self) -> bool {
         false
     }
 
-    fn encoded(self, _: &Budget) -> Encoded {
+    fn encoded(self, _: &Budget) -> EncodedResponse {
         self
     }
 }
 
 /// Tracks when the client has read these bytes, unless they are few.
-pub(crate) fn awaited(bytes: Bytes, client: &Arc<Client>) -> Bytes {
-    if bytes.len() < COUNTED_BYTES_MIN { bytes } else { always_awaited(bytes, client) }
+pub(crate) fn tracked(bytes: Bytes, client: &Arc<ClientState>) -> Bytes {
+    if bytes.len() < COUNTED_BYTES_MIN { bytes } else { always_tracked(bytes, client) }
 }
 
-fn always_awaited(bytes: Bytes, client: &Arc<Client>) -> Bytes {
-    client.awaited(bytes.len());
-    Bytes::from_owner(Awaited { bytes, client: Arc::clone(client) })
+fn always_tracked(bytes: Bytes, client: &Arc<ClientState>) -> Bytes {
+    client.count_queued(bytes.len());
+    Bytes::from_owner(TrackedBytes { bytes, client: Arc::clone(client) })
 }
 
 /// Response bytes that count as unread until they are dropped.
-struct Awaited {
+struct TrackedBytes {
     bytes: Bytes,
-    client: Arc<Client>,
+    client: Arc<ClientState>,
 }
 
-impl AsRef<[u8]> for Awaited {
+impl AsRef<[u8]> for TrackedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// A small piece of a stream, which shares its reservation with others.
-struct SmallPiece(Awaited);
+struct SmallPiece(TrackedBytes);
 
 impl AsRef<[u8]> for SmallPiece {
     fn as_ref(&self) -> &[u8] {
@@ -123,59 +123,59 @@ impl AsRef<[u8]> for SmallPiece {
 
 impl Drop for SmallPiece {
     fn drop(&mut self) {
-        self.0.client.awaits_small(self.0.bytes.len(), true);
+        self.0.client.count_small(self.0.bytes.len(), true);
     }
 }
 
-impl Drop for Awaited {
+impl Drop for TrackedBytes {
     fn drop(&mut self) {
-        self.client.took(self.bytes.len());
+        self.client.count_sent(self.bytes.len());
     }
 }
 
 /// Responds with one message. Also returns its length.
-pub(super) fn unary(answer: Encoded, client: &Arc<Client>) -> (Response<Reply>, usize) {
-    let Encoded { bytes, mut first, mut rest, is_counted, later } = answer;
+pub(super) fn unary(answer: EncodedResponse, client: &Arc<ClientState>) -> (Response<ReplyBody>, usize) {
+    let EncodedResponse { bytes, mut first, mut rest, is_counted, lazy_rest } = answer;
     if is_counted {
         for piece in std::iter::once(&mut first).chain(&mut rest) {
-            *piece = awaited(std::mem::take(piece), client);
+            *piece = tracked(std::mem::take(piece), client);
         }
     }
-    let first = Chunk::Framed { header: header(bytes), sent: 0, message: first };
-    let reply = match later {
-        None => Reply::Unary { first: Some(first), rest: rest.into_iter() },
-        Some(later) => {
+    let first = BodyChunk::Framed { header: header(bytes), sent: 0, message: first };
+    let reply = match lazy_rest {
+        None => ReplyBody::Unary { first: Some(first), rest: rest.into_iter() },
+        Some(lazy_rest) => {
             let client = Arc::clone(client);
-            let later = later.map(move |piece| match piece {
-                Ok(piece) => Ok(Chunk::Whole(awaited(piece, &client))),
-                Err(refusal) => Err(Fault::from(refusal).status()),
+            let lazy_rest = lazy_rest.map(move |piece| match piece {
+                Ok(piece) => Ok(BodyChunk::Whole(tracked(piece, &client))),
+                Err(refusal) => Err(RpcError::from(refusal).status()),
             });
-            Reply::Stream(stream::iter([Ok(first)]).chain(later).boxed())
+            ReplyBody::Stream(stream::iter([Ok(first)]).chain(lazy_rest).boxed())
         }
     };
     (with_headers(reply), bytes)
 }
 
 /// Responds with a stream of messages, or of parts of one.
-pub(crate) fn stream(chunks: BoxStream<'static, Result<Chunk, Status>>) -> Response<Reply> {
-    with_headers(Reply::Stream(chunks))
+pub(crate) fn stream(chunks: BoxStream<'static, Result<BodyChunk, Status>>) -> Response<ReplyBody> {
+    with_headers(ReplyBody::Stream(chunks))
 }
 
 /// A trailers-only response: the status is in the headers, and there is no body.
-pub(crate) fn refused(status: &Status) -> Response<Reply> {
-    let mut response = with_headers(Reply::Done);
+pub(crate) fn refused(status: &Status) -> Response<ReplyBody> {
+    let mut response = with_headers(ReplyBody::Done);
     put_status(status, response.headers_mut());
     response
 }
 
 /// Refuses a request that is not gRPC at all, as grpc-go does.
-pub(crate) fn not_grpc(code: StatusCode, status: &Status) -> Response<Reply> {
+pub(crate) fn not_grpc(code: StatusCode, status: &Status) -> Response<ReplyBody> {
     let mut response = refused(status);
     *response.status_mut() = code;
     response
 }
 
-fn with_headers(reply: Reply) -> Response<Reply> {
+fn with_headers(reply: ReplyBody) -> Response<ReplyBody> {
     let mut response = Response::new(reply);
     response.headers_mut().insert(CONTENT_TYPE, CONTENT_TYPE_GRPC);
     response
@@ -194,26 +194,26 @@ pub(super) fn header(bytes: usize) -> [u8; HEADER_BYTES] {
     [0, a, b, c, d]
 }
 
-fn ok_trailers() -> Frame<Chunk> {
+fn ok_trailers() -> Frame<BodyChunk> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(STATUS, STATUS_OK);
     Frame::trailers(trailers)
 }
 
-impl Body for Reply {
-    type Data = Chunk;
+impl Body for ReplyBody {
+    type Data = BodyChunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
         let (frame, last) = match &mut *self {
-            Reply::Unary { first, rest } => match first.take().or_else(|| rest.next().map(Chunk::Whole)) {
+            ReplyBody::Unary { first, rest } => match first.take().or_else(|| rest.next().map(BodyChunk::Whole)) {
                 Some(piece) => (Frame::data(piece), false),
                 None => (ok_trailers(), true),
             },
-            Reply::Stream(messages) => match ready!(messages.poll_next_unpin(context)) {
+            ReplyBody::Stream(messages) => match ready!(messages.poll_next_unpin(context)) {
                 Some(Ok(chunk)) => (Frame::data(chunk), false),
                 Some(Err(status)) => {
                     let mut trailers = HeaderMap::with_capacity(2);
@@ -222,49 +222,49 @@ impl Body for Reply {
                 }
                 None => (ok_trailers(), true),
             },
-            Reply::Done => return Poll::Ready(None),
-            Reply::Page(page, client) => {
-                let frame = ready!(Pin::new(page).poll_frame(context));
-                let whole = |data| Chunk::Whole(awaited(data, client));
+            ReplyBody::Done => return Poll::Ready(None),
+            ReplyBody::Http(body, client) => {
+                let frame = ready!(Pin::new(body).poll_frame(context));
+                let whole = |data| BodyChunk::Whole(tracked(data, client));
                 return Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(whole))));
             }
         };
         if last {
-            *self = Reply::Done;
+            *self = ReplyBody::Done;
         }
         Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Reply::Done => true,
-            Reply::Page(page, _) => page.is_end_stream(),
-            Reply::Unary { .. } | Reply::Stream(_) => false,
+            ReplyBody::Done => true,
+            ReplyBody::Http(body, _) => body.is_end_stream(),
+            ReplyBody::Unary { .. } | ReplyBody::Stream(_) => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Reply::Page(page, _) => page.size_hint(),
-            Reply::Done | Reply::Unary { .. } | Reply::Stream(_) => SizeHint::default(),
+            ReplyBody::Http(body, _) => body.size_hint(),
+            ReplyBody::Done | ReplyBody::Unary { .. } | ReplyBody::Stream(_) => SizeHint::default(),
         }
     }
 }
 
 /// A response body that keeps its call counted until it is sent or dropped.
-pub(super) struct Open {
-    pub(super) reply: Reply,
+pub(super) struct OpenReply {
+    pub(super) reply: ReplyBody,
     pub(super) _call: Option<OpenCall>,
 }
 
-impl Body for Open {
-    type Data = Chunk;
+impl Body for OpenReply {
+    type Data = BodyChunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<BodyChunk>, axum::Error>>> {
         Pin::new(&mut self.reply).poll_frame(context)
     }
 
@@ -279,7 +279,7 @@ impl Body for Open {
 
 /// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share parts with
 /// other streams.
-pub(crate) enum Chunk {
+pub(crate) enum BodyChunk {
     Whole(Bytes),
     Framed {
         header: [u8; HEADER_BYTES],
@@ -290,50 +290,50 @@ pub(crate) enum Chunk {
     Pieces(VecDeque<Bytes>),
 }
 
-impl Chunk {
-    pub(crate) fn framed(message: Bytes) -> Chunk {
-        Chunk::Framed { header: header(message.len()), sent: 0, message }
+impl BodyChunk {
+    pub(crate) fn framed(message: Bytes) -> BodyChunk {
+        BodyChunk::Framed { header: header(message.len()), sent: 0, message }
     }
 }
 
 /// Counts a stream's bytes until its client has read them. Small chunks count too, since h2 buffers some for every stream.
-pub(super) struct Account {
-    client: Arc<Client>,
+pub(super) struct StreamAccount {
+    client: Arc<ClientState>,
 }
 
-impl Account {
-    pub(super) fn of(call: &Call) -> Account {
-        Account { client: Arc::clone(&call.client) }
+impl StreamAccount {
+    pub(super) fn of(call: &Call) -> StreamAccount {
+        StreamAccount { client: Arc::clone(&call.client) }
     }
 
     /// Counts a chunk that no other stream shares.
-    pub(super) fn own(&self, chunk: Chunk) -> Chunk {
+    pub(super) fn own(&self, chunk: BodyChunk) -> BodyChunk {
         match chunk {
-            Chunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => Chunk::Whole(self.own_bytes(bytes)),
-            Chunk::Whole(bytes) => Chunk::Pieces(self.in_pieces(self.client.budget.count(bytes)).collect()),
-            Chunk::Framed { header, sent, message } if message.len() <= PIECE_BYTES => {
-                Chunk::Framed { header, sent, message: self.own_bytes(message) }
+            BodyChunk::Whole(bytes) if bytes.len() <= PIECE_BYTES => BodyChunk::Whole(self.own_bytes(bytes)),
+            BodyChunk::Whole(bytes) => BodyChunk::Pieces(self.in_pieces(self.client.budget.track(bytes)).collect()),
+            BodyChunk::Framed { header, sent, message } if message.len() <= PIECE_BYTES => {
+                BodyChunk::Framed { header, sent, message: self.own_bytes(message) }
             }
-            Chunk::Framed { header, message, .. } => {
-                let message = self.in_pieces(self.client.budget.count(message));
-                Chunk::Pieces(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
+            BodyChunk::Framed { header, message, .. } => {
+                let message = self.in_pieces(self.client.budget.track(message));
+                BodyChunk::Pieces(std::iter::once(Bytes::copy_from_slice(&header)).chain(message).collect())
             }
-            Chunk::Pieces(pieces) => Chunk::Pieces(pieces.into_iter().map(|piece| self.own_bytes(piece)).collect()),
+            BodyChunk::Pieces(pieces) => BodyChunk::Pieces(pieces.into_iter().map(|piece| self.own_bytes(piece)).collect()),
         }
     }
 
     /// Counts messages with shared parts. Those parts already count against the budget, once for all streams.
-    pub(super) fn messages(&self, messages: Messages) -> Chunk {
+    pub(super) fn messages(&self, messages: MessageBatch) -> BodyChunk {
         match messages.into_chunk() {
-            Chunk::Pieces(pieces) => {
+            BodyChunk::Pieces(pieces) => {
                 let mut counted = VecDeque::with_capacity(pieces.len());
-                for (place, piece) in pieces.into_iter().enumerate() {
-                    match place % 2 {
+                for (index, piece) in pieces.into_iter().enumerate() {
+                    match index % 2 {
                         0 => counted.push_back(self.own_bytes(piece)),
                         _ => counted.extend(self.in_pieces(piece)),
                     }
                 }
-                Chunk::Pieces(counted)
+                BodyChunk::Pieces(counted)
             }
             whole => self.own(whole),
         }
@@ -341,22 +341,22 @@ impl Account {
 
     fn own_bytes(&self, bytes: Bytes) -> Bytes {
         if bytes.len() >= COUNTED_BYTES_MIN {
-            return always_awaited(self.client.budget.count(bytes), &self.client);
+            return always_tracked(self.client.budget.track(bytes), &self.client);
         }
-        self.client.awaited(bytes.len());
-        self.client.awaits_small(bytes.len(), false);
-        Bytes::from_owner(SmallPiece(Awaited { bytes, client: Arc::clone(&self.client) }))
+        self.client.count_queued(bytes.len());
+        self.client.count_small(bytes.len(), false);
+        Bytes::from_owner(SmallPiece(TrackedBytes { bytes, client: Arc::clone(&self.client) }))
     }
 
     /// Splits bytes into pieces, which show a slow client's progress.
     fn in_pieces(&self, bytes: Bytes) -> impl Iterator<Item = Bytes> {
-        cut(bytes).map(|piece| always_awaited(piece, &self.client))
+        split_pieces(bytes).map(|piece| always_tracked(piece, &self.client))
     }
 }
 
 /// Batches messages into one chunk. Small parts are copied into one piece, and large ones are referenced.
 #[derive(Default)]
-pub(crate) struct Messages {
+pub(crate) struct MessageBatch {
     pieces: VecDeque<Bytes>,
     /// The bytes that follow the pieces.
     last: Vec<u8>,
@@ -364,7 +364,7 @@ pub(crate) struct Messages {
     bytes: usize,
 }
 
-impl Messages {
+impl MessageBatch {
     /// Adds a message of two parts, of which others may share the second.
     pub(crate) fn add(&mut self, first: &[u8], second: &Bytes) {
         let bytes = first.len() + second.len();
@@ -389,47 +389,47 @@ impl Messages {
     }
 
     /// Pieces at even indexes belong to this stream, and those at odd indexes are shared.
-    pub(crate) fn into_chunk(mut self) -> Chunk {
+    pub(crate) fn into_chunk(mut self) -> BodyChunk {
         if self.pieces.is_empty() {
-            return Chunk::Whole(self.last.into());
+            return BodyChunk::Whole(self.last.into());
         }
         if !self.last.is_empty() {
             self.pieces.push_back(self.last.into());
         }
-        Chunk::Pieces(self.pieces)
+        BodyChunk::Pieces(self.pieces)
     }
 }
 
-impl Buf for Chunk {
+impl Buf for BodyChunk {
     fn remaining(&self) -> usize {
         match self {
-            Chunk::Whole(bytes) => bytes.len(),
-            Chunk::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
-            Chunk::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
+            BodyChunk::Whole(bytes) => bytes.len(),
+            BodyChunk::Framed { sent, message, .. } => HEADER_BYTES - sent + message.len(),
+            BodyChunk::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
         }
     }
 
     fn chunk(&self) -> &[u8] {
         match self {
-            Chunk::Whole(bytes) => bytes,
-            Chunk::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
-            Chunk::Framed { message, .. } => message,
-            Chunk::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
+            BodyChunk::Whole(bytes) => bytes,
+            BodyChunk::Framed { header, sent, .. } if *sent < HEADER_BYTES => &header[*sent..],
+            BodyChunk::Framed { message, .. } => message,
+            BodyChunk::Pieces(pieces) => pieces.front().map_or(&[], Bytes::as_ref),
         }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         match self {
-            Chunk::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
+            BodyChunk::Framed { header, sent, message } if *sent < HEADER_BYTES && slices.len() > 1 => {
                 slices[0] = IoSlice::new(&header[*sent..]);
                 slices[1] = IoSlice::new(message);
                 2
             }
-            Chunk::Pieces(pieces) => {
+            BodyChunk::Pieces(pieces) => {
                 let filled = slices.iter_mut().zip(pieces);
                 filled.map(|(slice, piece)| *slice = IoSlice::new(piece)).count()
             }
-            Chunk::Whole(_) | Chunk::Framed { .. } => {
+            BodyChunk::Whole(_) | BodyChunk::Framed { .. } => {
                 let Some(first) = slices.first_mut() else { return 0 };
                 *first = IoSlice::new(self.chunk());
                 1
@@ -439,13 +439,13 @@ impl Buf for Chunk {
 
     fn advance(&mut self, count: usize) {
         match self {
-            Chunk::Whole(bytes) => bytes.advance(count),
-            Chunk::Framed { sent, message, .. } => {
+            BodyChunk::Whole(bytes) => bytes.advance(count),
+            BodyChunk::Framed { sent, message, .. } => {
                 let of_header = count.min(HEADER_BYTES - *sent);
                 *sent += of_header;
                 message.advance(count - of_header);
             }
-            Chunk::Pieces(pieces) => {
+            BodyChunk::Pieces(pieces) => {
                 let mut left = count;
                 while let Some(piece) = pieces.front_mut()
                     && left > 0
@@ -469,7 +469,7 @@ mod tests {
     #[test]
     fn a_shared_message_is_written_behind_its_header_however_it_is_cut() {
         for step in 1..12 {
-            let mut chunk = Chunk::framed(Bytes::from_static(b"message"));
+            let mut chunk = BodyChunk::framed(Bytes::from_static(b"message"));
             let mut written = Vec::new();
             while chunk.has_remaining() {
                 let piece = chunk.chunk().len().min(step);
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn a_vectored_write_offers_header_and_message_at_once() {
-        let mut chunk = Chunk::framed(Bytes::from_static(b"message"));
+        let mut chunk = BodyChunk::framed(Bytes::from_static(b"message"));
         chunk.advance(2);
         let mut slices = [IoSlice::new(&[]); 4];
         assert_eq!(chunk.chunks_vectored(&mut slices), 2);
@@ -494,7 +494,7 @@ mod tests {
         let large = Bytes::from(vec![b'l'; JOINED_BYTES_MAX + 1]);
         let mut expected = Vec::new();
         for step in [1, 7, 1_000, 5_000] {
-            let mut messages = Messages::default();
+            let mut messages = MessageBatch::default();
             expected.clear();
             for second in [&Bytes::from_static(b"small"), &large, &Bytes::new(), &large] {
                 messages.add(b"own", second);

@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::budget::{Budget, Held};
+use kuorum_base::budget::{Budget, Reservation};
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::fault::Fault;
+use super::error::RpcError;
 
 /// The share of the budget that partial requests may take, as a divisor.
-const SHARE: usize = 8;
+const BUDGET_DIVISOR: usize = 8;
 /// However small the budget is, this many of the largest messages fit.
 const MESSAGES_MIN: usize = 16;
 /// Smaller partial requests are not counted: their HTTP/2 stream takes as much memory.
@@ -24,64 +24,64 @@ const COUNTED_BYTES_MIN: usize = 4 << 10;
 /// Bytes that count as progress: one frame of HTTP/2.
 const PROGRESS_BYTES: usize = 16 << 10;
 /// How long a request may go without progress. On the slowest links a frame takes a few seconds.
-const QUIET_MAX: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a whole message: a minute, plus its transfer time on a slow link.
-const MESSAGE_TIME: Duration = Duration::from_secs(60);
-const SLOW_LINE_BYTES_PER_SECOND: usize = 16 << 10;
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+const SLOW_LINK_BYTES_PER_SECOND: usize = 16 << 10;
 
 /// All partial requests. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Unfinished(Arc<Inner>);
+pub(super) struct PartialRequests(Arc<Inner>);
 
 struct Inner {
     budget: Budget,
     bytes_max: usize,
     // A lock, since all I/O workers use it. Held for a few map operations.
-    parts: Mutex<Parts>,
+    table: Mutex<PartialTable>,
 }
 
 /// The time of the last progress, and a sequence number.
-type Key = (Instant, u64);
+type ProgressKey = (Instant, u64);
 
 #[derive(Default)]
-struct Parts {
+struct PartialTable {
     bytes: usize,
     begun: u64,
-    counted: BTreeMap<Key, Counted>,
+    counted: BTreeMap<ProgressKey, CountedRequest>,
 }
 
-struct Counted {
+struct CountedRequest {
     bytes: usize,
-    has_to_end: Arc<Notify>,
+    must_abort: Arc<Notify>,
 }
 
-impl Unfinished {
-    pub(super) fn new(budget: Budget, message_bytes_max: usize) -> Unfinished {
-        let bytes_max = (budget.bytes_max() / SHARE).max(MESSAGES_MIN.saturating_mul(message_bytes_max));
-        Unfinished(Arc::new(Inner { budget, bytes_max, parts: Mutex::default() }))
+impl PartialRequests {
+    pub(super) fn new(budget: Budget, message_bytes_max: usize) -> PartialRequests {
+        let bytes_max = (budget.bytes_max() / BUDGET_DIVISOR).max(MESSAGES_MIN.saturating_mul(message_bytes_max));
+        PartialRequests(Arc::new(Inner { budget, bytes_max, table: Mutex::default() }))
     }
 
     /// Begins to count a request.
-    pub(super) fn begin(&self) -> Part {
-        Part { unfinished: self.clone(), begun: Instant::now(), place: None }
+    pub(super) fn begin(&self) -> PartialRequest {
+        PartialRequest { partials: self.clone(), begun: Instant::now(), entry: None }
     }
 }
 
-impl Parts {
-    fn add(&mut self, key: Key, counted: Counted, bytes_max: usize) {
+impl PartialTable {
+    fn add(&mut self, key: ProgressKey, counted: CountedRequest, bytes_max: usize) {
         self.bytes += counted.bytes;
         self.counted.insert(key, counted);
         // A single request is never evicted for its own size.
         while self.bytes > bytes_max
             && self.counted.len() > 1
-            && let Some((_, quietest)) = self.counted.pop_first()
+            && let Some((_, most_stalled)) = self.counted.pop_first()
         {
-            self.bytes -= quietest.bytes;
-            quietest.has_to_end.notify_one();
+            self.bytes -= most_stalled.bytes;
+            most_stalled.must_abort.notify_one();
         }
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Counted> {
+    fn remove(&mut self, key: &ProgressKey) -> Option<CountedRequest> {
         let counted = self.counted.remove(key)?;
         self.bytes -= counted.bytes;
         Some(counted)
@@ -89,102 +89,102 @@ impl Parts {
 }
 
 /// One partially received request.
-pub(super) struct Part {
-    unfinished: Unfinished,
+pub(super) struct PartialRequest {
+    partials: PartialRequests,
     begun: Instant,
     /// `None` while it is too small to be counted.
-    place: Option<Place>,
+    entry: Option<PartialEntry>,
 }
 
-struct Place {
-    key: Key,
+struct PartialEntry {
+    key: ProgressKey,
     /// The size at the last progress.
     progress_bytes: usize,
-    has_to_end: Arc<Notify>,
-    _room: Held,
+    must_abort: Arc<Notify>,
+    _reservation: Reservation,
 }
 
-impl Part {
+impl PartialRequest {
     /// Updates the received size. Evicts the most stalled requests if the total exceeds the bound.
     pub(super) fn grow(&mut self, bytes: usize) {
         if bytes < COUNTED_BYTES_MIN {
             return;
         }
-        let Inner { budget, bytes_max, parts } = &*self.unfinished.0;
-        let (room, now) = (budget.hold(bytes), Instant::now());
-        let mut parts = parts.lock();
-        let (key, progress_bytes, has_to_end) = match self.place.take() {
+        let Inner { budget, bytes_max, table } = &*self.partials.0;
+        let (reservation, now) = (budget.reserve(bytes), Instant::now());
+        let mut table = table.lock();
+        let (key, progress_bytes, must_abort) = match self.entry.take() {
             None => {
-                parts.begun += 1;
-                ((now, parts.begun), bytes, Arc::new(Notify::new()))
+                table.begun += 1;
+                ((now, table.begun), bytes, Arc::new(Notify::new()))
             }
-            Some(Place { key, progress_bytes, has_to_end, .. }) => {
+            Some(PartialEntry { key, progress_bytes, must_abort, .. }) => {
                 let has_progress = bytes >= progress_bytes + PROGRESS_BYTES;
                 let (time, progress_bytes) = if has_progress { (now, bytes) } else { (key.0, progress_bytes) };
-                if parts.remove(&key).is_none() {
+                if table.remove(&key).is_none() {
                     // It was evicted, and is no longer counted.
-                    self.place = Some(Place { key, progress_bytes, has_to_end, _room: room });
+                    self.entry = Some(PartialEntry { key, progress_bytes, must_abort, _reservation: reservation });
                     return;
                 }
-                ((time, key.1), progress_bytes, has_to_end)
+                ((time, key.1), progress_bytes, must_abort)
             }
         };
-        parts.add(key, Counted { bytes, has_to_end: Arc::clone(&has_to_end) }, *bytes_max);
-        self.place = Some(Place { key, progress_bytes, has_to_end, _room: room });
+        table.add(key, CountedRequest { bytes, must_abort: Arc::clone(&must_abort) }, *bytes_max);
+        self.entry = Some(PartialEntry { key, progress_bytes, must_abort, _reservation: reservation });
     }
 
     /// The deadline for more of the request, whose total length may be known.
-    pub(super) fn patience(&self, length: Option<usize>) -> Patience {
-        let deadline = self.begun + time_for(length);
-        match &self.place {
-            None => Patience { deadline, has_to_end: None },
-            Some(place) => Patience {
-                deadline: deadline.min(place.key.0 + QUIET_MAX),
-                has_to_end: Some(Arc::clone(&place.has_to_end)),
+    pub(super) fn timeout(&self, length: Option<usize>) -> ReceiveDeadline {
+        let deadline = self.begun + timeout_for(length);
+        match &self.entry {
+            None => ReceiveDeadline { deadline, must_abort: None },
+            Some(entry) => ReceiveDeadline {
+                deadline: deadline.min(entry.key.0 + STALL_TIMEOUT),
+                must_abort: Some(Arc::clone(&entry.must_abort)),
             },
         }
     }
 
     /// Whether the request has timed out or was evicted. For callers that poll.
-    pub(super) fn has_to_end(&self, bytes: usize) -> bool {
-        let is_counted = |place: &Place| self.unfinished.0.parts.lock().counted.contains_key(&place.key);
-        self.patience(Some(bytes)).deadline <= Instant::now()
-            || self.place.as_ref().is_some_and(|place| !is_counted(place))
+    pub(super) fn must_abort(&self, bytes: usize) -> bool {
+        let is_counted = |entry: &PartialEntry| self.partials.0.table.lock().counted.contains_key(&entry.key);
+        self.timeout(Some(bytes)).deadline <= Instant::now()
+            || self.entry.as_ref().is_some_and(|entry| !is_counted(entry))
     }
 }
 
-impl Drop for Part {
+impl Drop for PartialRequest {
     fn drop(&mut self) {
-        if let Some(place) = &self.place {
-            self.unfinished.0.parts.lock().remove(&place.key);
+        if let Some(entry) = &self.entry {
+            self.partials.0.table.lock().remove(&entry.key);
         }
     }
 }
 
 /// The timeout for a message of this length.
-fn time_for(length: Option<usize>) -> Duration {
-    MESSAGE_TIME + Duration::from_secs((length.unwrap_or(0) / SLOW_LINE_BYTES_PER_SECOND) as u64)
+fn timeout_for(length: Option<usize>) -> Duration {
+    MESSAGE_TIMEOUT + Duration::from_secs((length.unwrap_or(0) / SLOW_LINK_BYTES_PER_SECOND) as u64)
 }
 
 /// The deadline and eviction signal for the next piece of a request.
-pub(super) struct Patience {
+pub(super) struct ReceiveDeadline {
     deadline: Instant,
-    has_to_end: Option<Arc<Notify>>,
+    must_abort: Option<Arc<Notify>>,
 }
 
-impl Patience {
+impl ReceiveDeadline {
     /// Waits for the next piece.
-    pub(super) async fn wait<T>(self, piece: impl Future<Output = T>) -> Result<T, Fault> {
-        let has_to_end = async {
-            match &self.has_to_end {
-                Some(has_to_end) => has_to_end.notified().await,
+    pub(super) async fn wait<T>(self, piece: impl Future<Output = T>) -> Result<T, RpcError> {
+        let must_abort = async {
+            match &self.must_abort {
+                Some(must_abort) => must_abort.notified().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            () = has_to_end => Err(Refusal::NoRoom.into()),
-            piece = timeout_at(self.deadline, piece) => piece.map_err(|_| Fault::DeadlineExceeded),
+            () = must_abort => Err(Refusal::BudgetExhausted.into()),
+            piece = timeout_at(self.deadline, piece) => piece.map_err(|_| RpcError::DeadlineExceeded),
         }
     }
 }
@@ -196,39 +196,39 @@ mod tests {
     use super::*;
 
     /// Whether a request was evicted.
-    fn ends(part: &Part) -> bool {
-        let waited = part.patience(None).wait(std::future::pending::<()>()).now_or_never();
-        matches!(waited, Some(Err(Fault::Refused(Refusal::NoRoom))))
+    fn ends(part: &PartialRequest) -> bool {
+        let waited = part.timeout(None).wait(std::future::pending::<()>()).now_or_never();
+        matches!(waited, Some(Err(RpcError::Refused(Refusal::BudgetExhausted))))
     }
 
     #[tokio::test]
-    async fn whoever_holds_back_gives_way_to_whoever_goes_on() {
+    async fn stalled_requests_are_evicted_first() {
         let budget = Budget::new(8 << 20);
-        let unfinished = Unfinished::new(budget.clone(), 1);
-        let mut slow = unfinished.begin();
+        let partials = PartialRequests::new(budget.clone(), 1);
+        let mut slow = partials.begin();
         slow.grow(10_000);
-        let mut held_back: Vec<Part> = (0..9).map(|_| unfinished.begin()).collect();
-        held_back.iter_mut().for_each(|part| part.grow(100_000));
+        let mut stalled: Vec<PartialRequest> = (0..9).map(|_| partials.begin()).collect();
+        stalled.iter_mut().for_each(|part| part.grow(100_000));
         // A trickle does not count as progress.
-        held_back[0].grow(100_001);
+        stalled[0].grow(100_001);
         slow.grow(30_000);
-        let mut large = unfinished.begin();
+        let mut large = partials.begin();
         large.grow(400_000);
-        let ended: Vec<bool> = held_back.iter().map(ends).collect();
+        let ended: Vec<bool> = stalled.iter().map(ends).collect();
         assert_eq!(ended, [true, true, true, false, false, false, false, false, false]);
         assert!(!ends(&slow) && !ends(&large));
         // An evicted request leaves the total at once, and the budget when it is dropped.
-        held_back[0].grow(200_000);
-        assert_eq!(unfinished.0.parts.lock().bytes, 6 * 100_000 + 30_000 + 400_000);
-        drop((slow, held_back, large));
-        assert_eq!((budget.held_bytes(), unfinished.0.parts.lock().bytes), (0, 0));
+        stalled[0].grow(200_000);
+        assert_eq!(partials.0.table.lock().bytes, 6 * 100_000 + 30_000 + 400_000);
+        drop((slow, stalled, large));
+        assert_eq!((budget.reserved_bytes(), partials.0.table.lock().bytes), (0, 0));
     }
 
     #[tokio::test]
-    async fn the_time_for_a_request_goes_by_its_length_and_its_progress() {
-        let unfinished = Unfinished::new(Budget::new(1 << 20), 1 << 20);
-        let mut part = unfinished.begin();
-        let seconds = |part: &Part, length| (part.patience(length).deadline - part.begun).as_secs();
+    async fn the_timeout_depends_on_length_and_progress() {
+        let partials = PartialRequests::new(Budget::new(1 << 20), 1 << 20);
+        let mut part = partials.begin();
+        let seconds = |part: &PartialRequest, length| (part.timeout(length).deadline - part.begun).as_secs();
         assert_eq!([None, Some(0), Some(2 << 20)].map(|length| seconds(&part, length)), [60, 60, 60 + 128]);
         part.grow(COUNTED_BYTES_MIN);
         assert_eq!(seconds(&part, Some(2 << 20)), 20);

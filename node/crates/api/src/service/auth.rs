@@ -19,38 +19,38 @@ use kuorum_proto::etcdserverpb::{
     AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, InternalAuthenticateRequest,
 };
 use kuorum_state::apply::Reply;
-use kuorum_state::auth::change::Change;
-use kuorum_state::auth::{Author, NAME_BYTES_MAX, Refused, Seen, State, password, token};
+use kuorum_state::auth::change::AuthChange;
+use kuorum_state::auth::{Author, NAME_BYTES_MAX, AuthError, AuthView, AuthState, password, token};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::users::Logins;
+use super::users::TokenProvider;
 use super::users::permit;
 use super::{Node, unexpected};
 
 /// Attempts of one login. It is retried if users or roles change while its password is verified.
-const LOGINS_MAX: usize = 8;
+const LOGIN_ATTEMPTS_MAX: usize = 8;
 /// Longer passwords are never valid.
 const PASSWORD_BYTES_MAX: usize = 1 << 10;
 
 /// Proposes a change, if the caller is root.
-async fn change(node: &Node, caller: &Caller, change: Change) -> Result<(), Refusal> {
-    let author = permit(node, caller, State::check_root).await?.author;
-    match node.consensus.propose(node.gate.users(change)?.by(author)).await? {
+async fn change(node: &Node, caller: &Caller, change: AuthChange) -> Result<(), Refusal> {
+    let author = permit(node, caller, AuthState::check_root).await?.author;
+    match node.consensus.propose(node.admitter.auth_change(change)?.with_author(author)).await? {
         Reply::Auth(_) => Ok(()),
         other => Err(unexpected("a change of users", &other)),
     }
 }
 
 /// Reads users and roles linearizably, if the caller passes `check`.
-async fn newest(
+async fn read_latest(
     node: &Node,
     caller: &Caller,
-    check: impl Fn(&State, &Author) -> Result<(), Refused>,
-) -> Result<Seen, Refusal> {
+    check: impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
+) -> Result<AuthView, Refusal> {
     node.consensus.read_barrier().await?;
     permit(node, caller, check).await?;
-    Ok(node.users.auth.see())
+    Ok(node.users.auth.view())
 }
 
 /// Defines handlers that propose a change and respond with a header alone.
@@ -69,15 +69,15 @@ macro_rules! changes {
 }
 
 changes! {
-    enable: AuthEnableRequest -> AuthEnableResponse, |_| Change::Enable;
-    disable: AuthDisableRequest -> AuthDisableResponse, |_| Change::Disable;
-    user_delete: AuthUserDeleteRequest -> AuthUserDeleteResponse, Change::DeleteUser;
-    user_grant_role: AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse, Change::GrantRole;
-    user_revoke_role: AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse, Change::RevokeRole;
-    role_add: AuthRoleAddRequest -> AuthRoleAddResponse, Change::AddRole;
-    role_delete: AuthRoleDeleteRequest -> AuthRoleDeleteResponse, Change::DeleteRole;
-    role_grant_permission: AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse, Change::GrantPermission;
-    role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, Change::RevokePermission;
+    enable: AuthEnableRequest -> AuthEnableResponse, |_| AuthChange::Enable;
+    disable: AuthDisableRequest -> AuthDisableResponse, |_| AuthChange::Disable;
+    user_delete: AuthUserDeleteRequest -> AuthUserDeleteResponse, AuthChange::DeleteUser;
+    user_grant_role: AuthUserGrantRoleRequest -> AuthUserGrantRoleResponse, AuthChange::GrantRole;
+    user_revoke_role: AuthUserRevokeRoleRequest -> AuthUserRevokeRoleResponse, AuthChange::RevokeRole;
+    role_add: AuthRoleAddRequest -> AuthRoleAddResponse, AuthChange::AddRole;
+    role_delete: AuthRoleDeleteRequest -> AuthRoleDeleteResponse, AuthChange::DeleteRole;
+    role_grant_permission: AuthRoleGrantPermissionRequest -> AuthRoleGrantPermissionResponse, AuthChange::GrantPermission;
+    role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, AuthChange::RevokePermission;
 }
 
 pub async fn status(
@@ -85,7 +85,7 @@ pub async fn status(
     caller: Arc<Caller>,
     _request: AuthStatusRequest,
 ) -> Result<AuthStatusResponse, Refusal> {
-    let users = newest(&node, &caller, |_, _| Ok(())).await?;
+    let users = read_latest(&node, &caller, |_, _| Ok(())).await?;
     let (enabled, auth_revision) = (users.is_enabled(), users.revision());
     Ok(AuthStatusResponse { header: Some(node.header()), enabled, auth_revision })
 }
@@ -101,7 +101,7 @@ pub(crate) async fn user_add(
     if !request.options.is_some_and(|options| options.no_password) {
         request.hashed_password = hash(&node, &caller, password).await?;
     }
-    change(&node, &caller, Change::AddUser(request)).await?;
+    change(&node, &caller, AuthChange::AddUser(request)).await?;
     Ok(AuthUserAddResponse { header: Some(node.header()) })
 }
 
@@ -115,20 +115,20 @@ pub(crate) async fn user_change_password(
     if !password.is_empty() {
         request.hashed_password = hash(&node, &caller, password).await?;
     }
-    change(&node, &caller, Change::SetPassword(request)).await?;
+    change(&node, &caller, AuthChange::SetPassword(request)).await?;
     Ok(AuthUserChangePasswordResponse { header: Some(node.header()) })
 }
 
 async fn hash(node: &Node, caller: &Caller, password: String) -> Result<String, Refusal> {
     let (cost, salt) = (node.users.bcrypt_cost, rand::random());
-    let hash = node.lanes.passwords(caller).run(caller.peer, move || password::hash(&password, cost, salt));
-    let hash = within(node, hash).await??;
+    let hash = node.pools.passwords(caller).run(caller.peer, move || password::hash(&password, cost, salt));
+    let hash = with_timeout(node, hash).await??;
     Ok(BASE64_STANDARD.encode(hash))
 }
 
 /// Applies the request timeout, since the password pool may be backed up.
-async fn within<T>(node: &Node, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
-    tokio::time::timeout(node.patience, work).await.map_err(|_| Refusal::Timeout)?
+async fn with_timeout<T>(node: &Node, work: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    tokio::time::timeout(node.request_timeout, work).await.map_err(|_| Refusal::Timeout)?
 }
 
 pub(crate) async fn authenticate(
@@ -142,42 +142,42 @@ pub(crate) async fn authenticate(
         (name, password) = (String::new(), String::new());
     }
     node.consensus.read_barrier().await?;
-    for _ in 0..LOGINS_MAX {
-        let users = node.users.auth.see();
+    for _ in 0..LOGIN_ATTEMPTS_MAX {
+        let users = node.users.auth.view();
         let hash = users.password_of(&name);
         // An unknown user takes as long as a wrong password, so that timing does not reveal user names.
         let compared = hash.clone().or_else(|refused| match refused {
-            Refused::WrongPassword => Ok(password::decoy(node.users.bcrypt_cost)),
+            AuthError::WrongPassword => Ok(password::decoy(node.users.bcrypt_cost)),
             refused => Err(refused),
         })?;
-        let given = password.clone();
-        let fits = node.lanes.passwords(&caller).run(caller.peer, move || password::verify(&given, &compared));
-        if !within(&node, fits).await? || hash.is_err() {
-            return Err(Refused::WrongPassword.into());
+        let candidate = password.clone();
+        let is_valid = node.pools.passwords(&caller).run(caller.peer, move || password::verify(&candidate, &compared));
+        if !with_timeout(&node, is_valid).await? || hash.is_err() {
+            return Err(AuthError::WrongPassword.into());
         }
         let author = Author { user: name.clone(), revision: users.revision() };
         match log_in(&node, &caller, author).await {
             // The password may have changed since it was verified.
-            Err(Refusal::Auth(Refused::OldRevision)) => {}
+            Err(Refusal::Auth(AuthError::OldRevision)) => {}
             token => return Ok(AuthenticateResponse { header: Some(node.header()), token: token? }),
         }
     }
-    Err(Refused::OldRevision.into())
+    Err(AuthError::OldRevision.into())
 }
 
 /// Issues a token to a user whose password is verified.
 async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String, Refusal> {
     match &node.users.logins {
-        Logins::None => Err(Refused::WrongPassword.into()),
-        Logins::Signed(jwt) => {
+        TokenProvider::None => Err(AuthError::WrongPassword.into()),
+        TokenProvider::Signed(jwt) => {
             let (jwt, now) = (Arc::clone(jwt), unix_ms() / 1_000);
-            Ok(node.lanes.medium.run(caller.peer, move || jwt.sign(&author, now)).await??)
+            Ok(node.pools.medium.run(caller.peer, move || jwt.sign(&author, now)).await??)
         }
-        Logins::Simple(_) => {
-            let simple_token = token::word(rand::random());
+        TokenProvider::Simple(_) => {
+            let simple_token = token::secret(rand::random());
             let login =
                 InternalAuthenticateRequest { name: author.user.clone(), password: String::new(), simple_token };
-            let command = node.gate.users(Change::Authenticate(login))?.by(author);
+            let command = node.admitter.auth_change(AuthChange::Authenticate(login))?.with_author(author);
             match node.consensus.propose(command).await? {
                 Reply::Auth(Some(token)) => Ok(token),
                 other => Err(unexpected("a login", &other)),
@@ -193,7 +193,7 @@ pub(crate) async fn user_get(
     caller: Arc<Caller>,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse, Refusal> {
-    let users = newest(&node, &caller, |users, author| users.check_sees_user(author, &request.name)).await?;
+    let users = read_latest(&node, &caller, |users, author| users.check_sees_user(author, &request.name)).await?;
     let roles = users.roles_of(&request.name)?.to_vec();
     Ok(AuthUserGetResponse { header: Some(node.header()), roles })
 }
@@ -203,7 +203,7 @@ pub(crate) async fn user_list(
     caller: Arc<Caller>,
     _request: AuthUserListRequest,
 ) -> Result<AuthUserListResponse, Refusal> {
-    let users = newest(&node, &caller, State::check_root).await?;
+    let users = read_latest(&node, &caller, AuthState::check_root).await?;
     Ok(AuthUserListResponse { header: Some(node.header()), users: users.users().cloned().collect() })
 }
 
@@ -212,7 +212,7 @@ pub(crate) async fn role_get(
     caller: Arc<Caller>,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse, Refusal> {
-    let users = newest(&node, &caller, |users, author| users.check_sees_role(author, &request.role)).await?;
+    let users = read_latest(&node, &caller, |users, author| users.check_sees_role(author, &request.role)).await?;
     let perm = users.permissions_of(&request.role)?;
     Ok(AuthRoleGetResponse { header: Some(node.header()), perm })
 }
@@ -222,6 +222,6 @@ pub(crate) async fn role_list(
     caller: Arc<Caller>,
     _request: AuthRoleListRequest,
 ) -> Result<AuthRoleListResponse, Refusal> {
-    let users = newest(&node, &caller, State::check_root).await?;
+    let users = read_latest(&node, &caller, AuthState::check_root).await?;
     Ok(AuthRoleListResponse { header: Some(node.header()), roles: users.roles().cloned().collect() })
 }

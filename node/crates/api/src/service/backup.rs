@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_maintenance::backup::{Name, Request, Taken};
+use kuorum_maintenance::backup::{BackupId, BackupRequest, TakenBackup};
 use kuorum_proto::kuorum::v1::{Backup, BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse};
-use kuorum_state::policy::backup::Existing;
+use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
@@ -13,7 +13,7 @@ use super::Node;
 use super::caller::Caller;
 
 /// How long `list` waits for a fresh listing of the backup target.
-const LISTED_WITHIN: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Takes a backup. It continues if the caller cancels.
 pub async fn take(
@@ -28,11 +28,11 @@ pub async fn take(
     let (done, outcome) = oneshot::channel();
     // The caller may have gone.
     let done = Box::new(move |taken| drop(done.send(taken)));
-    let request = Request { is_full: request.full, accepts_loss: request.accept_loss, done };
+    let request = BackupRequest { is_full: request.full, accepts_loss: request.accept_loss, done };
     node.backups.request(request).map_err(|_| Refusal::TooManyRequests)?;
     let taken = outcome.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::Invalid)?;
-    let Taken { id, revision, bytes, location, .. } = taken;
-    let taken_ms = Name::parse(&id).map_or(0, |name| name.taken_ms);
+    let TakenBackup { id, revision, bytes, location, .. } = taken;
+    let taken_ms = BackupId::parse(&id).map_or(0, |name| name.taken_ms);
     let backup = Backup { id, revision, taken_ms, bytes, ..Backup::default() };
     Ok(BackupTakeResponse { backup: Some(backup), location })
 }
@@ -44,11 +44,11 @@ pub async fn list(
 ) -> Result<BackupListResponse, Refusal> {
     let (listed, is_listed) = oneshot::channel();
     // The caller may have gone.
-    node.backups.list_anew(Box::new(move || listed.send(()).unwrap_or(())));
+    node.backups.refresh(Box::new(move || listed.send(()).unwrap_or(())));
     // After a timeout the previous listing is returned.
-    tokio::time::timeout(LISTED_WITHIN, is_listed).await.ok();
-    let seen = node.backups.seen();
-    let backup = |backup: Existing| Backup {
+    tokio::time::timeout(LIST_TIMEOUT, is_listed).await.ok();
+    let status = node.backups.status();
+    let backup = |backup: ExistingBackup| Backup {
         id: backup.id,
         base: backup.base.unwrap_or_default(),
         revision: backup.revision,
@@ -58,9 +58,9 @@ pub async fn list(
         raft_index: backup.index,
     };
     Ok(BackupListResponse {
-        backups: seen.backups.into_iter().map(backup).collect(),
-        trouble: seen.trouble.or(seen.loss.clone()).unwrap_or_default(),
-        loss: seen.loss.unwrap_or_default(),
-        under_way_bytes: seen.under_way_bytes.unwrap_or(0),
+        backups: status.backups.into_iter().map(backup).collect(),
+        trouble: status.problem.or(status.loss.clone()).unwrap_or_default(),
+        loss: status.loss.unwrap_or_default(),
+        under_way_bytes: status.progress_bytes.unwrap_or(0),
     })
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Keys that one client's reads may visit on its I/O worker per [`BUSY_SPAN`], which takes a quarter of that time. Bytes count
+/// Keys that one client's reads may visit on its I/O worker per [`BUSY_WINDOW`], which takes a quarter of that time. Bytes count
 /// as the number of keys that take as long.
 const BUSY_KEYS_MAX: u64 = 5_000;
 const BYTES_AS_KEY: usize = 512;
-const BUSY_SPAN: Duration = Duration::from_millis(10);
+const BUSY_WINDOW: Duration = Duration::from_millis(10);
 /// Reads of fewer keys don't count.
 const BUSY_KEYS_MIN: u64 = 64;
 /// Password checks that a connection gets before it moves to the low-priority pool, and how often it earns one more. etcd's
 /// client logs in for each stream that it opens: watches, leases, and each single keep-alive.
 const PASSWORDS_MAX: u64 = 4;
-const PASSWORD_EVERY: Duration = Duration::from_secs(5);
+const PASSWORD_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct Caller {
@@ -34,14 +34,14 @@ pub struct Caller {
     /// Set for cleanup that this member does after a caller has gone. No request can set it.
     has_cluster_rights: bool,
     /// Shared by all requests of a connection.
-    load: Arc<Load>,
+    load: Arc<ConnectionLoad>,
 }
 
 /// The load that one connection causes.
-struct Load {
+struct ConnectionLoad {
     opened: Instant,
-    /// The number of the last [`BUSY_SPAN`] with counted reads, and the keys that they visited in it.
-    span: AtomicU64,
+    /// The number of the last [`BUSY_WINDOW`] with counted reads, and the keys that they visited in it.
+    window: AtomicU64,
     keys: AtomicU64,
     passwords: AtomicU64,
     /// Bytes of large writes that are queued or in flight.
@@ -49,19 +49,19 @@ struct Load {
 }
 
 /// Counts a large write against its connection until dropped.
-pub(super) struct Share {
-    load: Arc<Load>,
+pub(super) struct WriteShare {
+    load: Arc<ConnectionLoad>,
     bytes: usize,
 }
 
-impl Share {
+impl WriteShare {
     /// Bytes of all large writes of the connection.
     pub(super) fn bytes(&self) -> usize {
         self.load.written_bytes.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Share {
+impl Drop for WriteShare {
     fn drop(&mut self) {
         self.load.written_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -69,9 +69,9 @@ impl Drop for Share {
 
 impl Caller {
     /// A caller with neither a user name nor a certificate.
-    pub(crate) fn unnamed(peer: SocketAddr) -> Caller {
-        let [span, keys, passwords] = [const { AtomicU64::new(0) }; 3];
-        let load = Load { opened: Instant::now(), span, keys, passwords, written_bytes: AtomicUsize::new(0) };
+    pub(crate) fn anonymous(peer: SocketAddr) -> Caller {
+        let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
+        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, written_bytes: AtomicUsize::new(0) };
         Caller {
             peer,
             user: None,
@@ -96,7 +96,7 @@ impl Caller {
     }
 
     /// The same caller, with its authenticated user and roles.
-    pub(super) fn known_as(&self, user: String, roles: Vec<String>) -> Arc<Caller> {
+    pub(super) fn with_user(&self, user: String, roles: Vec<String>) -> Arc<Caller> {
         Arc::new(Caller { user: Some(user), roles, ..self.clone() })
     }
 
@@ -110,11 +110,11 @@ impl Caller {
     }
 
     /// Records the cost of a read that ran on the I/O worker.
-    pub(super) fn kept_busy(&self, keys: usize, bytes: usize) {
+    pub(super) fn record_read(&self, keys: usize, bytes: usize) {
         let keys = (keys + bytes / BYTES_AS_KEY) as u64;
         if keys >= BUSY_KEYS_MIN {
-            let span = self.load.current_span();
-            if self.load.span.swap(span, Ordering::Relaxed) != span {
+            let window = self.load.current_window();
+            if self.load.window.swap(window, Ordering::Relaxed) != window {
                 self.load.keys.store(0, Ordering::Relaxed);
             }
             self.load.keys.fetch_add(keys, Ordering::Relaxed);
@@ -122,27 +122,27 @@ impl Caller {
     }
 
     /// Counts a large write.
-    pub(super) fn writes_more(&self, bytes: usize) -> Share {
+    pub(super) fn count_write(&self, bytes: usize) -> WriteShare {
         self.load.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        Share { load: Arc::clone(&self.load), bytes }
+        WriteShare { load: Arc::clone(&self.load), bytes }
     }
 
     /// Counts a password check. Returns true if the connection exceeds its rate limit.
     pub(super) fn logs_in_often(&self) -> bool {
-        let share = PASSWORDS_MAX + self.load.opened.elapsed().as_secs() / PASSWORD_EVERY.as_secs();
+        let share = PASSWORDS_MAX + self.load.opened.elapsed().as_secs() / PASSWORD_INTERVAL.as_secs();
         self.load.passwords.fetch_add(1, Ordering::Relaxed) >= share
     }
 
     /// Whether this client's reads have used up their share of the I/O worker. Further reads then go to a thread pool.
     pub(super) fn is_busy(&self) -> bool {
         let load = &self.load;
-        load.keys.load(Ordering::Relaxed) >= BUSY_KEYS_MAX && load.span.load(Ordering::Relaxed) == load.current_span()
+        load.keys.load(Ordering::Relaxed) >= BUSY_KEYS_MAX && load.window.load(Ordering::Relaxed) == load.current_window()
     }
 }
 
-impl Load {
-    fn current_span(&self) -> u64 {
-        u64::try_from(self.opened.elapsed().as_millis() / BUSY_SPAN.as_millis()).unwrap_or(u64::MAX)
+impl ConnectionLoad {
+    fn current_window(&self) -> u64 {
+        u64::try_from(self.opened.elapsed().as_millis() / BUSY_WINDOW.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -151,8 +151,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_that_logs_in_again_and_again_waits_behind_others() {
-        let caller = Caller::unnamed(([127, 0, 0, 1], 1).into());
+    fn frequent_logins_exceed_the_rate_limit() {
+        let caller = Caller::anonymous(([127, 0, 0, 1], 1).into());
         // All requests of a connection count together.
         let asked = [caller.clone(), caller].into_iter().cycle().take(6).map(|caller| caller.logs_in_often());
         assert_eq!(asked.collect::<Vec<_>>(), [false, false, false, false, true, true]);

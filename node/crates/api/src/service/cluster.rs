@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the membership.
 //!
 //! As in etcd, the member that gets the request checks that the change keeps a quorum. Apply checks the change against the
-//! member list ([`kuorum_state::cluster::Change`]).
+//! member list ([`kuorum_state::cluster::MemberChange`]).
 
 mod replacement;
 
@@ -15,16 +15,16 @@ use kuorum_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
-use kuorum_state::admission::Gate;
+use kuorum_state::admission::Admitter;
 use kuorum_state::apply::Reply;
-use kuorum_state::cluster::{self, Change, MemberId};
+use kuorum_state::cluster::{self, MemberChange, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::leader::{self, What};
+use super::peer_rpc::{self, PeerMethod};
 use super::{Node, status, unexpected};
 
-pub(crate) use self::replacement::{Unreplaced, replace_member};
+pub(crate) use self::replacement::{ReplaceError, replace_member};
 
 /// How long a member must have been connected to count as healthy (etcd: HealthInterval).
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ const PENDING_POLL: Duration = Duration::from_millis(50);
 
 /// The settings for membership changes.
 #[derive(Clone, Copy, Debug)]
-pub struct ChangeRules {
+pub struct MembershipRules {
     /// Refuses changes that would lose the quorum (etcd: --strict-reconfig-check).
     pub strict: bool,
     /// The maximum number of learners (etcd: --max-learners).
@@ -67,8 +67,8 @@ pub(crate) async fn member_add(
     let id = MemberId::when_added(&peer_urls, unix_ms() / 1_000);
     let learners_max = node.rules.learners_max;
     let is_learner = request.is_learner;
-    let change = Change::Add { id, peer_urls: peer_urls.clone(), is_learner, learners_max };
-    let members = carry_out(&node, change, |node| check_add(node, is_learner)).await?;
+    let change = MemberChange::Add { id, peer_urls: peer_urls.clone(), is_learner, learners_max };
+    let members = propose_change(&node, change, |node| check_add(node, is_learner)).await?;
     Ok(MemberAddResponse {
         header: Some(node.facts.header(0)),
         member: Some(Member { id: id.0, peer_ur_ls: peer_urls, is_learner, ..Member::default() }),
@@ -82,7 +82,7 @@ pub(crate) async fn member_remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Refusal> {
     let id = MemberId(request.id);
-    let members = carry_out(&node, Change::Remove(id), |node| check_remove(node, id)).await?;
+    let members = propose_change(&node, MemberChange::Remove(id), |node| check_remove(node, id)).await?;
     Ok(MemberRemoveResponse { header: Some(node.facts.header(0)), members })
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn member_update(
             return Err(node.members.get(id).map_or(Refusal::MemberNotFound, |_| refusal));
         }
     };
-    let members = carry_out(&node, Change::Update { id, peer_urls }, |_| Ok(())).await?;
+    let members = propose_change(&node, MemberChange::Update { id, peer_urls }, |_| Ok(())).await?;
     Ok(MemberUpdateResponse { header: Some(node.facts.header(0)), members })
 }
 
@@ -110,13 +110,13 @@ pub(crate) async fn member_promote(
     _caller: Arc<Caller>,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Refusal> {
-    let mut response: MemberPromoteResponse = leader::ask(&node, What::Promote, &request, promote_here).await?;
+    let mut response: MemberPromoteResponse = peer_rpc::call_leader(&node, PeerMethod::Promote, &request, promote_on_leader).await?;
     response.header = Some(node.facts.header(0));
     Ok(response)
 }
 
 /// The leader's part of [`member_promote`].
-pub(super) async fn promote_here(
+pub(super) async fn promote_on_leader(
     node: &Node,
     request: &MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Refusal> {
@@ -139,19 +139,19 @@ async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPr
     let id = MemberId(request.id);
     node.consensus.check_caught_up(id).await?;
     // The learner counts as started, since it has caught up with the leader.
-    let check = |node: &Node| match node.rules.strict && !leaves_quorum(&node.members.list(), None, 1, 1) {
+    let check = |node: &Node| match node.rules.strict && !keeps_quorum(&node.members.list(), None, 1, 1) {
         true => Err(Refusal::NotEnoughStarted),
         false => Ok(()),
     };
-    let members = carry_out(node, Change::Promote(id), check).await?;
+    let members = propose_change(node, MemberChange::Promote(id), check).await?;
     Ok(MemberPromoteResponse { header: Some(node.facts.header(0)), members })
 }
 
 /// Proposes a change that passes `check`, and returns the resulting members. While another change is pending, this one waits
 /// and is checked again.
-async fn carry_out(
+async fn propose_change(
     node: &Node,
-    change: Change,
+    change: MemberChange,
     check: impl Fn(&Node) -> Result<(), Refusal>,
 ) -> Result<Vec<Member>, Refusal> {
     for _ in 0..PENDING_POLLS_MAX {
@@ -160,7 +160,7 @@ async fn carry_out(
         if change.id().0 == 0 {
             return Err(Refusal::MemberNotFound);
         }
-        match node.consensus.propose(Gate::membership(change.clone())).await {
+        match node.consensus.propose(Admitter::membership(change.clone())).await {
             Err(Refusal::ReconfigurationPending) => {
                 tokio::time::sleep(PENDING_POLL).await;
                 node.consensus.read_barrier().await?;
@@ -181,7 +181,7 @@ fn check_add(node: &Node, is_learner: bool) -> Result<(), Refusal> {
     let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
     // A lone member may always add a second one, or the cluster could never grow.
     let is_first = voters.len() == 1 && voters[0].has_started();
-    if !is_learner && !is_first && !leaves_quorum(&members, None, 1, 0) {
+    if !is_learner && !is_first && !keeps_quorum(&members, None, 1, 0) {
         return Err(Refusal::NotEnoughStarted);
     }
     // The new member counts as down until it starts.
@@ -197,7 +197,7 @@ fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
     if !node.rules.strict || is_learner {
         return Ok(());
     }
-    if !leaves_quorum(&members, Some(id), 0, 0) {
+    if !keeps_quorum(&members, Some(id), 0, 0) {
         return Err(Refusal::NotEnoughStarted);
     }
     // Removing a member that is down cannot hurt the active quorum.
@@ -212,7 +212,7 @@ fn check_remove(node: &Node, id: MemberId) -> Result<(), Refusal> {
 }
 
 /// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them started.
-fn leaves_quorum(members: &[cluster::Member], without: Option<MemberId>, more: usize, more_started: usize) -> bool {
+fn keeps_quorum(members: &[cluster::Member], without: Option<MemberId>, more: usize, more_started: usize) -> bool {
     let voters = members.iter().filter(|member| !member.is_learner && Some(member.id) != without);
     let (mut count, mut started) = (more, more_started);
     for voter in voters {
@@ -281,22 +281,22 @@ mod tests {
 
     #[test]
     fn a_quorum_of_started_voters_must_be_left() {
-        let add = |started: &[bool]| leaves_quorum(&voters(started), None, 1, 0);
+        let add = |started: &[bool]| keeps_quorum(&voters(started), None, 1, 0);
         assert!(add(&[true, true, true]));
         assert!(!add(&[true]), "but for the first to be added, which the caller lets pass");
         assert!(!add(&[true, true, false]));
-        let remove = |started: &[bool]| leaves_quorum(&voters(started), Some(MemberId(1)), 0, 0);
+        let remove = |started: &[bool]| keeps_quorum(&voters(started), Some(MemberId(1)), 0, 0);
         assert!(remove(&[true, true, true]));
         assert!(!remove(&[true]));
         assert!(!remove(&[true, true, false]));
         assert!(remove(&[false, true]));
-        let promote = |started: &[bool]| leaves_quorum(&voters(started), None, 1, 1);
+        let promote = |started: &[bool]| keeps_quorum(&voters(started), None, 1, 1);
         assert!(promote(&[true]));
         assert!(!promote(&[true, false, false]));
     }
 
     #[test]
-    fn urls_are_such_as_can_be_dialed() {
+    fn peer_urls_must_be_dialable() {
         let checked = |urls: &[&str]| checked_urls(&urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>());
         assert_eq!(checked(&["http://b:1", "http://a:1"]).unwrap(), ["http://b:1", "http://a:1"]);
         for urls in [&[][..], &["nonsense"], &["http://a"], &["http://a:1", "ftp://a:1"]] {

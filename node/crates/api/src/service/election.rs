@@ -1,4 +1,4 @@
-//! The Election service. The oldest key under an election's name is the leader, with its proclaimed value ([`super::turns`]).
+//! The Election service. The oldest key under an election's name is the leader, with its proclaimed value ([`super::wait_queue`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use kuorum_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse,
 };
-use kuorum_state::refusal::{NoTurn, Refusal};
+use kuorum_state::refusal::{ConcurrencyError, Refusal};
 
 use super::Node;
 use super::caller::Caller;
-use super::turns::{Asker, Events, Line, Turn, created_at, found, get, one, put};
+use super::wait_queue::{LocalClient, LocalWatch, WaitQueue, QueueKey, created_at, found, get, one, put};
 
 /// Responds once the caller is the leader.
 pub(crate) async fn campaign(
@@ -26,40 +26,40 @@ pub(crate) async fn campaign(
     let CampaignRequest { name, lease, value } = request;
     // A field keeps the buffer of the whole message alive, which may be much larger.
     let [name, value] = [name, value].map(|part| Bytes::copy_from_slice(&part));
-    let asker = Asker { node, caller };
-    let (line, lease) = (Line::of(&name), asker.lease(lease).await?);
-    let key = line.key(lease);
+    let client = LocalClient { node, caller };
+    let (queue, lease) = (WaitQueue::of(&name), client.lease(lease).await?);
+    let key = queue.key(lease);
     let txn = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: vec![put(&key, value.clone(), lease)],
         failure: vec![get(one(&key))],
     };
-    let (mut place, response) = asker.enter(line, key, txn).await?;
-    let known = if response.succeeded { None } else { found(&response, 0) };
-    let new_value = known.is_some_and(|known| known.value != value).then_some(value);
+    let (mut guard, response) = client.enqueue(queue, key, txn).await?;
+    let existing = if response.succeeded { None } else { found(&response, 0) };
+    let new_value = existing.is_some_and(|existing| existing.value != value).then_some(value);
     let header = response.header;
     // The wait may be long, and the response would keep its values in memory.
     drop(response);
     if let Some(value) = new_value
-        && let Err(refusal) = set_value(&asker, place.turn(), value, lease).await
+        && let Err(refusal) = set_value(&client, guard.candidate(), value, lease).await
     {
         // The caller gets the original error, whether or not the key can be deleted.
-        asker.leave(place.turn()).await.ok();
+        client.leave(guard.candidate()).await.ok();
         return Err(refusal);
     }
-    asker.wait_for(&mut place).await?;
-    asker.check(place.turn(), NoTurn::NotLeader).await?;
-    let Turn { key, create_revision } = place.keep();
+    client.wait_for(&mut guard).await?;
+    client.check(guard.candidate(), ConcurrencyError::NotLeader).await?;
+    let QueueKey { key, create_revision } = guard.keep();
     let leader = LeaderKey { name, key, rev: create_revision, lease };
     Ok(CampaignResponse { header, leader: Some(leader) })
 }
 
 /// Replaces a candidate's value, if its key still exists.
-async fn set_value(asker: &Asker, turn: &Turn, value: Bytes, lease: i64) -> Result<Option<ResponseHeader>, Refusal> {
-    let compare = vec![created_at(&turn.key, turn.create_revision)];
-    let success = vec![put(&turn.key, value, lease)];
-    let response = asker.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
-    if response.succeeded { Ok(response.header) } else { Err(Refusal::NoTurn(NoTurn::NotLeader)) }
+async fn set_value(client: &LocalClient, candidate: &QueueKey, value: Bytes, lease: i64) -> Result<Option<ResponseHeader>, Refusal> {
+    let compare = vec![created_at(&candidate.key, candidate.create_revision)];
+    let success = vec![put(&candidate.key, value, lease)];
+    let response = client.txn(TxnRequest { compare, success, failure: Vec::new() }).await?;
+    if response.succeeded { Ok(response.header) } else { Err(Refusal::Concurrency(ConcurrencyError::NotLeader)) }
 }
 
 pub(crate) async fn proclaim(
@@ -67,10 +67,10 @@ pub(crate) async fn proclaim(
     caller: Arc<Caller>,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, Refusal> {
-    let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(Refusal::NoTurn(NoTurn::LeaderUnnamed))?;
-    let asker = Asker { node, caller };
-    let lease = asker.lease(lease).await?;
-    let header = set_value(&asker, &Turn { key, create_revision: rev }, request.value, lease).await?;
+    let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
+    let client = LocalClient { node, caller };
+    let lease = client.lease(lease).await?;
+    let header = set_value(&client, &QueueKey { key, create_revision: rev }, request.value, lease).await?;
     Ok(ProclaimResponse { header })
 }
 
@@ -79,35 +79,35 @@ pub(crate) async fn resign(
     caller: Arc<Caller>,
     request: ResignRequest,
 ) -> Result<ResignResponse, Refusal> {
-    let LeaderKey { key, rev, .. } = request.leader.ok_or(Refusal::NoTurn(NoTurn::LeaderUnnamed))?;
-    let response = Asker { node, caller }.leave(&Turn { key, create_revision: rev }).await?;
+    let LeaderKey { key, rev, .. } = request.leader.ok_or(Refusal::Concurrency(ConcurrencyError::MissingLeaderKey))?;
+    let response = LocalClient { node, caller }.leave(&QueueKey { key, create_revision: rev }).await?;
     Ok(ResignResponse { header: response.header })
 }
 
 pub async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse, Refusal> {
-    let mut response = Asker { node, caller }.range(Line::of(&request.name).oldest()).await?;
-    let kv = response.kvs.pop().ok_or(Refusal::NoTurn(NoTurn::NoLeader))?;
+    let mut response = LocalClient { node, caller }.range(WaitQueue::of(&request.name).oldest()).await?;
+    let kv = response.kvs.pop().ok_or(Refusal::Concurrency(ConcurrencyError::NoLeader))?;
     Ok(LeaderResponse { header: response.header, kv: Some(kv) })
 }
 
 /// Follows an election: every leader, and every value that it proclaims.
-pub struct Observing {
-    asker: Asker,
-    line: Line,
+pub struct ElectionObserver {
+    client: LocalClient,
+    queue: WaitQueue,
     /// Watches the leader's key. `None` when the leader has to be looked up.
-    events: Option<Events>,
+    events: Option<LocalWatch>,
     /// Values that arrived in one batch and are not sent yet.
     waiting: VecDeque<LeaderResponse>,
 }
 
-impl Observing {
-    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<Observing, Refusal> {
+impl ElectionObserver {
+    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<ElectionObserver, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
             // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);
         }
-        let (asker, line) = (Asker { node, caller }, Line::of(&request.name));
-        Ok(Observing { asker, line, events: None, waiting: VecDeque::new() })
+        let (client, queue) = (LocalClient { node, caller }, WaitQueue::of(&request.name));
+        Ok(ElectionObserver { client, queue, events: None, waiting: VecDeque::new() })
     }
 
     pub async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
@@ -118,7 +118,7 @@ impl Observing {
             let Some(events) = &mut self.events else {
                 if let Some((header, kv)) = self.find_leader().await? {
                     let from = header.revision + 1;
-                    self.events = Some(Events::of(&self.asker, kv.key.clone(), Bytes::new(), from));
+                    self.events = Some(LocalWatch::of(&self.client, kv.key.clone(), Bytes::new(), from));
                     return Ok(LeaderResponse { header: Some(header), kv: Some(kv) });
                 }
                 continue;
@@ -139,12 +139,12 @@ impl Observing {
 
     /// Returns the leader, or waits for the first candidate. `None` means that the caller has to retry.
     async fn find_leader(&self) -> Result<Option<(ResponseHeader, KeyValue)>, Refusal> {
-        let mut response = self.asker.range(self.line.oldest()).await?;
+        let mut response = self.client.range(self.queue.oldest()).await?;
         let mut header = response.header.unwrap_or_default();
         if let Some(kv) = response.kvs.pop() {
             return Ok(Some((header, kv)));
         }
-        let mut events = Events::of(&self.asker, self.line.prefix.clone(), self.line.end(), header.revision);
+        let mut events = LocalWatch::of(&self.client, self.queue.prefix.clone(), self.queue.end(), header.revision);
         while let Some(response) = events.next().await? {
             let first = response.events.into_iter().find(|event| event.r#type() == event::EventType::Put);
             if let Some(kv) = first.and_then(|event| event.kv) {

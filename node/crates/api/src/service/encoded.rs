@@ -19,7 +19,7 @@ pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 
 /// An encoded message.
-pub struct Encoded {
+pub struct EncodedResponse {
     /// The length of the whole message.
     pub bytes: usize,
     pub first: Bytes,
@@ -27,20 +27,20 @@ pub struct Encoded {
     /// Whether it counts against the budget.
     pub(crate) is_counted: bool,
     /// The remainder, which is read from the store on demand.
-    pub later: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
+    pub lazy_rest: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
 }
 
-impl Encoded {
-    pub fn of(message: &impl Message, budget: &Budget) -> Encoded {
+impl EncodedResponse {
+    pub fn of(message: &impl Message, budget: &Budget) -> EncodedResponse {
         let encoded = Bytes::from(message.encode_to_vec());
         let bytes = encoded.len();
         if bytes < COUNTED_BYTES_MIN {
-            return Encoded { bytes, first: encoded, rest: Vec::new(), is_counted: false, later: None };
+            return EncodedResponse { bytes, first: encoded, rest: Vec::new(), is_counted: false, lazy_rest: None };
         }
         // The slices share one reservation.
-        let mut pieces = cut(counted(encoded, budget));
+        let mut pieces = split_pieces(counted(encoded, budget));
         let first = pieces.next().unwrap_or_default();
-        Encoded { bytes, first, rest: pieces.collect(), is_counted: true, later: None }
+        EncodedResponse { bytes, first, rest: pieces.collect(), is_counted: true, lazy_rest: None }
     }
 
     /// Makes a message of length `bytes` that begins with `first`. The rest is read at the client's pace.
@@ -50,37 +50,37 @@ impl Encoded {
     pub(super) fn of_stream(
         bytes: usize,
         first: Bytes,
-        later: BoxStream<'static, Result<Bytes, Refusal>>,
-    ) -> Result<Encoded, Refusal> {
+        lazy_rest: BoxStream<'static, Result<Bytes, Refusal>>,
+    ) -> Result<EncodedResponse, Refusal> {
         if bytes > MESSAGE_BYTES_MAX {
-            return Err(Refusal::UnsendableAnswer { bytes });
+            return Err(Refusal::UnsendableResponse { bytes });
         }
-        Ok(Encoded { bytes, first, rest: Vec::new(), is_counted: false, later: Some(later) })
+        Ok(EncodedResponse { bytes, first, rest: Vec::new(), is_counted: false, lazy_rest: Some(lazy_rest) })
     }
 
     /// Makes a message of pieces.
-    pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> Encoded {
+    pub(super) fn of_pieces(bytes: usize, mut first: Bytes, mut rest: Vec<Bytes>, budget: &Budget) -> EncodedResponse {
         let is_counted = bytes >= COUNTED_BYTES_MIN;
         if is_counted {
-            let mut room = budget.hold(bytes);
+            let mut reservation = budget.reserve(bytes);
             for piece in std::iter::once(&mut first).chain(&mut rest) {
-                *piece = room.split(piece.len()).with(std::mem::take(piece));
+                *piece = reservation.split(piece.len()).attach(std::mem::take(piece));
             }
             // Slices show a slow client's progress. A piece's reservation is held until its last slice is sent.
-            let mut pieces = std::iter::once(first).chain(rest).flat_map(cut);
+            let mut pieces = std::iter::once(first).chain(rest).flat_map(split_pieces);
             (first, rest) = (pieces.next().unwrap_or_default(), pieces.collect());
         }
-        Encoded { bytes, first, rest, is_counted, later: None }
+        EncodedResponse { bytes, first, rest, is_counted, lazy_rest: None }
     }
 }
 
 /// Splits bytes into slices of [`PIECE_BYTES`].
-pub(crate) fn cut(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+pub(crate) fn split_pieces(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
     let next = move || bytes.split_to(bytes.len().min(PIECE_BYTES));
     std::iter::repeat_with(next).take_while(|piece| !piece.is_empty())
 }
 
 /// Counts bytes against the budget until they are sent, unless they are few.
 pub(crate) fn counted(bytes: Bytes, budget: &Budget) -> Bytes {
-    if bytes.len() < COUNTED_BYTES_MIN { bytes } else { budget.count(bytes) }
+    if bytes.len() < COUNTED_BYTES_MIN { bytes } else { budget.track(bytes) }
 }

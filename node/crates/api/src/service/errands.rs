@@ -1,10 +1,10 @@
-//! Peer RPCs that query the members' space usage, or defragment a member. They are sent through [`super::leader`].
+//! Peer RPCs that query the members' space usage, or defragment a member. They are sent through [`super::peer_rpc`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_maintenance::maintenance::planning::MemberRpcs;
+use kuorum_maintenance::background::compaction_plan::MemberRpcs;
 use kuorum_proto::etcdserverpb::{DefragmentRequest, DefragmentResponse};
 use kuorum_proto::kuorum::v1::{SpaceRequest, SpaceResponse};
 use kuorum_state::cluster::MemberId;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Node;
-use super::leader::What;
+use super::peer_rpc::PeerMethod;
 
 /// A member that does not report its space usage within this time counts as unhealthy.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
@@ -28,7 +28,7 @@ impl MemberRpcs for Node {
 
     async fn defragment(&self, member: MemberId) -> Result<(), Refusal> {
         let request = DefragmentRequest::default();
-        let defragment = ask(self, member, What::Defragment, &request, defragment_here);
+        let defragment = ask(self, member, PeerMethod::Defragment, &request, defragment_local);
         timeout(DEFRAGMENT_PATIENCE, defragment).await.unwrap_or(Err(Refusal::Timeout)).map(drop)
     }
 }
@@ -39,42 +39,42 @@ pub(super) async fn spaces(node: &Arc<Node>, members: Vec<MemberId>) -> Vec<(Mem
     for member in members {
         let node = Arc::clone(node);
         asked.spawn(async move {
-            let space = ask(&node, member, What::Space, &SpaceRequest {}, space_here);
+            let space = ask(&node, member, PeerMethod::Space, &SpaceRequest {}, space_local);
             Some((member, timeout(SPACE_PATIENCE, space).await.ok()?.ok()?))
         });
     }
     asked.join_all().await.into_iter().flatten().collect()
 }
 
-/// Sends an RPC to a member, or calls `here` if that member is this one.
+/// Sends an RPC to a member, or calls `local` if that member is this one.
 async fn ask<Q: Message, A: Message + Default>(
     node: &Node,
     member: MemberId,
-    what: What,
+    method: PeerMethod,
     request: &Q,
-    here: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
+    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
 ) -> Result<A, Refusal> {
     if member == node.facts.member_id {
-        return here(node, request).await;
+        return local(node, request).await;
     }
-    let answer = node.questions.ask(&node.peers, member, what, request).await?;
+    let answer = node.peer_rpcs.call(&node.peers, member, method, request).await?;
     A::decode(answer).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
-pub(super) async fn space_here(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse, Refusal> {
+pub(super) async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse, Refusal> {
     let sizes = node.sizes();
     Ok(SpaceResponse {
         db_bytes: sizes.allocated_bytes,
         in_use_bytes: sizes.allocated_in_use_bytes(),
-        disk_free_bytes: node.gate.disk_free_bytes(),
-        is_defragmenting: node.upkeep.is_defragmenting(),
+        disk_free_bytes: node.admitter.disk_free_bytes(),
+        is_defragmenting: node.background.is_defragmenting(),
         slowest_watcher: node.watch.slowest_watcher().map_or(0, |revision| revision.0),
         p99_write_us: metrics::get().recent.writes.p99_us(),
-        lacks_room: node.gate.lacks_room(),
+        lacks_room: node.admitter.is_disk_full(),
     })
 }
 
-pub(super) async fn defragment_here(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse, Refusal> {
-    node.upkeep.defragment().await?;
+pub(super) async fn defragment_local(node: &Node, _: &DefragmentRequest) -> Result<DefragmentResponse, Refusal> {
+    node.background.defragment().await?;
     Ok(DefragmentResponse::default())
 }

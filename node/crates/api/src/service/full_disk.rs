@@ -10,23 +10,23 @@ use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 
-use super::{Node, errands};
+use super::{Node, member_space};
 
 /// How often a member checks whether its full disk affects the cluster.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks after which unresponsive members count as full. A restart takes less time.
-const SILENT_LOOKS_MAX: u32 = 30;
+const SILENT_CHECKS_MAX: u32 = 30;
 /// Pause between leadership transfers for lack of disk space. Equal disks fill together, and leadership should not flap.
-const HAND_OVER_PAUSE: Duration = Duration::from_mins(10);
+const TRANSFER_PAUSE: Duration = Duration::from_mins(10);
 /// Pause after a failed leadership transfer. Each attempt stalls writes.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
 
 /// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that the
 /// refused client finds it raised.
-pub(super) async fn unless_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>) -> Result<T, Refusal> {
+pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>) -> Result<T, Refusal> {
     match checked {
         Err(Refusal::NoSpace) => raise_alarm(node).await?,
-        Err(Refusal::DiskFull) if node.gate.may_ask_for_room() && Disks::ask(node, true).await.is_short(false) => {
+        Err(Refusal::DiskFull) if node.admitter.may_query_peers() && VoterDisks::collect(node, true).await.lacks_quorum(false) => {
             raise_alarm(node).await?;
         }
         _ => {}
@@ -35,37 +35,37 @@ pub(super) async fn unless_full<T>(node: &Arc<Node>, checked: Result<T, Refusal>
 }
 
 /// Monitors this member's disk and quota until the node stops.
-pub(crate) async fn watch(node: Arc<Node>) {
-    let (mut silent, mut handed_over) = (0, None::<(Stopwatch, Duration)>);
+pub(crate) async fn monitor(node: Arc<Node>) {
+    let (mut silent, mut last_transfer) = (0, None::<(Stopwatch, Duration)>);
     let mut puts = 0;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         let before = std::mem::replace(&mut puts, metrics::get().recent.puts());
-        if puts != before && node.gate.is_over_quota() {
+        if puts != before && node.admitter.is_over_quota() {
             // Clients may write through members that are below the quota, and this store would keep growing.
             raise_alarm(&node).await.ok();
         }
         let status = node.consensus.status();
         // A lone member raises the alarm when it refuses a write.
-        if !node.gate.lacks_room() || node.alarms.no_space() || status.leader.is_none() || node.members.list().len() < 2
+        if !node.admitter.is_disk_full() || node.alarms.no_space() || status.leader.is_none() || node.members.list().len() < 2
         {
             silent = 0;
             continue;
         }
-        let disks = Disks::ask(&node, false).await;
-        silent = if disks.is_short(true) { silent + 1 } else { 0 };
-        if disks.is_short(false) || silent > SILENT_LOOKS_MAX {
+        let disks = VoterDisks::collect(&node, false).await;
+        silent = if disks.lacks_quorum(true) { silent + 1 } else { 0 };
+        if disks.lacks_quorum(false) || silent > SILENT_CHECKS_MAX {
             // The next check retries after a failure.
             raise_alarm(&node).await.ok();
-        } else if status.is_leader && handed_over.as_ref().is_none_or(|(at, pause)| at.elapsed() > *pause) {
-            let is_done = hand_over(&node, &disks.others).await;
-            handed_over = Some((Stopwatch::start(), if is_done { HAND_OVER_PAUSE } else { RETRY_PAUSE }));
+        } else if status.is_leader && last_transfer.as_ref().is_none_or(|(at, pause)| at.elapsed() > *pause) {
+            let is_done = transfer_leadership(&node, &disks.others).await;
+            last_transfer = Some((Stopwatch::start(), if is_done { TRANSFER_PAUSE } else { RETRY_PAUSE }));
         }
     }
 }
 
 /// Transfers leadership to the first member that can take it. Some may lag too far behind.
-async fn hand_over(node: &Node, others: &[MemberId]) -> bool {
+async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
     for other in others {
         if node.consensus.transfer(*other).await.is_ok() {
             return true;
@@ -75,7 +75,7 @@ async fn hand_over(node: &Node, others: &[MemberId]) -> bool {
 }
 
 async fn raise_alarm(node: &Node) -> Result<(), Refusal> {
-    if node.alarms.no_space() || !node.gate.can_raise_alarms() {
+    if node.alarms.no_space() || !node.admitter.can_raise_alarms() {
         return Ok(());
     }
     let request = AlarmRequest {
@@ -83,11 +83,11 @@ async fn raise_alarm(node: &Node) -> Result<(), Refusal> {
         member_id: node.facts.member_id.0,
         alarm: AlarmType::Nospace.into(),
     };
-    node.consensus.propose(node.gate.alarm(request)?).await.map(drop)
+    node.consensus.propose(node.admitter.alarm(request)?).await.map(drop)
 }
 
 /// Which voters have free disk space for writes.
-struct Disks {
+struct VoterDisks {
     voters: usize,
     full: usize,
     silent: usize,
@@ -95,23 +95,23 @@ struct Disks {
     others: Vec<MemberId>,
 }
 
-impl Disks {
-    /// Asks all voters. `refuses` means that this member has just refused a write for lack of disk space.
-    async fn ask(node: &Arc<Node>, refuses: bool) -> Disks {
+impl VoterDisks {
+    /// Asks all voters. `has_refused` means that this member has just refused a write for lack of disk space.
+    async fn collect(node: &Arc<Node>, has_refused: bool) -> VoterDisks {
         let own = node.facts.member_id;
         let members = node.members.list();
         let voters: Vec<MemberId> =
             members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect();
         let count = voters.len();
-        let spaces = errands::spaces(node, voters).await;
+        let spaces = member_space::spaces(node, voters).await;
         let (full, others): (Vec<_>, Vec<_>) =
-            spaces.iter().partition(|(member, space)| space.lacks_room || (refuses && *member == own));
+            spaces.iter().partition(|(member, space)| space.lacks_room || (has_refused && *member == own));
         let others = others.into_iter().map(|(member, _)| member).filter(|member| *member != own).collect();
-        Disks { voters: count, full: full.len(), silent: count - spaces.len(), others }
+        VoterDisks { voters: count, full: full.len(), silent: count - spaces.len(), others }
     }
 
     /// Whether the voters with free space are no quorum. With `counts_silent`, unresponsive voters count as full.
-    fn is_short(&self, counts_silent: bool) -> bool {
+    fn lacks_quorum(&self, counts_silent: bool) -> bool {
         let full = self.full + if counts_silent { self.silent } else { 0 };
         // A member that joins knows no voters yet.
         full > 0 && 2 * full >= self.voters

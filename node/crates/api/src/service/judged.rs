@@ -11,76 +11,76 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kuorum_base::metrics;
-use kuorum_maintenance::roster::judge::{Asker, Kept, Place, keeping_puts_of_txn, keeps, op_of_put, ops_of_txn};
-use kuorum_maintenance::roster::recorder::Note;
-use kuorum_maintenance::roster::{self, Table};
-use kuorum_plugin_host::{Op, Question, Space};
+use kuorum_maintenance::loaded_plugins::admission::{AdmissionCaller, RetainedValues, CallSite, retaining_puts_of_txn, retains, op_of_put, ops_of_txn};
+use kuorum_maintenance::loaded_plugins::recorder::PendingRecord;
+use kuorum_maintenance::loaded_plugins::{self, PluginTable};
+use kuorum_plugin_host::{Op, AdmissionInput, Space};
 use kuorum_proto::etcdserverpb::PutRequest;
-use kuorum_state::admission::{ReadSet, Write};
-use kuorum_state::apply::Answer;
-use kuorum_state::command::Judgement;
+use kuorum_state::admission::{ReadSet, WriteRequest};
+use kuorum_state::apply::ProposalResult;
+use kuorum_state::command::AdmissionStamp;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::prefix_end;
 use kuorum_store::mvcc::query::RangeQuery;
-use kuorum_store::mvcc::{Meter, ReadError};
+use kuorum_store::mvcc::{ReadBudget, ReadError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::lanes::Lane;
+use super::thread_pool::ThreadPool;
 use super::{Node, full_disk, quota, reads, refusal_of, users};
 
 /// Admission attempts of one write while policies, or the keys that they read, keep changing.
-const JUDGEMENTS_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 /// The length of an IPv6 address with scope and port.
 const PEER_BYTES_MAX: usize = 64;
 /// Bytes of existing values that one write may keep (`ignore_value`). They are read for the plugins. Apply has this limit too.
 const KEPT_BYTES_MAX: usize = 32 << 20;
 /// Operations of one write that plugins may be called for. A nested transaction may have a hundred thousand.
-const ASKED_OPERATIONS_MAX: usize = 8_192;
+const CHECKED_OPERATIONS_MAX: usize = 8_192;
 /// How often a waiting write polls for a plugin, in case the readiness notification was missed.
-const READY_LOOK: Duration = Duration::from_millis(500);
+const READY_POLL: Duration = Duration::from_millis(500);
 
 /// How many requests may wait for a slow policy. Each is held in memory.
-const SLOW_WAITING_MAX: usize = 1_024;
+const POOL_QUEUE_MAX: usize = 1_024;
 
 /// The thread pool for admission checks that would block an I/O worker.
-pub struct SlowLane {
-    lane: Lane,
+pub struct AdmissionPool {
+    pool: ThreadPool,
     threads: usize,
     /// Requests that run or are queued in the pool.
-    judged: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
 }
 
 /// Counts a request in the pool until its check ends or is canceled.
-struct InLane(Arc<AtomicUsize>);
+struct PoolGuard(Arc<AtomicUsize>);
 
-impl Drop for InLane {
+impl Drop for PoolGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl SlowLane {
+impl AdmissionPool {
     /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
-    pub fn start(threads: usize) -> std::io::Result<SlowLane> {
-        let lane = Lane::start("admission", 2 * threads, 0)?.of_at_most(SLOW_WAITING_MAX);
-        Ok(SlowLane { lane, threads, judged: Arc::default() })
+    pub fn start(threads: usize) -> std::io::Result<AdmissionPool> {
+        let pool = ThreadPool::start("admission", 2 * threads, 0)?.with_capacity(POOL_QUEUE_MAX);
+        Ok(AdmissionPool { pool, threads, in_flight: Arc::default() })
     }
 
     /// Counts a request, and returns whether a thread is free for it.
-    fn enter(&self) -> (InLane, bool) {
-        let before = self.judged.fetch_add(1, Ordering::Relaxed);
-        (InLane(Arc::clone(&self.judged)), before < self.threads)
+    fn enter(&self) -> (PoolGuard, bool) {
+        let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
+        (PoolGuard(Arc::clone(&self.in_flight)), before < self.threads)
     }
 }
 
 /// Proposes a write that the policies allow. Repeats the check if they change meanwhile.
-pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write) -> Answer {
-    let mut patience = Patience::new(node);
+pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
+    let mut retries = AdmissionRetries::new(node);
     loop {
-        let epoch = known(node);
-        match propose_once(node, caller, &write, &patience).await {
+        let epoch = policy_versions(node);
+        match propose_once(node, caller, &write, &retries).await {
             Err(Refusal::OverLimit(mut over)) => {
                 metrics::get().policies().over_limits.increment(1);
                 if users::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {
@@ -88,250 +88,250 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
                 }
                 return Err(Refusal::OverLimit(over));
             }
-            Err(refusal) => patience.after(node, refusal, epoch).await?,
+            Err(refusal) => retries.on_refusal(node, refusal, epoch).await?,
             answer => return answer,
         }
     }
 }
 
 /// This member's policy epoch and auth revision.
-fn known(node: &Node) -> (u64, u64) {
-    (node.plugins.epoch().get(), node.users.auth.see().revision())
+fn policy_versions(node: &Node) -> (u64, u64) {
+    (node.plugins.epoch().get(), node.users.auth.view().revision())
 }
 
 /// Checks space, shape and size, then permission, then prefix limits, then policies. Then proposes.
-async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &Write, patience: &Patience) -> Answer {
-    let checked = node.gate.check(write.clone());
+async fn propose_once(node: &Arc<Node>, caller: &Arc<Caller>, write: &WriteRequest, retries: &AdmissionRetries) -> ProposalResult {
+    let checked = node.admitter.check(write.clone());
     if let Err(Refusal::NoSpace | Refusal::DiskFull) = checked {
         // An unauthorized write must not raise an alarm.
         users::permit_write(node, caller, write).await?;
     }
-    let checked = full_disk::unless_full(node, checked).await?;
+    let checked = full_disk::alarm_if_full(node, checked).await?;
     let permit = users::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
     let named = permit.named(caller);
-    let judgement = judge(node, named.as_ref().unwrap_or(caller), write, patience).await?;
-    let admitted = full_disk::unless_full(node, node.gate.admit(checked, judgement)).await?;
-    let room = node.large_writes.room(caller, admitted.request_bytes(), patience.give_up).await?;
+    let stamp = admit(node, named.as_ref().unwrap_or(caller), write, retries).await?;
+    let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
+    let write_permit = node.large_writes.acquire(caller, admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
-    let permit = if room.is_some() { users::permit_write(node, caller, write).await? } else { permit };
-    let admitted = admitted.by(permit.author);
-    let _timed = Timed(Instant::now());
-    let Some(room) = room else { return node.consensus.propose(admitted).await };
+    let permit = if write_permit.is_some() { users::permit_write(node, caller, write).await? } else { permit };
+    let admitted = admitted.with_author(permit.author);
+    let _latency = LatencyGuard(Instant::now());
+    let Some(write_permit) = write_permit else { return node.consensus.propose(admitted).await };
     // The write continues if its client cancels, and holds its permit to the end.
     let consensus = node.consensus.clone();
     let proposed = tokio::spawn(async move {
         let answer = consensus.propose(admitted).await;
-        drop(room);
+        drop(write_permit);
         answer
     });
     proposed.await.map_err(|_| Refusal::Stopped)?
 }
 
 /// Deadline and retry count for one write's admission checks.
-struct Patience {
-    give_up: Instant,
+struct AdmissionRetries {
+    deadline: Instant,
     /// Whether the wait for plugins that are being prepared has timed out.
     has_waited: bool,
     /// Whether a read barrier has confirmed this member's policies and keys.
-    is_newest: bool,
-    judgements: usize,
+    is_current: bool,
+    attempts: usize,
     /// The refusal to return when the attempts are used up.
     stale: Refusal,
     /// Collects the plugin input for open recordings.
-    note: Option<Arc<Note>>,
+    note: Option<Arc<PendingRecord>>,
 }
 
-impl Patience {
-    fn new(node: &Node) -> Patience {
-        let give_up = Instant::now() + node.patience;
-        let note = node.roster.recorders().note();
-        Patience { give_up, has_waited: false, is_newest: false, judgements: 0, stale: Refusal::StalePolicy, note }
+impl AdmissionRetries {
+    fn new(node: &Node) -> AdmissionRetries {
+        let deadline = Instant::now() + node.request_timeout;
+        let note = node.loaded_plugins.recorders().start_record();
+        AdmissionRetries { deadline, has_waited: false, is_current: false, attempts: 0, stale: Refusal::StalePolicy, note }
     }
 
-    fn note(&self) -> Option<Weak<Note>> {
+    fn note(&self) -> Option<Weak<PendingRecord>> {
         self.note.as_ref().map(Arc::downgrade)
     }
 
-    /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`known`] before the last check.
+    /// Returns `Ok` when a refused write should be checked again. `before` is the result of [`policy_versions`] before the last check.
     ///
     /// # Errors
     /// The refusal, if it is final or the attempts are used up.
-    async fn after(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<(), Refusal> {
+    async fn on_refusal(&mut self, node: &Node, refusal: Refusal, before: (u64, u64)) -> Result<(), Refusal> {
         match refusal {
             // The denial may be based on stale local state.
-            Refusal::Denied(denial) if !self.is_newest => {
+            Refusal::Denied(denial) if !self.is_current => {
                 node.consensus.read_barrier().await?;
-                if !denial.has_read && known(node) == before {
+                if !denial.has_read && policy_versions(node) == before {
                     return Err(Refusal::Denied(denial));
                 }
-                self.is_newest = true;
+                self.is_current = true;
             }
-            Refusal::Unjudged(unjudged) if unjudged.failure.is_none() && !self.has_waited => {
-                if Instant::now() < self.give_up {
-                    ready(node).await?;
+            Refusal::NoVerdict(unchecked) if unchecked.failure.is_none() && !self.has_waited => {
+                if Instant::now() < self.deadline {
+                    wait_for_plugins(node).await?;
                 } else {
                     self.has_waited = true;
                     // The plugins that are ready get a fresh deadline.
-                    self.give_up = Instant::now() + node.patience;
+                    self.deadline = Instant::now() + node.request_timeout;
                 }
                 return Ok(());
             }
             Refusal::StalePolicy => {
                 metrics::get().policies().stale_epochs.increment(1);
-                (self.stale, self.is_newest) = (Refusal::StalePolicy, false);
+                (self.stale, self.is_current) = (Refusal::StalePolicy, false);
             }
             Refusal::StaleReads => {
                 metrics::get().policies().stale_reads.increment(1);
-                (self.stale, self.is_newest) = (Refusal::StaleReads, false);
+                (self.stale, self.is_current) = (Refusal::StaleReads, false);
             }
             refusal => return Err(refusal),
         }
-        self.judgements += 1;
-        if self.judgements < JUDGEMENTS_MAX {
+        self.attempts += 1;
+        if self.attempts < ATTEMPTS_MAX {
             return Ok(());
         }
-        metrics::get().policies().judged_in_vain.increment(1);
+        metrics::get().policies().rechecks_exhausted.increment(1);
         Err(self.stale.clone())
     }
 }
 
 /// Records a write's commit latency on drop, so canceled writes count too.
-struct Timed(Instant);
+struct LatencyGuard(Instant);
 
-impl Drop for Timed {
+impl Drop for LatencyGuard {
     fn drop(&mut self) {
         metrics::get().recent.writes.record(self.0.elapsed());
     }
 }
 
 /// Calls the active admission plugins: on the I/O worker, or in the pool if they may be slow.
-async fn judge(
+async fn admit(
     node: &Arc<Node>,
     caller: &Arc<Caller>,
-    write: &Write,
-    patience: &Patience,
-) -> Result<Judgement, Refusal> {
-    match judge_here(node, caller, write, patience, Place::Shard) {
-        Err(Refusal::SlowPolicy) => judge_slowly(node, caller, write, patience).await,
-        judgement => judgement,
+    write: &WriteRequest,
+    retries: &AdmissionRetries,
+) -> Result<AdmissionStamp, Refusal> {
+    match admit_inline(node, caller, write, retries, CallSite::IoWorker) {
+        Err(Refusal::SlowPolicy) => admit_in_pool(node, caller, write, retries).await,
+        stamp => stamp,
     }
 }
 
 /// Calls the active admission plugins on the I/O worker.
-fn judge_here(
+fn admit_inline(
     node: &Node,
     caller: &Caller,
-    write: &Write,
-    patience: &Patience,
-    place: Place,
-) -> Result<Judgement, Refusal> {
-    let (has_waited, note) = (patience.has_waited, patience.note());
-    Judge { node, caller, write, has_waited, note, tell: &|_| () }.ask(place)
+    write: &WriteRequest,
+    retries: &AdmissionRetries,
+    site: CallSite,
+) -> Result<AdmissionStamp, Refusal> {
+    let (has_waited, note) = (retries.has_waited, retries.note());
+    AdmissionCheck { node, caller, write, has_waited, note, on_verdict: &|_| () }.run(site)
 }
 
 /// Calls slow plugins in the thread pool. The request continues as soon as the enforced plugins have answered. Plugins in
 /// shadow mode are called afterwards, or skipped if all threads are busy.
-async fn judge_slowly(
+async fn admit_in_pool(
     node: &Arc<Node>,
     caller: &Arc<Caller>,
-    write: &Write,
-    patience: &Patience,
-) -> Result<Judgement, Refusal> {
-    let (in_lane, is_free) = node.slow_lane.enter();
+    write: &WriteRequest,
+    retries: &AdmissionRetries,
+) -> Result<AdmissionStamp, Refusal> {
+    let (guard, is_free) = node.admission_pool.enter();
     if !is_free {
-        match judge_here(node, caller, write, patience, Place::BusyShard) {
+        match admit_inline(node, caller, write, retries, CallSite::BusyIoWorker) {
             Err(Refusal::SlowPolicy) => {}
-            judgement => return judgement,
+            stamp => return stamp,
         }
     }
-    let place = if is_free { Place::SlowLane } else { Place::BusyLane };
-    let judgement = node.gate.judgement();
-    let (verdict, told) = oneshot::channel();
-    let work = node.slow_lane.lane.run(caller.peer, {
+    let site = if is_free { CallSite::SlowPool } else { CallSite::BusySlowPool };
+    let stamp = node.admitter.stamp();
+    let (verdict, receiver) = oneshot::channel();
+    let work = node.admission_pool.pool.run(caller.peer, {
         let (node, caller, write) = (Arc::clone(node), Arc::clone(caller), write.clone());
-        let (has_waited, note) = (patience.has_waited, patience.note());
+        let (has_waited, note) = (retries.has_waited, retries.note());
         move || {
             // Held to the end, even after the request has continued.
-            let _in_lane = in_lane;
+            let _guard = guard;
             let verdict = Cell::new(Some(verdict));
-            let tell = |judged: &Result<ReadSet, Refusal>| {
+            let on_verdict = |outcome: &Result<ReadSet, Refusal>| {
                 if let Some(verdict) = verdict.take() {
                     // The client may have given up.
-                    verdict.send(judged.clone()).ok();
+                    verdict.send(outcome.clone()).ok();
                 }
             };
-            Judge { node: &node, caller: &caller, write: &write, has_waited, note, tell: &tell }.read_set(place)
+            AdmissionCheck { node: &node, caller: &caller, write: &write, has_waited, note, on_verdict: &on_verdict }.read_set(site)
         }
     });
-    let judged = async {
+    let outcome = async {
         tokio::select! {
             biased;
-            Ok(judged) = told => judged,
-            judged = work => judged.flatten(),
+            Ok(outcome) = receiver => outcome,
+            outcome = work => outcome.flatten(),
         }
     };
-    let judged = tokio::time::timeout_at(patience.give_up, judged).await;
-    let read_set = judged.unwrap_or(Err(Refusal::Timeout))?;
-    Ok(Judgement { read_set, ..judgement })
+    let outcome = tokio::time::timeout_at(retries.deadline, outcome).await;
+    let read_set = outcome.unwrap_or(Err(Refusal::Timeout))?;
+    Ok(AdmissionStamp { read_set, ..stamp })
 }
 
 /// One admission check of a write.
-struct Judge<'a> {
+struct AdmissionCheck<'a> {
     node: &'a Node,
     caller: &'a Caller,
-    write: &'a Write,
+    write: &'a WriteRequest,
     has_waited: bool,
     /// Weak, because recorders get the note when the request drops it. They must not wait for plugins in shadow mode.
-    note: Option<Weak<Note>>,
+    note: Option<Weak<PendingRecord>>,
     /// Receives the verdict before the plugins in shadow mode are called, which may be slow.
-    tell: &'a dyn Fn(&Result<ReadSet, Refusal>),
+    on_verdict: &'a dyn Fn(&Result<ReadSet, Refusal>),
 }
 
-impl Judge<'_> {
-    fn ask(&self, place: Place) -> Result<Judgement, Refusal> {
-        let mut judgement = self.node.gate.judgement();
-        if self.node.roster.has_admission() || self.note.is_some() {
-            judgement.read_set = self.read_set(place)?;
+impl AdmissionCheck<'_> {
+    fn run(&self, site: CallSite) -> Result<AdmissionStamp, Refusal> {
+        let mut stamp = self.node.admitter.stamp();
+        if self.node.loaded_plugins.has_admission() || self.note.is_some() {
+            stamp.read_set = self.read_set(site)?;
         }
-        Ok(judgement)
+        Ok(stamp)
     }
 
     /// Runs the check, and returns the keys that the verdict depends on.
-    fn read_set(&self, place: Place) -> Result<ReadSet, Refusal> {
+    fn read_set(&self, site: CallSite) -> Result<ReadSet, Refusal> {
         match self.write {
-            Write::Put(put) => {
-                let kept = self.kept(Some(put).filter(|put| keeps(put)), place)?;
-                self.ask_about(&[op_of_put(put, &kept)], &kept, false, place)
+            WriteRequest::Put(put) => {
+                let kept = self.kept(Some(put).filter(|put| retains(put)), site)?;
+                self.call_plugins(&[op_of_put(put, &kept)], &kept, false, site)
             }
-            Write::Txn(txn) => {
-                let kept = self.kept(keeping_puts_of_txn(txn), place)?;
+            WriteRequest::Txn(txn) => {
+                let kept = self.kept(retaining_puts_of_txn(txn), site)?;
                 let (ops, conditional) = ops_of_txn(txn, &kept);
-                self.ask_about(&ops, &kept, conditional, place)
+                self.call_plugins(&ops, &kept, conditional, site)
             }
-            Write::LeaseGrant { grant, asked_id } => {
-                let op = Op::LeaseGrant { id: *asked_id, ttl_s: grant.ttl };
-                self.ask_about(&[op], &Kept::default(), false, place)
+            WriteRequest::LeaseGrant { grant, requested_id } => {
+                let op = Op::LeaseGrant { id: *requested_id, ttl_s: grant.ttl };
+                self.call_plugins(&[op], &RetainedValues::default(), false, site)
             }
         }
     }
 
-    fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>, place: Place) -> Result<Kept, Refusal> {
-        let is_beside = place.is_lane();
-        let mut meter = if is_beside { Meter { bytes: KEPT_BYTES_MAX, ..Meter::UNBOUNDED } } else { reads::ON_SHARD };
-        let table = self.node.roster.admission();
-        let is_shown = |put: &&PutRequest| {
-            let is_asked = |table: &Table| table.concern(&[op_of_put(put, &Kept::default())]);
-            self.note.is_some() || table.as_deref().is_some_and(is_asked)
+    fn kept<'b>(&self, puts: impl IntoIterator<Item = &'b PutRequest>, site: CallSite) -> Result<RetainedValues, Refusal> {
+        let is_in_pool = site.is_slow_pool();
+        let mut meter = if is_in_pool { ReadBudget { bytes: KEPT_BYTES_MAX, ..ReadBudget::UNBOUNDED } } else { reads::INLINE_LIMITS };
+        let table = self.node.loaded_plugins.admission();
+        let is_needed = |put: &&PutRequest| {
+            let is_matched = |table: &PluginTable| table.matches_any(&[op_of_put(put, &RetainedValues::default())]);
+            self.note.is_some() || table.as_deref().is_some_and(is_matched)
         };
         let newest = |put: &PutRequest| {
             let query = RangeQuery { key: put.key.clone(), ..RangeQuery::default() };
             // Without `ignore_value`, only the lease stays in memory.
-            let mut unbounded = Meter::UNBOUNDED;
-            let meter = if put.ignore_value || !is_beside { &mut meter } else { &mut unbounded };
+            let mut unbounded = ReadBudget::UNBOUNDED;
+            let meter = if put.ignore_value || !is_in_pool { &mut meter } else { &mut unbounded };
             let found = self.node.store.get().range_within(&query, meter).map_err(|error| match error {
-                ReadError::Large if !is_beside => Refusal::SlowPolicy,
-                ReadError::Large => Refusal::Invalid(format!(
+                ReadError::OverBudget if !is_in_pool => Refusal::SlowPolicy,
+                ReadError::OverBudget => Refusal::Invalid(format!(
                     "the txn keeps values of more than {KEPT_BYTES_MAX} bytes; do it in parts"
                 )),
                 error => refusal_of(error),
@@ -343,19 +343,19 @@ impl Judge<'_> {
                 kv
             }))
         };
-        Kept::of_puts(puts.into_iter().filter(is_shown), newest)
+        RetainedValues::of_puts(puts.into_iter().filter(is_needed), newest)
     }
 
-    fn ask_about(&self, ops: &[Op<'_>], kept: &Kept, conditional: bool, place: Place) -> Result<ReadSet, Refusal> {
+    fn call_plugins(&self, ops: &[Op<'_>], kept: &RetainedValues, conditional: bool, site: CallSite) -> Result<ReadSet, Refusal> {
         let (node, caller) = (self.node, self.caller);
-        let table = node.roster.admission().filter(|table| table.concern(ops));
+        let table = node.loaded_plugins.admission().filter(|table| table.matches_any(ops));
         if table.is_none() && (self.note.is_none() || ops.is_empty()) {
             return Ok(ReadSet::new());
         }
-        if table.as_ref().is_some_and(|table| table.is_too_much(ops, ASKED_OPERATIONS_MAX)) {
+        if table.as_ref().is_some_and(|table| table.has_too_many_ops(ops, CHECKED_OPERATIONS_MAX)) {
             return Err(Refusal::TooManyOperations);
         }
-        if table.as_ref().is_some_and(|table| table.takes_too_long(ops, place)) {
+        if table.as_ref().is_some_and(|table| table.is_too_slow(ops, site)) {
             return Err(Refusal::SlowPolicy);
         }
         // Preallocated for the longest address.
@@ -363,10 +363,10 @@ impl Judge<'_> {
         write!(peer, "{}", caller.peer).expect("a string takes what is written to it");
         let roles: Vec<&str> = caller.roles.iter().map(String::as_str).collect();
         let (store, raft) = (node.store.get(), node.consensus.status());
-        let (db_bytes, quota_bytes) = node.gate.space();
-        let in_use_bytes = (store.taken_bytes() + node.plugins.pieces_bytes()).min(db_bytes);
-        let question = Question {
-            ctx: roster::context(&store, &raft, node.facts.member_id, &node.plugins, rand::random()),
+        let (db_bytes, quota_bytes) = node.admitter.space();
+        let in_use_bytes = (store.in_use_disk_bytes() + node.plugins.chunk_bytes()).min(db_bytes);
+        let input = AdmissionInput {
+            ctx: loaded_plugins::call_context(&store, &raft, node.facts.member_id, &node.plugins, rand::random()),
             peer: &peer,
             user: caller.user.as_deref(),
             roles: &roles,
@@ -375,28 +375,28 @@ impl Judge<'_> {
             space: Space { db_bytes, in_use_bytes, quota_bytes },
             ops,
         };
-        let (broadcaster, patience) = (node.roster.broadcaster(), node.patience);
-        let asker = Asker { broadcaster, has_waited: self.has_waited, patience, place };
-        let judged = table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.judge(&asker, &question, kept));
-        if judged == Err(Refusal::SlowPolicy) {
-            return judged;
+        let (broadcaster, timeout) = (node.loaded_plugins.broadcaster(), node.request_timeout);
+        let invoker = AdmissionCaller { broadcaster, has_waited: self.has_waited, timeout, site };
+        let outcome = table.as_ref().map_or_else(|| Ok(ReadSet::new()), |table| table.check(&invoker, &input, kept));
+        if outcome == Err(Refusal::SlowPolicy) {
+            return outcome;
         }
         if let Some(note) = self.note.as_ref().and_then(Weak::upgrade) {
-            note.set(&question, judged.as_ref().err());
+            note.set(&input, outcome.as_ref().err());
         }
-        (self.tell)(&judged);
+        (self.on_verdict)(&outcome);
         if let Some(table) = table {
-            table.ask_shadows(&asker, &question, judged.is_ok());
+            table.call_shadows(&invoker, &input, outcome.is_ok());
         }
-        judged
+        outcome
     }
 }
 
-/// Waits until the plugins change, at most for [`READY_LOOK`].
-async fn ready(node: &Node) -> Result<(), Refusal> {
+/// Waits until the plugins change, at most for [`READY_POLL`].
+async fn wait_for_plugins(node: &Node) -> Result<(), Refusal> {
     let mut changes = node.plugins_changed.clone();
     changes.mark_unchanged();
-    match tokio::time::timeout(READY_LOOK, changes.changed()).await {
+    match tokio::time::timeout(READY_POLL, changes.changed()).await {
         Ok(Err(_)) => Err(Refusal::Stopped),
         Ok(Ok(())) | Err(_) => Ok(()),
     }

@@ -9,7 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hmac::Hmac;
 use kuorum_net::tls::{self, PrivateKey};
-use kuorum_state::auth::{ANY_REVISION, Author, Refused};
+use kuorum_state::auth::{ANY_REVISION, Author, AuthError};
 use quick_cache::sync::Cache;
 use rsa::pkcs1::DecodeRsaPublicKey as _;
 use rsa::pkcs8::DecodePublicKey as _;
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Sha256, Sha384, Sha512};
 
 /// Capacity of the cache. Only tokens with a valid signature enter it, so an attacker cannot choose their size.
-const REMEMBERED_MAX: usize = 4_096;
+const CACHED_MAX: usize = 4_096;
 /// Signed and verified at startup, to check that the two keys match.
 const SAMPLE: &[u8] = b"kuorum";
 
@@ -27,7 +27,7 @@ type Sign = Box<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
 /// The signing and verifying functions. `sign` needs a private key.
-struct Keys {
+struct JwtKeys {
     sign: Option<Sign>,
     verify: Verify,
 }
@@ -35,13 +35,13 @@ struct Keys {
 /// Issues and verifies JWTs.
 pub struct Jwt {
     method: String,
-    keys: Keys,
+    keys: JwtKeys,
     ttl_seconds: u64,
-    good: Cache<String, Claims>,
+    verified: Cache<String, Claims>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct JwtHeader {
     alg: String,
     #[serde(default)]
     typ: String,
@@ -49,7 +49,7 @@ struct Header {
 
 /// The claims that a member writes. Numbers are integers, as in etcd's tokens.
 #[derive(Serialize)]
-struct Issued<'a> {
+struct IssuedClaims<'a> {
     exp: u64,
     revision: u64,
     username: &'a str,
@@ -82,51 +82,51 @@ impl Jwt {
         {
             return Err("the public key is not that of the private key".to_owned());
         }
-        Ok(Jwt { method: method.to_owned(), keys, ttl_seconds, good: Cache::new(REMEMBERED_MAX) })
+        Ok(Jwt { method: method.to_owned(), keys, ttl_seconds, verified: Cache::new(CACHED_MAX) })
     }
 
     /// Issues a token.
-    pub fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, Refused> {
-        let sign = self.keys.sign.as_ref().ok_or(Refused::CannotSign)?;
+    pub fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, AuthError> {
+        let sign = self.keys.sign.as_ref().ok_or(AuthError::CannotSign)?;
         let exp = now_unix_s.saturating_add(self.ttl_seconds);
-        let claims = Issued { exp, revision: author.revision, username: &author.user };
-        let header = Header { alg: self.method.clone(), typ: "JWT".to_owned() };
+        let claims = IssuedClaims { exp, revision: author.revision, username: &author.user };
+        let header = JwtHeader { alg: self.method.clone(), typ: "JWT".to_owned() };
         let mut token = format!("{}.{}", encode(&header), encode(&claims));
-        let signature = sign(token.as_bytes()).ok_or(Refused::CannotSign)?;
+        let signature = sign(token.as_bytes()).ok_or(AuthError::CannotSign)?;
         token.push('.');
         BASE64_URL_SAFE_NO_PAD.encode_string(signature, &mut token);
         Ok(token)
     }
 
     /// Whether a token is in the cache of verified tokens.
-    pub(crate) fn remembers(&self, token: &str) -> bool {
-        self.good.get(token).is_some()
+    pub(crate) fn is_cached(&self, token: &str) -> bool {
+        self.verified.get(token).is_some()
     }
 
     /// Returns the token's user and auth revision. `None` if it is forged, expired or not yet valid.
     pub(crate) fn author_of(&self, token: &str, now_unix_s: u64) -> Option<Author> {
-        let claims = match self.good.get(token) {
+        let claims = match self.verified.get(token) {
             Some(claims) => claims,
             None => {
                 let claims = self.verify(token)?;
-                self.good.insert(token.to_owned(), claims.clone());
+                self.verified.insert(token.to_owned(), claims.clone());
                 claims
             }
         };
         #[expect(clippy::cast_precision_loss, reason = "a time, far below 2^53")]
         let now = now_unix_s as f64;
-        let counts =
+        let is_valid =
             claims.exp.is_none_or(|exp| exp.abs() < 1.0 || now < exp) && claims.nbf.is_none_or(|nbf| now >= nbf);
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a revision that is none is 0")]
         let revision = (claims.revision as u64).min(ANY_REVISION - 1);
-        counts.then_some(Author { user: claims.username, revision })
+        is_valid.then_some(Author { user: claims.username, revision })
     }
 
     fn verify(&self, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
         // A token must not choose its own algorithm.
-        if decode::<Header>(header)?.alg != self.method {
+        if decode::<JwtHeader>(header)?.alg != self.method {
             return None;
         }
         let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
@@ -159,7 +159,7 @@ macro_rules! curve {
 }
 
 /// Reads the keys for an algorithm, named as in RFC 7518.
-fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Keys, String> {
+fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKeys, String> {
     match method {
         "HS256" => secret::<Hmac<Sha256>>(private),
         "HS384" => secret::<Hmac<Sha384>>(private),
@@ -182,9 +182,9 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
                 "RS256" => pkcs1::<Sha256>(private, public),
                 "RS384" => pkcs1::<Sha384>(private, public),
                 "RS512" => pkcs1::<Sha512>(private, public),
-                "PS256" => probabilistic::<Sha256>(private, public),
-                "PS384" => probabilistic::<Sha384>(private, public),
-                "PS512" => probabilistic::<Sha512>(private, public),
+                "PS256" => rsa_pss::<Sha256>(private, public),
+                "PS384" => rsa_pss::<Sha384>(private, public),
+                "PS512" => rsa_pss::<Sha512>(private, public),
                 _ => Err(format!("{method:?} is no sign-method; there are HS, RS, PS and ES256, 384, 512, and EdDSA")),
             }
         }
@@ -205,7 +205,7 @@ fn rsa_keys(private: Option<&[u8]>, public: Option<&[u8]>) -> Result<RsaKeys, St
     Ok((private, public))
 }
 
-fn pkcs1<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<Keys, String>
+fn pkcs1<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys, String>
 where
     pkcs1v15::SigningKey<D>: From<rsa::PrivateKey> + Signer<pkcs1v15::Signature> + Send + Sync + 'static,
     pkcs1v15::VerifyingKey<D>: From<rsa::PublicKey> + Verifier<pkcs1v15::Signature> + Send + Sync + 'static,
@@ -214,7 +214,7 @@ where
     pair(private.map(pkcs1v15::SigningKey::<D>::from), public.map(pkcs1v15::VerifyingKey::<D>::from))
 }
 
-fn probabilistic<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<Keys, String>
+fn rsa_pss<D>(private: Option<rsa::PrivateKey>, public: Option<rsa::PublicKey>) -> Result<JwtKeys, String>
 where
     pss::SigningKey<D>: From<rsa::PrivateKey> + Signer<pss::Signature> + Send + Sync + 'static,
     pss::VerifyingKey<D>: Verifier<pss::Signature> + Send + Sync + 'static,
@@ -224,11 +224,11 @@ where
 }
 
 /// HMAC signs and verifies with one secret. As in etcd, that is the file's exact bytes, with any BOM and newline.
-fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<Keys, String> {
+fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Option<&[u8]>) -> Result<JwtKeys, String> {
     let key = key.filter(|key| !key.is_empty()).ok_or("priv-key names no file with a secret")?;
     let signing = <M as hmac::KeyInit>::new_from_slice(key).map_err(|error| error.to_string())?;
     let verifying = signing.clone();
-    Ok(Keys {
+    Ok(JwtKeys {
         sign: Some(Box::new(move |message| {
             Some(signing.clone().chain_update(message).finalize().into_bytes().to_vec())
         })),
@@ -238,27 +238,27 @@ fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Opt
     })
 }
 
-/// Reads the file of `priv-key`. `of_kind` returns the key if the sign-method can use it.
+/// Reads the file of `priv-key`. `security_config` returns the key if the sign-method can use it.
 fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>, String> {
     let read = |file| {
         of_kind(PrivateKey::from_pem(file)?).ok_or("its key is not of the kind that the sign-method needs".to_owned())
     };
-    file.map(read).transpose().map_err(|words: String| format!("the file of priv-key: {words}"))
+    file.map(read).transpose().map_err(|problem: String| format!("the file of priv-key: {problem}"))
 }
 
 fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>, String> {
-    file.map(|file| tls::public_key(file, parse)).transpose().map_err(|words| format!("the file of pub-key: {words}"))
+    file.map(|file| tls::public_key(file, parse)).transpose().map_err(|problem| format!("the file of pub-key: {problem}"))
 }
 
 fn pair<S: SignatureEncoding + 'static>(
     private: Option<impl Signer<S> + Send + Sync + 'static>,
     public: Option<impl Verifier<S> + Send + Sync + 'static>,
-) -> Result<Keys, String> {
+) -> Result<JwtKeys, String> {
     let public = public.ok_or("neither priv-key nor pub-key names a file with a key")?;
     let sign = move |key: Box<dyn Signer<S> + Send + Sync>| -> Sign {
         Box::new(move |message| Some(key.try_sign(message).ok()?.to_bytes().as_ref().to_vec()))
     };
-    Ok(Keys {
+    Ok(JwtKeys {
         sign: private.map(|key| sign(Box::new(key))),
         verify: Box::new(move |message, signature| {
             S::try_from(signature).is_ok_and(|signature| public.verify(message, &signature).is_ok())
@@ -271,13 +271,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_that_is_null_makes_a_token_worthless() {
+    fn a_null_time_claim_is_invalid() {
         let jwt = Jwt::new("HS256", Some(b"secret"), None, 60).unwrap();
         let sign = jwt.keys.sign.as_ref().unwrap();
         let user = |claims: &str| {
             let signed = format!(
                 "{}.{}",
-                encode(&Header { alg: "HS256".into(), typ: "JWT".into() }),
+                encode(&JwtHeader { alg: "HS256".into(), typ: "JWT".into() }),
                 BASE64_URL_SAFE_NO_PAD.encode(claims)
             );
             let signature = BASE64_URL_SAFE_NO_PAD.encode(sign(signed.as_bytes()).unwrap());

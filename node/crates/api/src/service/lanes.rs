@@ -8,7 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 use kuorum_state::refusal::Refusal;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
@@ -16,22 +16,22 @@ use tokio::sync::oneshot;
 use super::caller::Caller;
 
 /// The client address for jobs of peers, which do not name a client.
-pub(super) const FOR_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+pub(super) const PEER_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 /// Jobs that may be queued in one pool. Each is a request that its client waits for.
-const WAITING_MAX: usize = 65_536;
+const QUEUED_MAX: usize = 65_536;
 
 /// The thread pools, by the duration of their jobs.
-pub struct Lanes {
+pub struct ThreadPools {
     /// Tens of milliseconds: reads of up to some megabytes.
-    pub(crate) medium: Lane,
+    pub(crate) medium: ThreadPool,
     /// Seconds: reads of any size.
-    pub long: Lane,
+    pub long: ThreadPool,
     /// Scans of the whole store. One at a time, so that they do not flood the block cache.
-    pub(super) hashes: Lane,
+    pub(super) hashes: ThreadPool,
     /// bcrypt, which takes tens of milliseconds of CPU per password.
-    passwords: Lane,
+    passwords: ThreadPool,
     /// bcrypt for connections that log in too often, so that they do not delay others.
-    more_passwords: Lane,
+    throttled_passwords: ThreadPool,
 }
 
 /// The nice value for medium jobs, which gives priority to the threads that serve small requests.
@@ -41,77 +41,77 @@ const LONG_NICENESS: i32 = 5;
 /// The nice value for the passwords of connections that log in too often.
 const FLOOD_NICENESS: i32 = 15;
 
-impl Lanes {
+impl ThreadPools {
     /// # Errors
     /// When the OS cannot start a thread.
-    pub fn start(cores: u16) -> io::Result<Lanes> {
+    pub fn start(cores: u16) -> io::Result<ThreadPools> {
         let cores = usize::from(cores);
-        Ok(Lanes {
-            medium: Lane::start("read", cores.max(2), MEDIUM_NICENESS)?,
-            long: Lane::start("read-long", cores.max(2), LONG_NICENESS)?,
-            hashes: Lane::start("hash", 1, LONG_NICENESS)?,
-            passwords: Lane::start("password", (cores / 2).max(1), LONG_NICENESS)?,
-            more_passwords: Lane::start("password-more", (cores / 2).max(1), FLOOD_NICENESS)?,
+        Ok(ThreadPools {
+            medium: ThreadPool::start("read", cores.max(2), MEDIUM_NICENESS)?,
+            long: ThreadPool::start("read-long", cores.max(2), LONG_NICENESS)?,
+            hashes: ThreadPool::start("hash", 1, LONG_NICENESS)?,
+            passwords: ThreadPool::start("password", (cores / 2).max(1), LONG_NICENESS)?,
+            throttled_passwords: ThreadPool::start("password-more", (cores / 2).max(1), FLOOD_NICENESS)?,
         })
     }
 
     /// Chooses the pool for a password of this client.
-    pub(super) fn passwords(&self, caller: &Caller) -> &Lane {
-        if caller.logs_in_often() { &self.more_passwords } else { &self.passwords }
+    pub(super) fn passwords(&self, caller: &Caller) -> &ThreadPool {
+        if caller.logs_in_often() { &self.throttled_passwords } else { &self.passwords }
     }
 }
 
-type Work = Box<dyn FnOnce() + Send>;
+type PoolJob = Box<dyn FnOnce() + Send>;
 
 /// A thread pool with a fair queue. Cheap to clone.
 #[derive(Clone)]
-pub struct Lane(Arc<Queue>);
+pub struct ThreadPool(Arc<PoolQueue>);
 
 #[derive(Default)]
-struct Queue {
+struct PoolQueue {
     // A lock: I/O workers push jobs, and pool threads pop them. Held for map operations only.
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<FairQueue>,
     added: Condvar,
 }
 
-struct Waiting {
+struct FairQueue {
     count: usize,
     count_max: usize,
     /// Clients with queued jobs, in round-robin order.
-    turns: VecDeque<SocketAddr>,
-    of: HashMap<SocketAddr, VecDeque<Work>>,
+    order: VecDeque<SocketAddr>,
+    jobs: HashMap<SocketAddr, VecDeque<PoolJob>>,
     /// The same clients, sorted by their number of jobs.
     by_count: BTreeSet<(usize, SocketAddr)>,
 }
 
-impl Default for Waiting {
-    fn default() -> Waiting {
-        let (turns, of, by_count) = (VecDeque::new(), HashMap::new(), BTreeSet::new());
-        Waiting { count: 0, count_max: WAITING_MAX, turns, of, by_count }
+impl Default for FairQueue {
+    fn default() -> FairQueue {
+        let (order, jobs, by_count) = (VecDeque::new(), HashMap::new(), BTreeSet::new());
+        FairQueue { count: 0, count_max: QUEUED_MAX, order, jobs, by_count }
     }
 }
 
-impl Lane {
+impl ThreadPool {
     /// Lowers the capacity of the queue.
-    pub(super) fn of_at_most(self, waiting_max: usize) -> Lane {
+    pub(super) fn with_capacity(self, waiting_max: usize) -> ThreadPool {
         self.0.waiting.lock().count_max = waiting_max;
         self
     }
 
     /// The threads run for as long as the process does.
-    pub fn start(name: &str, threads: usize, niceness: i32) -> io::Result<Lane> {
-        let queue = Arc::new(Queue::default());
+    pub fn start(name: &str, threads: usize, niceness: i32) -> io::Result<ThreadPool> {
+        let queue = Arc::new(PoolQueue::default());
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
             std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-                rest::be_nice(niceness);
-                rest::begin_yielding();
+                throttle::lower_priority(niceness);
+                throttle::enable_yielding();
                 loop {
                     queue.next()();
                 }
             })?;
         }
-        Ok(Lane(queue))
+        Ok(ThreadPool(queue))
     }
 
     /// Queues a client's job and awaits its result.
@@ -130,16 +130,16 @@ impl Lane {
                 done.send(work()).ok();
             }
         };
-        let given_up = self.0.waiting.lock().push(client, Box::new(work));
+        let evicted = self.0.waiting.lock().push(client, Box::new(work));
         // Dropping a job wakes its caller, so it is done outside the lock.
-        drop(given_up);
+        drop(evicted);
         self.0.added.notify_one();
         result.await.map_err(|_| Refusal::TooManyRequests)
     }
 }
 
-impl Queue {
-    fn next(&self) -> Work {
+impl PoolQueue {
+    fn next(&self) -> PoolJob {
         let mut waiting = self.waiting.lock();
         loop {
             if let Some(work) = waiting.pop() {
@@ -147,55 +147,55 @@ impl Queue {
             }
             self.added.wait(&mut waiting);
             // Other threads ran while this one slept.
-            rest::begin_yielding();
+            throttle::enable_yielding();
         }
     }
 }
 
-impl Waiting {
+impl FairQueue {
     /// Queues a job. If the queue overflows, evicts and returns the newest job of the client that has the most.
-    fn push(&mut self, client: SocketAddr, work: Work) -> Option<Work> {
-        let of_client = self.of.entry(client).or_default();
+    fn push(&mut self, client: SocketAddr, work: PoolJob) -> Option<PoolJob> {
+        let of_client = self.jobs.entry(client).or_default();
         if of_client.is_empty() {
-            self.turns.push_back(client);
+            self.order.push_back(client);
         }
         of_client.push_back(work);
         let count = of_client.len();
-        self.counted(client, count - 1, count);
+        self.recount(client, count - 1, count);
         if self.count <= self.count_max {
             return None;
         }
         // On a tie the new job is refused, so that no client loses its last job to another.
         let (most, greediest) = *self.by_count.last().expect("the queue is full");
-        let given_up = self.take(if most == count { client } else { greediest }, VecDeque::pop_back);
+        let evicted = self.take(if most == count { client } else { greediest }, VecDeque::pop_back);
         if count == 1 && most == 1 {
-            self.turns.pop_back();
+            self.order.pop_back();
         }
-        given_up
+        evicted
     }
 
-    fn pop(&mut self) -> Option<Work> {
-        let client = self.turns.pop_front()?;
+    fn pop(&mut self) -> Option<PoolJob> {
+        let client = self.order.pop_front()?;
         let work = self.take(client, VecDeque::pop_front);
-        if self.of.contains_key(&client) {
-            self.turns.push_back(client);
+        if self.jobs.contains_key(&client) {
+            self.order.push_back(client);
         }
         work
     }
 
     /// Removes one of a client's jobs.
-    fn take(&mut self, client: SocketAddr, from: fn(&mut VecDeque<Work>) -> Option<Work>) -> Option<Work> {
-        let of_client = self.of.get_mut(&client)?;
+    fn take(&mut self, client: SocketAddr, from: fn(&mut VecDeque<PoolJob>) -> Option<PoolJob>) -> Option<PoolJob> {
+        let of_client = self.jobs.get_mut(&client)?;
         let work = from(of_client);
         let left = of_client.len();
         if left == 0 {
-            self.of.remove(&client);
+            self.jobs.remove(&client);
         }
-        self.counted(client, left + 1, left);
+        self.recount(client, left + 1, left);
         work
     }
 
-    fn counted(&mut self, client: SocketAddr, before: usize, now: usize) {
+    fn recount(&mut self, client: SocketAddr, before: usize, now: usize) {
         self.by_count.remove(&(before, client));
         if now > 0 {
             self.by_count.insert((now, client));
@@ -215,8 +215,8 @@ mod tests {
     }
 
     #[test]
-    fn clients_take_turns_however_much_each_asks_for() {
-        let mut waiting = Waiting::default();
+    fn clients_are_served_round_robin() {
+        let mut waiting = FairQueue::default();
         let done = Arc::new(Mutex::new(Vec::new()));
         for (of, name) in [(1, "1a"), (1, "1b"), (1, "1c"), (2, "2a"), (1, "1d"), (3, "3a"), (2, "2b")] {
             let done = Arc::clone(&done);
@@ -226,45 +226,45 @@ mod tests {
             work();
         }
         assert_eq!(*done.lock(), ["1a", "2a", "3a", "1b", "2b", "1c", "1d"]);
-        assert!(waiting.of.is_empty() && waiting.by_count.is_empty() && waiting.count == 0);
+        assert!(waiting.jobs.is_empty() && waiting.by_count.is_empty() && waiting.count == 0);
     }
 
     #[test]
-    fn a_client_that_asks_for_very_much_keeps_nobody_out() {
-        let mut waiting = Waiting::default();
+    fn a_greedy_client_locks_nobody_out() {
+        let mut waiting = FairQueue::default();
         let done = Arc::new(Mutex::new(Vec::new()));
         let mut push = |of| {
             let say = Arc::clone(&done);
-            let given_up = waiting.push(client(of), Box::new(move || say.lock().push(of)));
-            given_up.map(|work| {
+            let evicted = waiting.push(client(of), Box::new(move || say.lock().push(of)));
+            evicted.map(|work| {
                 work();
                 done.lock().pop().unwrap()
             })
         };
-        assert!((0..WAITING_MAX).all(|_| push(1).is_none()));
+        assert!((0..QUEUED_MAX).all(|_| push(1).is_none()));
         assert_eq!([push(1), push(2), push(2), push(1), push(3)], [Some(1); 5]);
         assert_eq!(
-            (waiting.count, waiting.of[&client(1)].len(), waiting.turns.len()),
-            (WAITING_MAX, WAITING_MAX - 3, 3)
+            (waiting.count, waiting.jobs[&client(1)].len(), waiting.order.len()),
+            (QUEUED_MAX, QUEUED_MAX - 3, 3)
         );
     }
 
     #[test]
-    fn of_many_clients_with_little_none_loses_its_place_to_a_newcomer() {
-        let mut waiting = Waiting::default();
+    fn on_a_tie_the_newcomer_is_refused() {
+        let mut waiting = FairQueue::default();
         let newcomer = ([127, 0, 0, 2], 1).into();
-        for number in 0..WAITING_MAX {
+        for number in 0..QUEUED_MAX {
             let client = client(u16::try_from(number).unwrap());
             assert!(waiting.push(client, Box::new(|| ())).is_none());
         }
         assert!(waiting.push(newcomer, Box::new(|| ())).is_some());
-        assert!(!waiting.of.contains_key(&newcomer) && waiting.count == WAITING_MAX);
-        assert_eq!(std::iter::from_fn(|| waiting.pop()).count(), WAITING_MAX);
+        assert!(!waiting.jobs.contains_key(&newcomer) && waiting.count == QUEUED_MAX);
+        assert_eq!(std::iter::from_fn(|| waiting.pop()).count(), QUEUED_MAX);
     }
 
     #[test]
-    fn work_that_nobody_waits_for_is_not_begun() {
-        let lane = Lane::start("test", 1, 0).unwrap();
+    fn a_canceled_job_is_not_started() {
+        let pool = ThreadPool::start("test", 1, 0).unwrap();
         let begun = Arc::new(AtomicUsize::new(0));
         let (hold, held) = std::sync::mpsc::sync_channel::<()>(1);
         let begins = || {
@@ -272,13 +272,13 @@ mod tests {
             move || begun.fetch_add(1, Ordering::SeqCst)
         };
         futures::executor::block_on(async {
-            let first = lane.run(client(1), move || held.recv().is_err());
-            let (mut first, mut given_up) = (Box::pin(first), Box::pin(lane.run(client(2), begins())));
-            assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut given_up).is_pending());
-            drop(given_up);
+            let first = pool.run(client(1), move || held.recv().is_err());
+            let (mut first, mut evicted) = (Box::pin(first), Box::pin(pool.run(client(2), begins())));
+            assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut evicted).is_pending());
+            drop(evicted);
             drop(hold);
             assert_eq!(first.await, Ok(true));
-            assert_eq!(lane.run(client(2), begins()).await, Ok(0));
+            assert_eq!(pool.run(client(2), begins()).await, Ok(0));
         });
     }
 }

@@ -1,5 +1,5 @@
 //! Request-response RPCs between members. Followers forward to the leader what only it can do: lease renewals, remaining TTLs
-//! and learner promotion. The leader asks members for their space usage, or to defragment (see [`super::errands`]).
+//! and learner promotion. The leader asks members for their space usage, or to defragment (see [`super::member_space`]).
 //!
 //! Requests and responses are frames of the peer transport (see [`kuorum_raft::transport`]):
 //!
@@ -13,29 +13,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use kuorum_raft::consensus::inlet;
-use kuorum_raft::transport::{Kind, Peers, Stream};
+use kuorum_raft::consensus::peer_handler;
+use kuorum_raft::transport::{FrameKind, Peers, PeerStream};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{Node, cluster, errands, lease};
+use super::{Node, cluster, member_space, lease};
 
 /// Outgoing requests that may await a response.
-const ASKED_MAX: usize = 16_384;
+const PENDING_MAX: usize = 16_384;
 /// Incoming requests that may be queued.
-const UNANSWERED_MAX: usize = 4_096;
+const INCOMING_MAX: usize = 4_096;
 /// Pause before a retry, while the leader changes or there is none.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often a forwarded request checks that its target is still the leader.
-const LEADER_LOOK: Duration = Duration::from_millis(500);
+const LEADER_POLL: Duration = Duration::from_millis(500);
 const HEAD_BYTES: usize = 8 + 1;
 
 /// The RPC method.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum What {
+pub(super) enum PeerMethod {
     Renew,
     TimeToLive,
     Promote,
@@ -43,75 +43,75 @@ pub(super) enum What {
     Defragment,
 }
 
-const QUESTIONS: [What; 5] = [What::Renew, What::TimeToLive, What::Promote, What::Space, What::Defragment];
+const METHODS: [PeerMethod; 5] = [PeerMethod::Renew, PeerMethod::TimeToLive, PeerMethod::Promote, PeerMethod::Space, PeerMethod::Defragment];
 
 /// An incoming request.
-pub(super) struct Question {
+pub(super) struct PeerRequest {
     from: MemberId,
     number: u64,
-    what: What,
+    method: PeerMethod,
     request: Bytes,
 }
 
 #[derive(Default)]
-struct Asked {
+struct PendingRpcs {
     last_number: u64,
     waiting: HashMap<u64, (MemberId, oneshot::Sender<Result<Bytes, Refusal>>)>,
 }
 
 /// The peer RPCs in flight, in both directions. Cheap to clone.
 #[derive(Clone)]
-pub struct Questions(Arc<Inner>);
+pub struct PeerRpcs(Arc<Inner>);
 
 struct Inner {
     // A lock: all I/O workers send requests, and peer connections deliver responses. Held for map operations only.
-    asked: Mutex<Asked>,
-    unanswered: mpsc::Sender<Question>,
+    pending: Mutex<PendingRpcs>,
+    incoming_tx: mpsc::Sender<PeerRequest>,
     /// `None` once an I/O worker has taken it.
-    to_answer: Mutex<Option<mpsc::Receiver<Question>>>,
+    incoming_rx: Mutex<Option<mpsc::Receiver<PeerRequest>>>,
 }
 
-impl Questions {
-    pub fn new() -> Questions {
-        let (unanswered, to_answer) = mpsc::channel(UNANSWERED_MAX);
-        let to_answer = Mutex::new(Some(to_answer));
+impl PeerRpcs {
+    pub fn new() -> PeerRpcs {
+        let (incoming_tx, incoming_rx) = mpsc::channel(INCOMING_MAX);
+        let incoming_rx = Mutex::new(Some(incoming_rx));
         // Random, because a response to the previous process may still be in flight.
-        let asked = Mutex::new(Asked { last_number: rand::random(), ..Asked::default() });
-        Questions(Arc::new(Inner { asked, unanswered, to_answer }))
+        let pending = Mutex::new(PendingRpcs { last_number: rand::random(), ..PendingRpcs::default() });
+        PeerRpcs(Arc::new(Inner { pending, incoming_tx, incoming_rx }))
     }
 
     /// Serves incoming requests until the node stops. Runs on one I/O worker.
-    pub(crate) async fn answer_all(self, node: Arc<Node>) {
-        let Some(mut to_answer) = self.0.to_answer.lock().take() else { return };
-        while let Some(question) = to_answer.recv().await {
-            tokio::spawn(answer(Arc::clone(&node), question));
+    pub(crate) async fn serve(self, node: Arc<Node>) {
+        let Some(mut incoming_rx) = self.0.incoming_rx.lock().take() else { return };
+        while let Some(incoming) = incoming_rx.recv().await {
+            tokio::spawn(answer(Arc::clone(&node), incoming));
         }
     }
 
     /// Sends a request to a member and awaits its response.
-    pub(super) async fn ask(
+    pub(super) async fn call(
         &self,
         peers: &Peers,
         member: MemberId,
-        what: What,
+        method: PeerMethod,
         request: &impl Message,
     ) -> Result<Bytes, Refusal> {
         let (sender, answer) = oneshot::channel();
         let number = {
-            let mut asked = self.0.asked.lock();
-            if asked.waiting.len() >= ASKED_MAX {
+            let mut pending = self.0.pending.lock();
+            if pending.waiting.len() >= PENDING_MAX {
                 return Err(Refusal::TooManyRequests);
             }
-            asked.last_number = asked.last_number.wrapping_add(1);
-            let number = asked.last_number;
-            asked.waiting.insert(number, (member, sender));
+            pending.last_number = pending.last_number.wrapping_add(1);
+            let number = pending.last_number;
+            pending.waiting.insert(number, (member, sender));
             number
         };
         // Removes the pending entry however the wait ends.
-        let _forgets = Forgets { questions: self, number };
-        let sent = peers.send(member, Stream::Requests, true, Kind::Ask, |out| {
+        let _guard = PendingGuard { rpcs: self, number };
+        let sent = peers.send(member, PeerStream::Requests, true, FrameKind::Ask, |out| {
             out.put_u64_le(number);
-            out.put_u8(what as u8);
+            out.put_u8(method as u8);
             out.extend_from_slice(&request.encode_to_vec());
         });
         if !sent {
@@ -121,53 +121,53 @@ impl Questions {
     }
 }
 
-struct Forgets<'a> {
-    questions: &'a Questions,
+struct PendingGuard<'a> {
+    rpcs: &'a PeerRpcs,
     number: u64,
 }
 
-impl Drop for Forgets<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.questions.0.asked.lock().waiting.remove(&self.number);
+        self.rpcs.0.pending.lock().waiting.remove(&self.number);
     }
 }
 
-impl inlet::Questions for Questions {
-    fn take(&self, from: MemberId, kind: Kind, mut payload: &[u8]) -> Result<(), String> {
+impl peer_handler::PeerRpcHandler for PeerRpcs {
+    fn handle(&self, from: MemberId, kind: FrameKind, mut payload: &[u8]) -> Result<(), String> {
         if payload.len() < HEAD_BYTES {
             return Err("a truncated peer RPC".to_owned());
         }
         let (number, code) = (payload.get_u64_le(), payload.get_u8());
         let rest = Bytes::copy_from_slice(payload);
-        if kind == Kind::Answer {
+        if kind == FrameKind::Answer {
             let answer = if code == 0 { Ok(rest) } else { Err(refusal_of(code)) };
-            if let Some((_, waits)) = self.0.asked.lock().waiting.remove(&number) {
+            if let Some((_, waits)) = self.0.pending.lock().waiting.remove(&number) {
                 // The caller may have just canceled.
                 waits.send(answer).ok();
             }
             return Ok(());
         }
-        let what = QUESTIONS.into_iter().find(|what| *what as u8 == code);
-        let what = what.ok_or_else(|| format!("a peer RPC with the unknown method {code}"))?;
+        let method = METHODS.into_iter().find(|method| *method as u8 == code);
+        let method = method.ok_or_else(|| format!("a peer RPC with the unknown method {code}"))?;
         // If the queue is full, the sender times out, as under any overload.
-        self.0.unanswered.try_send(Question { from, number, what, request: rest }).ok();
+        self.0.incoming_tx.try_send(PeerRequest { from, number, method, request: rest }).ok();
         Ok(())
     }
 
     fn lost(&self, member: MemberId) {
         // Dropping the senders makes the waiting callers retry.
-        self.0.asked.lock().waiting.retain(|_, (asked, _)| *asked != member);
+        self.0.pending.lock().waiting.retain(|_, (pending, _)| *pending != member);
     }
 }
 
-async fn answer(node: Arc<Node>, question: Question) {
-    let Question { from, number, what, request } = question;
-    let answer = match what {
-        What::Renew => decoded(&node, request, lease::keep_alive_here).await,
-        What::TimeToLive => decoded(&node, request, lease::time_to_live_here).await,
-        What::Promote => decoded(&node, request, cluster::promote_here).await,
-        What::Space => decoded(&node, request, errands::space_here).await,
-        What::Defragment => decoded(&node, request, errands::defragment_here).await,
+async fn answer(node: Arc<Node>, incoming: PeerRequest) {
+    let PeerRequest { from, number, method, request } = incoming;
+    let answer = match method {
+        PeerMethod::Renew => decoded(&node, request, lease::keep_alive_on_leader).await,
+        PeerMethod::TimeToLive => decoded(&node, request, lease::time_to_live_on_leader).await,
+        PeerMethod::Promote => decoded(&node, request, cluster::promote_on_leader).await,
+        PeerMethod::Space => decoded(&node, request, member_space::space_local).await,
+        PeerMethod::Defragment => decoded(&node, request, member_space::defragment_local).await,
     };
     let (code, bytes) = match answer {
         Ok(bytes) => (0, bytes),
@@ -179,24 +179,24 @@ async fn answer(node: Arc<Node>, question: Question) {
         out.extend_from_slice(&bytes);
     });
     // After this timeout the requester has given up too.
-    tokio::time::timeout(node.patience, deliver).await.ok();
+    tokio::time::timeout(node.request_timeout, deliver).await.ok();
 }
 
 /// Sends a response as soon as there is a connection. A member that has just started can send before it is reachable. If the
 /// response is lost with the connection, the requester notices and retries.
 async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
-    while !peers.send(to, Stream::Requests, true, Kind::Answer, &write) {
-        tokio::time::sleep(PAUSE).await;
+    while !peers.send(to, PeerStream::Requests, true, FrameKind::Answer, &write) {
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 async fn decoded<Q: Message + Default, A: Message>(
     node: &Node,
     request: Bytes,
-    here: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
+    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
 ) -> Result<Vec<u8>, Refusal> {
     let request = Q::decode(request).map_err(|error| Refusal::Internal(error.to_string()))?;
-    here(node, &request).await.map(|response| response.encode_to_vec())
+    local(node, &request).await.map(|response| response.encode_to_vec())
 }
 
 /// The refusals that the requester can act on, with their wire codes. Any other is sent as a timeout.
@@ -236,31 +236,31 @@ fn refusal_of(code: u8) -> Refusal {
     }
 }
 
-/// Runs a request on the leader: through `here` if this member leads, else by RPC. Retries across leader changes, since these
+/// Runs a request on the leader: through `local` if this member leads, else by RPC. Retries across leader changes, since these
 /// requests are safe to repeat.
 ///
 /// # Errors
 /// `NoLeader` or `Timeout` after the request timeout, and the leader's refusals.
-pub(super) async fn ask<Q: Message, A: Message + Default>(
+pub(super) async fn call_leader<Q: Message, A: Message + Default>(
     node: &Node,
-    what: What,
+    method: PeerMethod,
     request: &Q,
-    here: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
+    local: impl AsyncFn(&Node, &Q) -> Result<A, Refusal>,
 ) -> Result<A, Refusal> {
     let attempts = async {
         loop {
             let status = node.consensus.status();
             let answer = match status.leader {
-                _ if status.is_leader => here(node, request).await,
+                _ if status.is_leader => local(node, request).await,
                 None => Err(Refusal::NoLeader),
                 Some(leader) => {
                     let replaced = async {
                         while node.consensus.status().leader == Some(leader) {
-                            tokio::time::sleep(LEADER_LOOK).await;
+                            tokio::time::sleep(LEADER_POLL).await;
                         }
                     };
                     let answer = tokio::select! {
-                        answer = node.questions.ask(&node.peers, leader, what, request) => answer,
+                        answer = node.peer_rpcs.call(&node.peers, leader, method, request) => answer,
                         // The old leader may have lost power, which its connections detect much later.
                         () = replaced => Err(Refusal::NotLeader),
                     };
@@ -268,12 +268,12 @@ pub(super) async fn ask<Q: Message, A: Message + Default>(
                 }
             };
             match answer {
-                Err(Refusal::NotLeader | Refusal::NoLeader) => tokio::time::sleep(PAUSE).await,
+                Err(Refusal::NotLeader | Refusal::NoLeader) => tokio::time::sleep(RETRY_PAUSE).await,
                 answer => return answer,
             }
         }
     };
-    match tokio::time::timeout(node.patience, attempts).await {
+    match tokio::time::timeout(node.request_timeout, attempts).await {
         Ok(answer) => answer,
         Err(_) if node.consensus.status().leader.is_none() => Err(Refusal::NoLeader),
         Err(_) => Err(Refusal::Timeout),
@@ -284,51 +284,51 @@ pub(super) async fn ask<Q: Message, A: Message + Default>(
 mod tests {
     use std::net::TcpListener;
 
-    use kuorum_raft::transport::{self, Conversation, Own, hello::Reason};
-    use kuorum_state::cluster::{ClusterId, Identity, Member, Members};
+    use kuorum_raft::transport::{self, TransferConnection, LocalMember, handshake::RefusalReason};
+    use kuorum_state::cluster::{ClusterId, MemberIdentity, Member, Members};
 
     use super::*;
 
     /// Passes on only RPC frames.
-    struct Inlet(Questions);
+    struct TestHandler(PeerRpcs);
 
-    impl transport::Inlet for Inlet {
-        fn frame(&self, from: MemberId, kind: Kind, payload: &[u8]) -> Result<(), String> {
-            inlet::Questions::take(&self.0, from, kind, payload)
+    impl transport::PeerHandler for TestHandler {
+        fn frame(&self, from: MemberId, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
+            peer_handler::PeerRpcHandler::handle(&self.0, from, kind, payload)
         }
 
-        fn unsent(&self, _: MemberId, _: Kind, _: &[u8]) {}
-        fn converse(&self, _: MemberId, _: Conversation) {}
-        fn refused(&self, _: MemberId, _: Reason, _: &str) {}
+        fn unsent(&self, _: MemberId, _: FrameKind, _: &[u8]) {}
+        fn receive_snapshot(&self, _: MemberId, _: TransferConnection) {}
+        fn refused(&self, _: MemberId, _: RefusalReason, _: &str) {}
 
-        fn lost(&self, member: MemberId) {
-            inlet::Questions::lost(&self.0, member);
+        fn unreachable(&self, member: MemberId) {
+            peer_handler::PeerRpcHandler::lost(&self.0, member);
         }
 
-        fn gone(&self, _: MemberId) {}
+        fn exited(&self, _: MemberId) {}
 
-        fn reached(&self, _: MemberId) {}
+        fn connected(&self, _: MemberId) {}
 
-        fn unheard(&self, member: MemberId) {
-            inlet::Questions::lost(&self.0, member);
+        fn requests_lost(&self, member: MemberId) {
+            peer_handler::PeerRpcHandler::lost(&self.0, member);
         }
     }
 
     /// A member that dials its peers, but does not accept connections yet.
-    fn member(id: u64, listener: &TcpListener, members: &Members) -> (Questions, Peers) {
-        let questions = Questions::new();
-        let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(id) };
-        let inlet = Arc::new(Inlet(questions.clone()));
-        let peers = Peers::new(identity, Own::for_tests(0, vec![url(listener)]), members.clone(), inlet);
-        peers.follow_members().unwrap();
-        (questions, peers)
+    fn member(id: u64, listener: &TcpListener, members: &Members) -> (PeerRpcs, Peers) {
+        let rpcs = PeerRpcs::new();
+        let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(id) };
+        let inlet = Arc::new(TestHandler(rpcs.clone()));
+        let peers = Peers::new(identity, LocalMember::for_tests(0, vec![url(listener)]), members.clone(), inlet);
+        peers.sync_members().unwrap();
+        (rpcs, peers)
     }
 
     fn url(listener: &TcpListener) -> String {
         format!("http://{}", listener.local_addr().unwrap())
     }
 
-    fn answers_calls(listener: TcpListener, peers: &Peers) {
+    fn accept_peers(listener: TcpListener, peers: &Peers) {
         let peers = peers.clone();
         // Ends with the process: a test has no use for the thread's end.
         std::thread::spawn(move || {
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_waits_until_the_one_who_asked_can_be_reached() {
+    async fn a_response_waits_until_the_requester_is_reachable() {
         let listeners = [TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("127.0.0.1:0").unwrap()];
         let at = |id: u64, listener| Member {
             id: MemberId(id),
@@ -348,31 +348,31 @@ mod tests {
             data_dir: 0,
         };
         let members = Members::new(vec![at(1, &listeners[0]), at(2, &listeners[1])]);
-        let (questions, peers) = member(1, &listeners[0], &members);
-        let (asked_of, leader) = member(2, &listeners[1], &members);
+        let (rpcs, peers) = member(1, &listeners[0], &members);
+        let (leader_rpcs, leader) = member(2, &listeners[1], &members);
         let [listener, of_leader] = listeners;
-        answers_calls(of_leader, &leader);
+        accept_peers(of_leader, &leader);
 
         let asks = async {
             loop {
-                let question = kuorum_proto::etcdserverpb::LeaseTimeToLiveRequest { id: 7, keys: false };
-                match questions.ask(&peers, MemberId(2), What::TimeToLive, &question).await {
+                let incoming = kuorum_proto::etcdserverpb::LeaseTimeToLiveRequest { id: 7, keys: false };
+                match rpcs.call(&peers, MemberId(2), PeerMethod::TimeToLive, &incoming).await {
                     // Its connection to the leader is not up yet.
-                    Err(Refusal::NotLeader) => tokio::time::sleep(PAUSE).await,
+                    Err(Refusal::NotLeader) => tokio::time::sleep(RETRY_PAUSE).await,
                     answer => break answer.unwrap(),
                 }
             }
         };
         let answers = async {
-            let mut to_answer = asked_of.0.to_answer.lock().take().unwrap();
-            let Question { from, number, .. } = to_answer.recv().await.unwrap();
+            let mut incoming_rx = leader_rpcs.0.incoming_rx.lock().take().unwrap();
+            let PeerRequest { from, number, .. } = incoming_rx.recv().await.unwrap();
             let said = |out: &mut Vec<u8>| {
                 out.put_u64_le(number);
                 out.extend_from_slice(b"\x00600");
             };
             let reachable = async {
-                tokio::time::sleep(PAUSE).await;
-                answers_calls(listener, &peers);
+                tokio::time::sleep(RETRY_PAUSE).await;
+                accept_peers(listener, &peers);
             };
             tokio::join!(deliver(&leader, from, said), reachable);
         };
@@ -382,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn a_process_numbers_its_questions_unlike_the_one_before() {
-        let first = |questions: Questions| questions.0.asked.lock().last_number;
-        assert_ne!(first(Questions::new()), first(Questions::new()));
+    fn request_numbers_start_at_random() {
+        let first = |rpcs: PeerRpcs| rpcs.0.pending.lock().last_number;
+        assert_ne!(first(PeerRpcs::new()), first(PeerRpcs::new()));
     }
 }

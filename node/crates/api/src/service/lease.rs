@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kuorum_base::budget::Use;
+use kuorum_base::budget::BudgetUse;
 use kuorum_base::clock::now_ms;
 use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{
@@ -10,34 +10,34 @@ use kuorum_proto::etcdserverpb::{
     LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use kuorum_proto::kuorum::v1::{RenewRequest, RenewResponse};
-use kuorum_state::admission::permission::Check;
-use kuorum_state::admission::{Gate, Write};
+use kuorum_state::admission::permission::PermissionCheck;
+use kuorum_state::admission::{Admitter, WriteRequest};
 use kuorum_state::apply::Reply;
-use kuorum_state::auth::{Access, Author, Refused, Rights, State};
-use kuorum_state::lease::{CHECKPOINTS_MAX, LeaseId, Renewal, seconds_lost};
+use kuorum_state::auth::{KeyAccess, Author, AuthError, KeyRights, AuthState};
+use kuorum_state::lease::{CHECKPOINTS_MAX, LeaseId, Renewal, ttl_reduction};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::Term;
 use prost::Message as _;
 
 use super::caller::Caller;
-use super::encoded::{Encoded, MESSAGE_BYTES_MAX};
-use super::leader::{self, What};
-use super::reads::with_room;
-use super::{Node, judged, unexpected, users};
+use super::encoded::{EncodedResponse, MESSAGE_BYTES_MAX};
+use super::peer_rpc::{self, PeerMethod};
+use super::reads::run_with_budget;
+use super::{Node, writes, unexpected, users};
 
 pub async fn grant(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut grant: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Refusal> {
-    let asked_id = grant.id;
+    let requested_id = grant.id;
     while grant.id == 0 {
         // A positive id, as in etcd. It is chosen before the proposal, so all members agree.
         grant.id = rand::random::<i64>() & i64::MAX;
     }
-    match judged::propose(&node, &caller, Write::LeaseGrant { grant, asked_id }).await? {
+    match writes::propose(&node, &caller, WriteRequest::LeaseGrant { grant, requested_id }).await? {
         Reply::LeaseGrant(mut response) => {
-            node.complete(&mut response.header);
+            node.fill_header(&mut response.header);
             Ok(response)
         }
         other => Err(unexpected("a grant", &other)),
@@ -49,14 +49,14 @@ pub async fn revoke(
     caller: Arc<Caller>,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Refusal> {
-    let may_end = |users: &State, author: &Author| {
-        Check::new(users, author, &node.leases).lease(Access::Write, LeaseId(request.id))
+    let may_end = |users: &AuthState, author: &Author| {
+        PermissionCheck::new(users, author, &node.leases).lease(KeyAccess::Write, LeaseId(request.id))
     };
     let author = users::permit(&node, &caller, may_end).await?.author;
-    let command = node.gate.lease_revoke(request)?.by(author);
+    let command = node.admitter.lease_revoke(request)?.with_author(author);
     match node.consensus.propose(command).await? {
         Reply::LeaseRevoke(mut response) => {
-            node.complete(&mut response.header);
+            node.fill_header(&mut response.header);
             Ok(response)
         }
         other => Err(unexpected("a revocation", &other)),
@@ -65,9 +65,9 @@ pub async fn revoke(
 
 /// The TTL that peers report for a lease that has expired but is not revoked yet. The client is told only after the keys are
 /// deleted, because it could not create them again before that.
-pub(crate) const RAN_OUT: i64 = -1;
+pub(crate) const TTL_EXPIRED: i64 = -1;
 
-/// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`RAN_OUT`] for one to retry.
+/// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`TTL_EXPIRED`] for one to retry.
 /// Stops before the first lease that the caller may not renew.
 ///
 /// # Errors
@@ -75,7 +75,7 @@ pub(crate) const RAN_OUT: i64 = -1;
 pub async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
     let count = users::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
-    let response: RenewResponse = leader::ask(node, What::Renew, &RenewRequest { ids }, keep_alive_here).await?;
+    let response: RenewResponse = peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
     match response.ttls.len() == count {
         true => Ok(response.ttls),
         false => Err(Refusal::Internal(format!("{} of {count} renewals were answered", response.ttls.len()))),
@@ -83,24 +83,24 @@ pub async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Resu
 }
 
 /// The leader's part of renewals.
-pub(super) async fn keep_alive_here(node: &Node, request: &RenewRequest) -> Result<RenewResponse, Refusal> {
+pub(super) async fn keep_alive_on_leader(node: &Node, request: &RenewRequest) -> Result<RenewResponse, Refusal> {
     let ids: Vec<LeaseId> = request.ids.iter().map(|id| LeaseId(*id)).collect();
     loop {
-        let asked_ms = now_ms(node.started);
-        let term = leads(node).await?;
-        let answered_ms = now_ms(node.started);
-        let lost = seconds_lost(answered_ms.saturating_sub(asked_ms));
-        let renewals = node.leases.keep_alive(&ids, answered_ms, term);
-        let noted = ids.iter().zip(&renewals).filter(|(_, renewal)| **renewal == Renewal::TakeBackFirst);
-        let noted: Vec<LeaseId> = noted.map(|(id, _)| *id).collect();
-        if noted.is_empty() {
+        let started_ms = now_ms(node.started);
+        let term = confirm_leadership(node).await?;
+        let confirmed_ms = now_ms(node.started);
+        let lost = ttl_reduction(confirmed_ms.saturating_sub(started_ms));
+        let renewals = node.leases.keep_alive(&ids, confirmed_ms, term);
+        let checkpointed = ids.iter().zip(&renewals).filter(|(_, renewal)| **renewal == Renewal::ClearCheckpointFirst);
+        let checkpointed: Vec<LeaseId> = checkpointed.map(|(id, _)| *id).collect();
+        if checkpointed.is_empty() {
             let renewed = renewals.iter().filter(|renewal| matches!(renewal, Renewal::Renewed(_))).count();
             metrics::get().lease.renewed.increment(renewed as u64);
             return Ok(RenewResponse { ttls: renewals.into_iter().map(|renewal| ttl_of(renewal, lost)).collect() });
         }
         // Clear the lease checkpoints on every member, or the next leader would grant less time than the renewal promises.
-        for ids in noted.chunks(CHECKPOINTS_MAX) {
-            node.consensus.propose(Gate::leases_renewed(ids.iter().copied())).await?;
+        for ids in checkpointed.chunks(CHECKPOINTS_MAX) {
+            node.consensus.propose(Admitter::clear_checkpoints(ids.iter().copied())).await?;
         }
     }
 }
@@ -109,14 +109,14 @@ fn ttl_of(renewal: Renewal, lost: i64) -> i64 {
     match renewal {
         Renewal::Renewed(ttl) if ttl > lost => ttl - lost,
         // No time can be promised, so the caller retries.
-        Renewal::Renewed(_) | Renewal::RanOut | Renewal::TakeBackFirst => RAN_OUT,
-        Renewal::Gone => 0,
+        Renewal::Renewed(_) | Renewal::Expired | Renewal::ClearCheckpointFirst => TTL_EXPIRED,
+        Renewal::NotFound => 0,
     }
 }
 
 /// Returns the term in which this member leads. A quorum confirms it, since a deposed leader must not renew. On return, every
 /// lease that was granted before the call is applied.
-async fn leads(node: &Node) -> Result<Term, Refusal> {
+async fn confirm_leadership(node: &Node) -> Result<Term, Refusal> {
     let before = node.consensus.status();
     if !before.is_leader {
         return Err(Refusal::NotLeader);
@@ -133,42 +133,42 @@ pub(crate) async fn time_to_live(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: LeaseTimeToLiveRequest,
-) -> Result<Encoded, Refusal> {
-    let mut response = leader::ask(&node, What::TimeToLive, &request, time_to_live_here).await?;
+) -> Result<EncodedResponse, Refusal> {
+    let mut response = peer_rpc::call_leader(&node, PeerMethod::TimeToLive, &request, time_to_live_on_leader).await?;
     if !request.keys || response.granted_ttl == 0 {
         response.header = Some(node.header());
-        return Ok(Encoded::of(&response, &node.budget));
+        return Ok(EncodedResponse::of(&response, &node.budget));
     }
     // The keys are read locally, since they may not fit into a peer RPC. The barrier brings in the newest.
     node.consensus.read_barrier().await?;
     // Matters only if there are keys.
     let permit = users::permit(&node, &caller, |_, _| Ok(())).await;
-    let asked = Arc::clone(&node);
+    let owned_node = Arc::clone(&node);
     let list = move || {
-        let mut response = match asked.leases.keys(LeaseId(request.id)) {
+        let mut response = match owned_node.leases.keys(LeaseId(request.id)) {
             Some(keys) => LeaseTimeToLiveResponse { keys, ..response.clone() },
             None => unknown(request.id),
         };
         if !response.keys.is_empty() {
             let permit = permit.as_ref().map_err(Refusal::clone)?;
             permit.check_reads(&response.keys)?;
-            permit.confirm(&asked)?;
+            permit.confirm(&owned_node)?;
         }
-        response.header = Some(asked.header());
+        response.header = Some(owned_node.header());
         match response.encoded_len() {
-            bytes if bytes > MESSAGE_BYTES_MAX => Err(Refusal::UnsendableAnswer { bytes }),
-            _ => Ok(Encoded::of(&response, &asked.budget)),
+            bytes if bytes > MESSAGE_BYTES_MAX => Err(Refusal::UnsendableResponse { bytes }),
+            _ => Ok(EncodedResponse::of(&response, &owned_node.budget)),
         }
     };
-    with_room(&node, (Use::SmallAnswer, &node.lanes.medium), &caller, node.patience, list).await?
+    run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list).await?
 }
 
 /// The leader's part of the response, without header and keys.
-pub(super) async fn time_to_live_here(
+pub(super) async fn time_to_live_on_leader(
     node: &Node,
     request: &LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Refusal> {
-    let term = leads(node).await?;
+    let term = confirm_leadership(node).await?;
     let lease = node.leases.time_to_live(LeaseId(request.id), now_ms(node.started), term);
     Ok(lease.map_or_else(
         || unknown(request.id),
@@ -187,22 +187,22 @@ fn unknown(id: i64) -> LeaseTimeToLiveResponse {
 }
 
 /// The leases this member knows of; not linearizable, in etcd as here.
-pub async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<Encoded, Refusal> {
-    let may_see = |users: &State, author: &Author| match users.rights(author) {
+pub async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<EncodedResponse, Refusal> {
+    let may_see = |users: &AuthState, author: &Author| match users.rights(author) {
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),
-        Ok(Rights::All) => Ok(()),
-        Ok(Rights::Some(permissions)) if node.leases.have_keys_within(&permissions.keys(Access::Read)) => Ok(()),
-        Ok(Rights::Some(_)) => Err(Refused::Denied),
+        Ok(KeyRights::All) => Ok(()),
+        Ok(KeyRights::Some(permissions)) if node.leases.all_keys_within(&permissions.keys(KeyAccess::Read)) => Ok(()),
+        Ok(KeyRights::Some(_)) => Err(AuthError::Denied),
     };
     let permit = users::permit(&node, &caller, may_see).await?;
-    let asked = Arc::clone(&node);
+    let owned_node = Arc::clone(&node);
     let list = move || {
-        let leases = asked.leases.list(now_ms(asked.started)).into_iter().map(|id| LeaseStatus { id: id.0 });
-        let response = LeaseLeasesResponse { header: Some(asked.header()), leases: leases.collect() };
-        Encoded::of(&response, &asked.budget)
+        let leases = owned_node.leases.list(now_ms(owned_node.started)).into_iter().map(|id| LeaseStatus { id: id.0 });
+        let response = LeaseLeasesResponse { header: Some(owned_node.header()), leases: leases.collect() };
+        EncodedResponse::of(&response, &owned_node.budget)
     };
-    let answer = with_room(&node, (Use::SmallAnswer, &node.lanes.medium), &caller, node.patience, list).await?;
+    let answer = run_with_budget(&node, (BudgetUse::SmallResponse, &node.pools.medium), &caller, node.request_timeout, list).await?;
     permit.confirm(&node)?;
     Ok(answer)
 }

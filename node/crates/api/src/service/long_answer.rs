@@ -1,7 +1,7 @@
 //! Range responses that are too large for memory.
 //!
 //! gRPC sends a message's length before its first byte. So the range is read twice: once to measure it, and then part by part
-//! at the client's pace. Both passes read one pinned revision ([`Pin`]). Only one part is in memory, however large the response
+//! at the client's pace. Both passes read one pinned revision ([`RevisionPin`]). Only one part is in memory, however large the response
 //! and however slow the client.
 
 use std::collections::HashMap;
@@ -12,59 +12,59 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
-use kuorum_base::budget::Use;
+use kuorum_base::budget::BudgetUse;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use kuorum_store::mvcc::query::RangeQuery;
-use kuorum_store::mvcc::{Pin, ReadError};
+use kuorum_store::mvcc::{RevisionPin, ReadError};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
-use super::encoded::{Encoded, counted, cut};
-use super::range_answer::{EncodedKvs, KvsLength, RangeAnswer};
-use super::reads::with_room;
+use super::encoded::{EncodedResponse, counted, split_pieces};
+use super::range_encoding::{EncodedKvs, KvsLength, RangeEncoder};
+use super::reads::run_with_budget;
 use super::{Node, refusal_of};
 
 /// Bytes per part: half a millisecond of work, ten times the cost of scheduling it.
 const PART_BYTES: usize = 512 << 10;
 
 /// Serves a range without sorting or filters.
-pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<Encoded, Refusal> {
-    let source = node.measures.measure(node, caller, query).await?;
+pub(super) async fn answer(node: &Arc<Node>, caller: &Arc<Caller>, query: RangeQuery) -> Result<EncodedResponse, Refusal> {
+    let source = node.range_lengths.measure(node, caller, query).await?;
     // `more` and `count` go before the KV pairs here. Protobuf ignores field order.
-    let answer = RangeAnswer::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
+    let answer = RangeEncoder::new(node.facts.header(source.end.revision.0), EncodedKvs::default(), source.end);
     let (first, _, bytes) = answer.pieces();
     let (bytes, length) = (bytes + source.length.bytes, source.length);
-    let rest = Rest { node: Arc::clone(node), caller: Arc::clone(caller), source, next: None, length };
-    Encoded::of_stream(bytes, first, rest.pieces())
+    let rest = UnsentRange { node: Arc::clone(node), caller: Arc::clone(caller), source, next: None, length };
+    EncodedResponse::of_stream(bytes, first, rest.pieces())
 }
 
 /// A range whose length is known, and that can be read again.
-struct Source {
-    pin: Pin,
+struct MeasuredRange {
+    pin: RevisionPin,
     query: RangeQuery,
-    end: RangeEnd,
+    end: RangeSummary,
     length: KvsLength,
 }
 
-type Measure = Shared<BoxFuture<'static, Result<Arc<Source>, Refusal>>>;
+type PendingLength = Shared<BoxFuture<'static, Result<Arc<MeasuredRange>, Refusal>>>;
 
 /// Queued measuring passes. Clients that ask for the same range before its pass starts share it. That is common, for example
 /// when many clients have lost their watches. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Measures(
+pub struct RangeLengths(
     // A lock, since all I/O workers use it. Held for map operations only. Bounded by the thread pool's queue.
-    Arc<Mutex<HashMap<RangeQuery, Measure>>>,
+    Arc<Mutex<HashMap<RangeQuery, PendingLength>>>,
 );
 
-impl Measures {
-    async fn measure(&self, node: &Node, caller: &Caller, query: RangeQuery) -> Result<Arc<Source>, Refusal> {
+impl RangeLengths {
+    async fn measure(&self, node: &Node, caller: &Caller, query: RangeQuery) -> Result<Arc<MeasuredRange>, Refusal> {
         let measure = self.0.lock().entry(query).or_insert_with_key(|query| self.begin(node, caller, query)).clone();
         measure.await
     }
 
-    fn begin(&self, node: &Node, caller: &Caller, query: &RangeQuery) -> Measure {
-        let (store, lane, client) = (node.store.clone(), node.lanes.long.clone(), caller.peer);
+    fn begin(&self, node: &Node, caller: &Caller, query: &RangeQuery) -> PendingLength {
+        let (store, pool, client) = (node.store.clone(), node.pools.long.clone(), caller.peer);
         let (measures, query) = (self.clone(), query.clone());
         let measure = {
             let (measures, query) = (measures.clone(), query.clone());
@@ -78,11 +78,11 @@ impl Measures {
                 let mut length = KvsLength::default();
                 // The store is fetched only here, since a Raft snapshot may have replaced it meanwhile.
                 let (pin, end) = store.get().visit_and_pin(&query, &mut length).map_err(refusal_of)?;
-                Ok(Arc::new(Source { pin, query, end, length }))
+                Ok(Arc::new(MeasuredRange { pin, query, end, length }))
             }
         };
         let measured = async move {
-            lane.run(client, measure).await.unwrap_or_else(|refusal| {
+            pool.run(client, measure).await.unwrap_or_else(|refusal| {
                 // The job never started, so its entry is still there.
                 measures.0.lock().remove(&query);
                 Err(refusal)
@@ -93,18 +93,18 @@ impl Measures {
 }
 
 /// The part of the range that is not sent yet.
-struct Rest {
+struct UnsentRange {
     node: Arc<Node>,
     caller: Arc<Caller>,
-    source: Arc<Source>,
+    source: Arc<MeasuredRange>,
     /// The next key to read. `None` at the start of the range.
     next: Option<Vec<u8>>,
     length: KvsLength,
 }
 
-impl Rest {
+impl UnsentRange {
     fn pieces(self) -> BoxStream<'static, Result<Bytes, Refusal>> {
-        let parts = stream::unfold(Some(self), |rest: Option<Rest>| async move {
+        let parts = stream::unfold(Some(self), |rest: Option<UnsentRange>| async move {
             let mut rest = rest?;
             match rest.part().await {
                 Ok(pieces) => Some((pieces?.into_iter().map(Ok).collect::<Vec<_>>(), Some(rest))),
@@ -123,15 +123,15 @@ impl Rest {
         let budget = self.node.budget.clone();
         let read = move || {
             let mut part =
-                Part { kvs: EncodedKvs::default(), length: KvsLength::default(), keys_max, last: Vec::new() };
-            let Source { pin, query, .. } = &*source;
+                RangePart { kvs: EncodedKvs::default(), length: KvsLength::default(), keys_max, last: Vec::new() };
+            let MeasuredRange { pin, query, .. } = &*source;
             pin.visit(query, next.as_deref().unwrap_or(&query.key), &mut part)?;
-            let pieces = part.kvs.into_pieces().into_iter().flat_map(|piece| cut(counted(piece, &budget))).collect();
+            let pieces = part.kvs.into_pieces().into_iter().flat_map(|piece| split_pieces(counted(piece, &budget))).collect();
             Ok::<_, ReadError>((pieces, part.length, part.last))
         };
         // The response has begun, so it waits as long as its client does.
         let part =
-            with_room(&self.node, (Use::LargeAnswer, &self.node.lanes.medium), &self.caller, Duration::MAX, read)
+            run_with_budget(&self.node, (BudgetUse::LargeResponse, &self.node.pools.medium), &self.caller, Duration::MAX, read)
                 .await?;
         let (pieces, read, mut last) = part.map_err(refusal_of)?;
         // The smallest key after the last.
@@ -150,7 +150,7 @@ impl Rest {
 }
 
 /// The KV pairs of one part.
-struct Part {
+struct RangePart {
     kvs: EncodedKvs,
     length: KvsLength,
     keys_max: usize,
@@ -158,13 +158,13 @@ struct Part {
     last: Vec<u8>,
 }
 
-impl Sink for Part {
+impl RangeSink for RangePart {
     fn restart(&mut self) {
         self.kvs.restart();
         self.length.restart();
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         self.length.push(found)?;
         self.kvs.push(found)?;
         if self.length.bytes < PART_BYTES && self.length.keys < self.keys_max {

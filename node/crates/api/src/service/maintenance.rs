@@ -12,7 +12,7 @@ use kuorum_proto::etcdserverpb::{
     StatusResponse, alarm_request,
 };
 use kuorum_state::apply::Reply;
-use kuorum_state::auth::State;
+use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::{self, MemberId};
 use kuorum_state::refusal::Refusal;
 
@@ -67,15 +67,15 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 pub async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
         // etcd sends even this through Raft, so `etcdctl endpoint health` fails without a quorum.
-        node.consensus.confirm().await?;
+        node.consensus.read_index().await?;
         let alarms = node.alarms.list(request.alarm);
         return Ok(AlarmResponse { header: Some(node.header()), alarms });
     }
-    users::permit(&node, &caller, State::check_root).await?;
-    let command = node.gate.alarm(request)?;
+    users::permit(&node, &caller, AuthState::check_root).await?;
+    let command = node.admitter.alarm(request)?;
     match node.consensus.propose(command).await? {
         Reply::Alarm(mut response) => {
-            node.complete(&mut response.header);
+            node.fill_header(&mut response.header);
             Ok(response)
         }
         other => Err(unexpected("an alarm", &other)),
@@ -87,7 +87,7 @@ pub async fn defragment(
     _caller: Arc<Caller>,
     _request: DefragmentRequest,
 ) -> Result<DefragmentResponse, Refusal> {
-    node.upkeep.defragment().await?;
+    node.background.defragment().await?;
     Ok(DefragmentResponse::default())
 }
 
@@ -95,11 +95,11 @@ pub async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -
     let store = node.store.get();
     let hash = move || -> Result<_, Refusal> {
         let started = tokio::time::Instant::now();
-        let hash = store.hash_all(&[cluster::IDENTITY_ROW]).map_err(|error| Refusal::Internal(error.to_string()))?;
+        let hash = store.hash_all(&[cluster::IDENTITY_KEY]).map_err(|error| Refusal::Internal(error.to_string()))?;
         metrics::get().mvcc.hash_seconds.record(started.elapsed().as_secs_f64());
         Ok((store.revision(), hash))
     };
-    let (revision, hash) = node.lanes.hashes.run(caller.peer, hash).await??;
+    let (revision, hash) = node.pools.hashes.run(caller.peer, hash).await??;
     Ok(HashResponse { header: Some(node.facts.header(revision.0)), hash })
 }
 
@@ -115,7 +115,7 @@ pub(crate) async fn hash_kv(
         metrics::get().mvcc.hash_revision_seconds.record(started.elapsed().as_secs_f64());
         Ok(hash)
     };
-    let hash = node.lanes.hashes.run(caller.peer, hash).await??;
+    let hash = node.pools.hashes.run(caller.peer, hash).await??;
     Ok(HashKvResponse {
         header: Some(node.facts.header(hash.revision.0)),
         hash: hash.hash,

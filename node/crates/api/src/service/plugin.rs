@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use kuorum_base::clock::unix_ms;
-use kuorum_base::files::room;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::info;
-use kuorum_maintenance::roster::recorder::Recording;
-use kuorum_maintenance::roster::tail::Listener;
-use kuorum_plugin_host::{AskedLimits, Manifest};
+use kuorum_maintenance::loaded_plugins::recorder::Recording;
+use kuorum_maintenance::loaded_plugins::tail::TailListener;
+use kuorum_plugin_host::{RequestedLimits, Manifest};
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginChange, PluginChangeResponse, PluginChunk, PluginInspectRequest, PluginInspectResponse,
     PluginListRequest, PluginListResponse, PluginLoad, PluginLoadProgress, PluginLoadRequest, PluginMember, PluginMode,
@@ -22,16 +22,16 @@ use kuorum_proto::kuorum::v1::{
     plugin_upload_request,
 };
 use kuorum_state::apply::{Reply, plugin as rows};
-use kuorum_state::auth::State;
+use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, Outcome, Refused};
+use kuorum_state::policy::plugins::{self, CHUNK_BYTES, COMPONENT_BYTES_MAX, ChangeOutcome, PluginChangeError};
 use kuorum_state::refusal::Refusal;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::caller::Caller;
-use super::places::Place;
+use super::stream_slots::StreamSlot;
 use super::{Node, full_disk, status, unexpected, users};
 
 /// How long a load waits for the members by default. A large component takes some seconds to compile.
@@ -49,7 +49,7 @@ pub async fn list(
         node.consensus.read_barrier().await?;
     }
     let plugins = node.plugins.list();
-    let standings = node.roster.standings(&plugins);
+    let standings = node.loaded_plugins.statuses(&plugins);
     let decision = node.plugins.quota().decision();
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision })
 }
@@ -67,10 +67,10 @@ pub async fn inspect(
         name: member.name,
         is_learner: member.is_learner,
     };
-    let plugin = named(&node, &request.name)?;
+    let plugin = find_plugin(&node, &request.name)?;
     Ok(PluginInspectResponse {
         policy_epoch: node.plugins.epoch().get(),
-        standings: node.roster.standings([&plugin]),
+        standings: node.loaded_plugins.statuses([&plugin]),
         plugin: Some(plugin),
         members: node.members.list().into_iter().map(member).collect(),
         member_id: node.facts.member_id.0,
@@ -85,7 +85,7 @@ pub async fn set_mode(
 ) -> Result<PluginChangeResponse, Refusal> {
     let PluginSetModeRequest { name, mode, revision, expected_policy_epoch, allow_missing_members } = request;
     let set_mode = PluginSetMode { name: name.clone(), mode, revision, expected_policy_epoch, allow_missing_members };
-    let (_, policy_epoch) = audited(&node, plugin_command::Change::SetMode(set_mode), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
@@ -96,7 +96,7 @@ pub async fn rollback(
 ) -> Result<PluginChangeResponse, Refusal> {
     let PluginRollbackRequest { name, expected_policy_epoch, allow_missing_members } = request;
     let rollback = PluginRollback { name: name.clone(), expected_policy_epoch, allow_missing_members };
-    let (_, policy_epoch) = audited(&node, plugin_command::Change::Rollback(rollback), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::Rollback(rollback), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
@@ -106,18 +106,18 @@ pub async fn remove(
     request: PluginRemoveRequest,
 ) -> Result<PluginRemoveResponse, Refusal> {
     let remove = PluginRemove { name: request.name };
-    let (_, policy_epoch) = audited(&node, plugin_command::Change::Remove(remove), &caller).await?;
+    let (_, policy_epoch) = propose_logged(&node, plugin_command::Change::Remove(remove), &caller).await?;
     Ok(PluginRemoveResponse { policy_epoch })
 }
 
 /// Records the inputs that admission plugins get on this member, or would get if they were loaded.
 pub async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
-    node.roster.recorders().open(&request)
+    node.loaded_plugins.recorders().open(&request)
 }
 
-fn named(node: &Node, name: &str) -> Result<Plugin, Refusal> {
+fn find_plugin(node: &Node, name: &str) -> Result<Plugin, Refusal> {
     plugins::check_name(name)?;
-    node.plugins.get(name).ok_or_else(|| Refused::NoPlugin(name.to_owned()).into())
+    node.plugins.get(name).ok_or_else(|| PluginChangeError::NoPlugin(name.to_owned()).into())
 }
 
 /// Proposes a change. Returns its outcome and the resulting policy epoch.
@@ -125,8 +125,8 @@ async fn propose(
     node: &Arc<Node>,
     change: plugin_command::Change,
     note: Option<PluginChange>,
-) -> Result<(Outcome, u64), Refusal> {
-    let command = full_disk::unless_full(node, node.gate.plugin(change, note)).await?;
+) -> Result<(ChangeOutcome, u64), Refusal> {
+    let command = full_disk::alarm_if_full(node, node.admitter.plugin(change, note)).await?;
     match node.consensus.propose(command).await? {
         Reply::Plugin(outcome, epoch) => Ok((outcome, epoch)),
         other => Err(unexpected("a change of the plugins", &other)),
@@ -134,14 +134,14 @@ async fn propose(
 }
 
 /// Proposes an operator's change, and logs the user and the outcome.
-async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Caller) -> Result<(Outcome, u64), Refusal> {
-    let (what, name, asked) = told(&change);
+async fn propose_logged(node: &Arc<Node>, change: plugin_command::Change, caller: &Caller) -> Result<(ChangeOutcome, u64), Refusal> {
+    let (what, name, named_revision) = describe_change(&change);
     plugins::check_name(&name)?;
-    let user = users::permit(node, caller, State::check_root).await?.author.user;
+    let user = users::permit(node, caller, AuthState::check_root).await?.author.user;
     let peer = caller.peer.to_string();
     let note = PluginChange {
         change: what.to_owned(),
-        revision: asked,
+        revision: named_revision,
         user: user.chars().take(USER_CHARS_MAX).collect(),
         remote: peer.clone(),
         at_ms: unix_ms(),
@@ -152,9 +152,9 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
             let plugin = node.plugins.get(&name);
             let current = plugin.and_then(|plugin| plugin.current).map_or(0, |current| current.number);
             let revision = match outcome {
-                Outcome::Revision { number, .. } => *number,
-                Outcome::Done if asked != 0 => asked,
-                Outcome::Done => current,
+                ChangeOutcome::Revision { number, .. } => *number,
+                ChangeOutcome::Done if named_revision != 0 => named_revision,
+                ChangeOutcome::Done => current,
             };
             info!(
                 "an operator changed a plugin",
@@ -173,7 +173,7 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
                 "a change of a plugin was not confirmed",
                 change = what,
                 plugin = name,
-                revision = asked,
+                revision = named_revision,
                 user = user,
                 remote = peer,
                 error = error
@@ -184,7 +184,7 @@ async fn audited(node: &Arc<Node>, change: plugin_command::Change, caller: &Call
 }
 
 /// The name of a change, the plugin's name, and the revision that it names, or 0.
-fn told(change: &plugin_command::Change) -> (&'static str, String, u64) {
+fn describe_change(change: &plugin_command::Change) -> (&'static str, String, u64) {
     use plugin_command::Change;
     match change {
         Change::Load(load) => ("load", load.name.clone(), 0),
@@ -209,27 +209,27 @@ fn told(change: &plugin_command::Change) -> (&'static str, String, u64) {
 async fn check_file(node: &Arc<Node>, load: &PluginLoad, caller: &Caller) -> Result<(), Refusal> {
     // The component may have been uploaded through another member.
     node.consensus.read_barrier().await?;
-    let bytes = node.plugins.component_bytes(&load.sha256).ok_or(Refused::NoComponent)?;
+    let bytes = node.plugins.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
     let (store, trusted_keys, load) = (node.store.get(), node.trusted_keys.clone(), load.clone());
     let check = move || {
         let component = rows::component(&store, &load.sha256, bytes);
-        let component = component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(Refused::NoComponent)?;
+        let component = component.map_err(|error| Refusal::Internal(error.to_string()))?.ok_or(PluginChangeError::NoComponent)?;
         let limits = load.limits.unwrap_or_default();
-        let limits = AskedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
-        let manifest = Manifest::of_file(&component).map_err(Refusal::UnfitPlugin)?;
-        manifest.allow(&load.name, &load.kv_read, &limits).map_err(Refusal::UnfitPlugin)?;
+        let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);
+        let manifest = Manifest::of_file(&component).map_err(Refusal::InvalidPlugin)?;
+        manifest.allow(&load.name, &load.kv_read, &limits).map_err(Refusal::InvalidPlugin)?;
         let outside = load.outside.unwrap_or_default();
-        manifest.allow_outside(&outside).map_err(Refusal::UnfitPlugin)?;
+        manifest.allow_external(&outside).map_err(Refusal::InvalidPlugin)?;
         trusted_keys.check(&component, &load.signature).map_err(Refusal::NotTrusted)
     };
-    node.lanes.long.run(caller.peer, check).await?
+    node.pools.long.run(caller.peer, check).await?
 }
 
 /// Copies of a component that may be on disk at once: in the WAL and in the store's files.
-const WRITES_MAX: u64 = 3;
+const DISK_COPIES_MAX: u64 = 3;
 
 /// A component that is being proposed chunk by chunk.
-pub struct Upload {
+pub struct ComponentUpload {
     node: Arc<Node>,
     sha256: Bytes,
     component_bytes: u64,
@@ -242,27 +242,27 @@ pub struct Upload {
     /// Bytes that do not fill a chunk yet.
     rest: BytesMut,
     chunks: u32,
-    place: Place,
+    slot: StreamSlot,
 }
 
-impl Upload {
-    pub async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<Upload, Refusal> {
+impl ComponentUpload {
+    pub async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<ComponentUpload, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
         let PluginUploadBegin { sha256, component_bytes } = begin;
         if sha256.len() != Sha256::output_size() {
-            return Err(Refused::BadHash.into());
+            return Err(PluginChangeError::BadHash.into());
         }
         if component_bytes == 0 || component_bytes > COMPONENT_BYTES_MAX {
-            return Err(Refused::BadComponentSize(component_bytes).into());
+            return Err(PluginChangeError::BadComponentSize(component_bytes).into());
         }
-        let mut place = node.uploads.take().await?;
-        place.begin();
+        let mut slot = node.upload_slots.take().await?;
+        slot.begin();
         // The component may have been removed through another member.
         node.consensus.read_barrier().await?;
         let was_there = node.plugins.has_component(&sha256);
-        let (db_bytes, quota_bytes) = node.gate.space();
+        let (db_bytes, quota_bytes) = node.admitter.space();
         if !was_there && quota_bytes > 0 && db_bytes + component_bytes > quota_bytes {
             // A partial upload would raise the NOSPACE alarm, which stops all writes.
             return Err(Refusal::Invalid(format!(
@@ -270,13 +270,13 @@ impl Upload {
                 quota_bytes.saturating_sub(db_bytes)
             )));
         }
-        let free_bytes = node.gate.disk_free_bytes();
-        if !was_there && free_bytes > 0 && free_bytes < WRITES_MAX * component_bytes + room::kept_bytes() {
+        let free_bytes = node.admitter.disk_free_bytes();
+        if !was_there && free_bytes > 0 && free_bytes < DISK_COPIES_MAX * component_bytes + disk_reserve::reserved_bytes() {
             return Err(Refusal::Invalid(format!(
                 "the component has {component_bytes} bytes, and the disk of this member is too full for it"
             )));
         }
-        Ok(Upload {
+        Ok(ComponentUpload {
             node,
             sha256,
             component_bytes,
@@ -286,12 +286,12 @@ impl Upload {
             hasher: Sha256::new(),
             rest: BytesMut::new(),
             chunks: 0,
-            place,
+            slot,
         })
     }
 
     /// Whether the upload can be skipped.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_redundant(&self) -> bool {
         self.was_there
     }
 
@@ -300,8 +300,8 @@ impl Upload {
     }
 
     /// Resolves when the upload is evicted from its slot.
-    pub async fn lost(&self) -> Refusal {
-        self.place.lost().await
+    pub async fn evicted(&self) -> Refusal {
+        self.slot.evicted().await
     }
 
     /// Accepts the next bytes.
@@ -309,7 +309,7 @@ impl Upload {
         let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
             return Err(Refusal::Invalid("after its first message, an upload must send only chunks".to_owned()));
         };
-        self.place.moved(bytes.len());
+        self.slot.count_bytes(bytes.len());
         self.received_bytes += bytes.len() as u64;
         if self.received_bytes > self.component_bytes {
             return Err(Refusal::Invalid(format!("more came than the {} bytes announced", self.component_bytes)));
@@ -357,7 +357,7 @@ impl Upload {
 }
 
 /// Reports progress while the members prepare a new plugin revision.
-pub struct Loading {
+pub struct LoadProgress {
     node: Arc<Node>,
     name: String,
     revision: u64,
@@ -365,11 +365,11 @@ pub struct Loading {
     deadline: Instant,
     changes: watch::Receiver<()>,
     /// The progress that was last sent.
-    told: Option<PluginLoadProgress>,
+    last_sent: Option<PluginLoadProgress>,
 }
 
-impl Loading {
-    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<Loading, Refusal> {
+impl LoadProgress {
+    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<LoadProgress, Refusal> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -380,23 +380,23 @@ impl Loading {
         let changes = node.plugins_changed.clone();
         let wait_ms = if wait_ms == 0 { LOAD_WAIT_MS } else { wait_ms.min(LOAD_WAIT_MS_MAX) };
         let deadline = Instant::now() + Duration::from_millis(wait_ms);
-        match audited(&node, plugin_command::Change::Load(load), &caller).await? {
-            (Outcome::Revision { number: revision, was_there }, _) => {
-                Ok(Loading { node, name, revision, was_there, deadline, changes, told: None })
+        match propose_logged(&node, plugin_command::Change::Load(load), &caller).await? {
+            (ChangeOutcome::Revision { number: revision, existed }, _) => {
+                Ok(LoadProgress { node, name, revision, was_there: existed, deadline, changes, last_sent: None })
             }
-            (Outcome::Done, epoch) => Err(unexpected("a load", &Reply::Plugin(Outcome::Done, epoch))),
+            (ChangeOutcome::Done, epoch) => Err(unexpected("a load", &Reply::Plugin(ChangeOutcome::Done, epoch))),
         }
     }
 
     /// Waits for new progress. `None` once all members have acknowledged, or at the deadline.
     pub async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
         loop {
-            if self.told.as_ref().is_some_and(|told| told.complete) {
+            if self.last_sent.as_ref().is_some_and(|sent| sent.complete) {
                 return Ok(None);
             }
-            let progress = self.look()?;
-            if self.told.as_ref() != Some(&progress) {
-                self.told = Some(progress.clone());
+            let progress = self.current_progress()?;
+            if self.last_sent.as_ref() != Some(&progress) {
+                self.last_sent = Some(progress.clone());
                 return Ok(Some(progress));
             }
             let changed = tokio::time::timeout_at(self.deadline, self.changes.changed());
@@ -408,10 +408,10 @@ impl Loading {
         }
     }
 
-    fn look(&self) -> Result<PluginLoadProgress, Refusal> {
-        let Plugin { current, candidate, .. } = named(&self.node, &self.name)?;
+    fn current_progress(&self) -> Result<PluginLoadProgress, Refusal> {
+        let Plugin { current, candidate, .. } = find_plugin(&self.node, &self.name)?;
         let kept = [candidate, current].into_iter().flatten().find(|kept| kept.number == self.revision);
-        let revision = kept.ok_or_else(|| Refused::NoRevision { name: self.name.clone(), revision: self.revision })?;
+        let revision = kept.ok_or_else(|| PluginChangeError::NoRevision { name: self.name.clone(), revision: self.revision })?;
         let members: Vec<PluginPreparation> = preparations(&self.node, &revision);
         Ok(PluginLoadProgress {
             name: self.name.clone(),
@@ -441,20 +441,20 @@ fn preparations(node: &Node, revision: &PluginRevision) -> Vec<PluginPreparation
 }
 
 /// Streams a plugin's decisions and log lines on this member.
-pub struct Following {
+pub struct PluginTail {
     node: Arc<Node>,
-    listener: Listener,
+    listener: TailListener,
 }
 
-impl Following {
+impl PluginTail {
     pub async fn begin(
         node: Arc<Node>,
         _caller: Arc<Caller>,
         request: PluginTailRequest,
-    ) -> Result<Following, Refusal> {
-        named(&node, &request.name)?;
-        let listener = node.roster.broadcaster().listen(request.name);
-        Ok(Following { node, listener })
+    ) -> Result<PluginTail, Refusal> {
+        find_plugin(&node, &request.name)?;
+        let listener = node.loaded_plugins.broadcaster().listen(request.name);
+        Ok(PluginTail { node, listener })
     }
 
     /// The next line. `None` at the end.

@@ -5,31 +5,31 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_base::{info, metrics};
-use kuorum_maintenance::roster::Readiness;
-use kuorum_plugin_host::Kind;
+use kuorum_maintenance::loaded_plugins::Readiness;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{
     PrefixUsage, QuotaMember, QuotaSetRequest, QuotaSetResponse, QuotaShowRequest, QuotaShowResponse, QuotaSize,
     SpaceResponse, quota_command,
 };
-use kuorum_state::admission::{Gate, Write};
-use kuorum_state::auth::State;
+use kuorum_state::admission::{Admitter, WriteRequest};
+use kuorum_state::auth::AuthState;
 use kuorum_state::cluster::Member;
 use kuorum_state::policy::quota;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
-use super::{Node, errands, users};
+use super::{Node, member_space, users};
 
 /// Prefixes that one request may ask about.
-const PREFIXES_ASKED_MAX: usize = 1_024;
+const PREFIXES_MAX: usize = 1_024;
 
 pub async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetRequest) -> Result<QuotaSetResponse, Refusal> {
     let size = QuotaSize { bytes: request.quota_bytes };
     quota::check_size(size).map_err(Refusal::Invalid)?;
-    let user = users::permit(&node, &caller, State::check_root).await?.author.user;
-    node.consensus.propose(Gate::quota(quota_command::Change::Resize(size))).await?;
-    let bytes = node.gate.quota_bytes().unwrap_or(0);
+    let user = users::permit(&node, &caller, AuthState::check_root).await?.author.user;
+    node.consensus.propose(Admitter::quota(quota_command::Change::Resize(size))).await?;
+    let bytes = node.admitter.quota_bytes().unwrap_or(0);
     let (is_set, remote) = (size.bytes.is_some(), caller.peer.to_string());
     info!("an operator changed the quota", bytes = bytes, "is-set" = is_set, user = user, remote = remote);
     Ok(QuotaSetResponse { quota_bytes: bytes })
@@ -40,19 +40,19 @@ pub async fn show(
     _caller: Arc<Caller>,
     request: QuotaShowRequest,
 ) -> Result<QuotaShowResponse, Refusal> {
-    if request.prefixes.len() > PREFIXES_ASKED_MAX {
-        return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_ASKED_MAX} prefixes at most")));
+    if request.prefixes.len() > PREFIXES_MAX {
+        return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_MAX} prefixes at most")));
     }
     node.consensus.read_barrier().await?;
     let members = node.members.list();
-    let spaces = errands::spaces(&node, members.iter().map(|member| member.id).collect()).await;
+    let spaces = member_space::spaces(&node, members.iter().map(|member| member.id).collect()).await;
     let spaces: BTreeMap<_, _> = spaces.into_iter().collect();
     let fullest = spaces.values().map(|space| space.db_bytes).max().unwrap_or(0);
-    let (quota, quota_bytes) = (node.plugins.quota(), node.gate.quota_bytes());
+    let (quota, quota_bytes) = (node.plugins.quota(), node.admitter.quota_bytes());
     let decision = quota.decision();
     let mut prefixes: BTreeSet<Bytes> = request.prefixes.into_iter().collect();
     prefixes.extend(decision.iter().flat_map(|decision| &decision.limits).map(|limit| limit.prefix.clone()));
-    prefixes.extend(asked_for(&node));
+    prefixes.extend(monitored_prefixes(&node));
     let store = node.store.get();
     let usage = |prefix: Bytes| {
         let usage = store.usage_below(&prefix);
@@ -67,21 +67,21 @@ pub async fn show(
         full_members: node.alarms.list(AlarmType::Nospace.into()).iter().map(|alarm| alarm.member_id).collect(),
         growth_bytes_per_s,
         full_in_s: quota_bytes.and_then(|quota| quota::full_in_s(quota, fullest, growth_bytes_per_s)),
-        members: members.into_iter().map(|member| shown(spaces.get(&member.id), member)).collect(),
+        members: members.into_iter().map(|member| quota_member(spaces.get(&member.id), member)).collect(),
     })
 }
 
 /// The prefixes that the active quota plugins monitor.
-fn asked_for(node: &Node) -> Vec<Bytes> {
-    let table = node.roster.table();
-    let prefixes = table.of(Kind::Quota).iter().flat_map(|asked| match asked.readiness() {
+fn monitored_prefixes(node: &Node) -> Vec<Bytes> {
+    let table = node.loaded_plugins.table();
+    let prefixes = table.of(PolicyKind::Quota).iter().flat_map(|plugin| match plugin.readiness() {
         Readiness::Ready(prepared) => prepared.manifest().quota_prefixes(),
-        Readiness::Failed(_) | Readiness::Hindered(_) | Readiness::Preparing => &[][..],
+        Readiness::Failed(_) | Readiness::Retrying(_) | Readiness::Preparing => &[][..],
     });
     prefixes.map(|prefix| Bytes::copy_from_slice(&prefix.0)).collect()
 }
 
-fn shown(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
+fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
     let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
     QuotaMember {
         id: member.id.0,
@@ -95,8 +95,8 @@ fn shown(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
 
 /// Refuses a put that would exceed a prefix limit, so that it takes no space in the WAL. Apply checks transactions, since their
 /// branch depends on the keys at that time.
-pub(super) async fn check_limits(node: &Node, write: &Write) -> Result<(), Refusal> {
-    let Write::Put(put) = write else { return Ok(()) };
+pub(super) async fn check_limits(node: &Node, write: &WriteRequest) -> Result<(), Refusal> {
+    let WriteRequest::Put(put) = write else { return Ok(()) };
     if !node.plugins.quota().has_limits() || put.ignore_value {
         return Ok(());
     }

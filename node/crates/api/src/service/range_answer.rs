@@ -9,11 +9,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::ResponseHeader;
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use super::encoded::Encoded;
+use super::encoded::EncodedResponse;
 
 /// Field numbers of RangeResponse and KeyValue.
 const HEADER: u32 = 1;
@@ -41,15 +41,15 @@ pub struct EncodedKvs {
     last: BytesMut,
 }
 
-impl Sink for EncodedKvs {
+impl RangeSink for EncodedKvs {
     fn restart(&mut self) {
         *self = EncodedKvs::default();
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         let numbers = numbers(&found);
         let bytes = kv_bytes(&found, &numbers);
-        self.make_room(field_bytes(bytes));
+        self.reserve(field_bytes(bytes));
         let out = &mut self.last;
         put_length(KVS, bytes, out);
         put_bytes(KV_KEY, found.key, out);
@@ -65,7 +65,7 @@ impl EncodedKvs {
     /// Encodes KV pairs that were sorted or filtered first.
     pub fn of(kvs: &[KeyValue]) -> EncodedKvs {
         let mut encoded = EncodedKvs::default();
-        let all = kvs.iter().try_for_each(|kv| encoded.push(Found::of(kv)));
+        let all = kvs.iter().try_for_each(|kv| encoded.push(KeyValueRef::of(kv)));
         debug_assert!(all.is_continue(), "this sink never stops");
         encoded
     }
@@ -78,7 +78,7 @@ impl EncodedKvs {
         full
     }
 
-    fn make_room(&mut self, bytes: usize) {
+    fn reserve(&mut self, bytes: usize) {
         let used = self.last.len();
         if used + bytes <= self.last.capacity() {
             return;
@@ -102,12 +102,12 @@ pub(super) struct KvsLength {
     pub(super) bytes: usize,
 }
 
-impl Sink for KvsLength {
+impl RangeSink for KvsLength {
     fn restart(&mut self) {
         *self = KvsLength::default();
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         self.keys += 1;
         self.bytes += field_bytes(kv_bytes(&found, &numbers(&found)));
         ControlFlow::Continue(())
@@ -115,15 +115,15 @@ impl Sink for KvsLength {
 }
 
 /// A RangeResponse, encoded.
-pub struct RangeAnswer {
+pub struct RangeEncoder {
     head: ResponseHeader,
     kvs: EncodedKvs,
-    end: RangeEnd,
+    end: RangeSummary,
 }
 
-impl RangeAnswer {
-    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeEnd) -> RangeAnswer {
-        RangeAnswer { head, kvs, end }
+impl RangeEncoder {
+    pub fn new(head: ResponseHeader, kvs: EncodedKvs, end: RangeSummary) -> RangeEncoder {
+        RangeEncoder { head, kvs, end }
     }
 
     /// Returns the first piece, the other pieces and the total length.
@@ -149,14 +149,14 @@ impl RangeAnswer {
         (first.freeze(), full, bytes)
     }
 
-    pub(super) fn encoded(self, budget: &Budget) -> Encoded {
+    pub(super) fn encoded(self, budget: &Budget) -> EncodedResponse {
         let (first, rest, bytes) = self.pieces();
-        Encoded::of_pieces(bytes, first, rest, budget)
+        EncodedResponse::of_pieces(bytes, first, rest, budget)
     }
 }
 
 /// The integer fields of a KV pair: three before the value, one after it.
-fn numbers(found: &Found<'_>) -> [(u32, u64); 4] {
+fn numbers(found: &KeyValueRef<'_>) -> [(u32, u64); 4] {
     [
         (KV_CREATE_REVISION, found.created.0.cast_unsigned()),
         (KV_MOD_REVISION, found.modified.0.cast_unsigned()),
@@ -165,7 +165,7 @@ fn numbers(found: &Found<'_>) -> [(u32, u64); 4] {
     ]
 }
 
-fn kv_bytes(found: &Found<'_>, numbers: &[(u32, u64)]) -> usize {
+fn kv_bytes(found: &KeyValueRef<'_>, numbers: &[(u32, u64)]) -> usize {
     let of_bytes = |bytes: &[u8]| match bytes.len() {
         0 => 0,
         length => 1 + encoded_len_varint(length as u64) + length,
@@ -224,7 +224,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_is_what_the_message_would_be(
+        fn the_encoding_equals_prosts(
             kvs in prop::collection::vec(key_values(), 0..9),
             more: bool,
             count: i64,
@@ -232,15 +232,15 @@ mod tests {
         ) {
             let header = ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision, raft_term: 3 };
             let message = RangeResponse { header: Some(header), kvs, more, count };
-            let end = RangeEnd { more, count, revision: Revision(revision) };
+            let end = RangeSummary { more, count, revision: Revision(revision) };
             let kvs = EncodedKvs::of(&message.kvs);
             let mut length = KvsLength::default();
             for kv in &message.kvs {
-                prop_assert!(length.push(Found::of(kv)).is_continue());
+                prop_assert!(length.push(KeyValueRef::of(kv)).is_continue());
             }
             let without_kvs = RangeResponse { kvs: Vec::new(), ..message.clone() };
             prop_assert_eq!((length.keys, length.bytes), (message.kvs.len(), message.encoded_len() - without_kvs.encoded_len()));
-            let (first, rest, bytes) = RangeAnswer::new(header, kvs, end).pieces();
+            let (first, rest, bytes) = RangeEncoder::new(header, kvs, end).pieces();
             let encoded = [&[first][..], &rest[..]].concat().concat();
             prop_assert_eq!(&encoded, &message.encode_to_vec());
             prop_assert_eq!(bytes, encoded.len());
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn what_was_read_before_a_restart_is_forgotten() {
-        let found = |key| Found { key, created: Revision(1), modified: Revision(1), version: 1, lease: 0, value: b"v" };
+        let found = |key| KeyValueRef { key, created: Revision(1), modified: Revision(1), version: 1, lease: 0, value: b"v" };
         let mut kvs = EncodedKvs::default();
         assert!((0..1_000).all(|_| kvs.push(found(&[b'k'; 100])).is_continue()));
         kvs.restart();

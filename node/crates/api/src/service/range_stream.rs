@@ -11,21 +11,21 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kuorum_base::bounds::KEY_BYTES_MAX;
-use kuorum_base::budget::{Budget, Held};
+use kuorum_base::budget::{Budget, Reservation};
 use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::found::{Found, RangeEnd, Sink};
+use kuorum_store::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use kuorum_store::mvcc::query::{RangeQuery, SortOrder, SortTarget};
-use kuorum_store::mvcc::{Meter, ReadError, Store, range};
+use kuorum_store::mvcc::{ReadBudget, ReadError, Store, range};
 use prost::Message as _;
 
 use super::Node;
 use super::caller::Caller;
 use super::encoded::counted;
-use super::reads::{self, Read};
-use super::users::{self, Permit};
+use super::reads::{self, StoreRead};
+use super::users::{self, Authorization};
 
 /// From etcd (initialStreamChunkLimit).
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -37,7 +37,7 @@ const CHUNK_SIZES_MAX: usize = 2;
 pub(crate) struct RangeStream {
     node: Arc<Node>,
     caller: Arc<Caller>,
-    permit: Permit,
+    permit: Authorization,
     /// The rest of the range. `limit` is that of the next chunk.
     query: RangeQuery,
     /// The order of the keys within each chunk.
@@ -60,7 +60,7 @@ impl RangeStream {
         request: RangeRequest,
     ) -> Result<RangeStream, Refusal> {
         let serializable = request.serializable;
-        let mut query = node.gate.range(request)?;
+        let mut query = node.admitter.range(request)?;
         check(&query)?;
         query.order = SortOrder::None;
         let target = std::mem::replace(&mut query.target, SortTarget::Key);
@@ -72,7 +72,7 @@ impl RangeStream {
         }
         let permit = users::permit_read(&node, &caller, &query.key, &query.range_end).await?;
         // The bounds stay in memory for as long as the client reads.
-        (query.key, query.range_end) = (shortened(&query.key), shortened(&query.range_end));
+        (query.key, query.range_end) = (truncated_bound(&query.key), truncated_bound(&query.range_end));
         let wanted = if query.limit > 0 { query.limit } else { i64::MAX };
         query.limit = wanted.min(FIRST_CHUNK_KEYS);
         let (sent, header_revision, ended) = (0, 0, false);
@@ -81,19 +81,19 @@ impl RangeStream {
 
     /// The next chunk, encoded; `None` after the last.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
-        let Some((chunk, room)) = self.next_chunk().await? else { return Ok(None) };
+        let Some((chunk, reservation)) = self.next_chunk().await? else { return Ok(None) };
         let encoded = counted(chunk.encode_to_vec().into(), &self.node.budget);
-        drop((chunk, room));
+        drop((chunk, reservation));
         Ok(Some(encoded))
     }
 
     /// The next chunk, with its reservation in the budget.
-    async fn next_chunk(&mut self) -> Result<Option<(RangeStreamResponse, Held)>, Refusal> {
+    async fn next_chunk(&mut self) -> Result<Option<(RangeStreamResponse, Reservation)>, Refusal> {
         if self.ended {
             self.permit.confirm(&self.node)?;
             return Ok(None);
         }
-        let (chunk, end, room) = self.read(self.query.clone()).await?;
+        let (chunk, end, reservation) = self.read(self.query.clone()).await?;
         // The read may have been queued, and may include writes from after the permission check.
         self.permit.confirm(&self.node)?;
         // A single-key request must not continue to the following keys.
@@ -106,13 +106,13 @@ impl RangeStream {
             }
         }
         if self.query.count_only {
-            return Ok(Some((self.last(Vec::new(), false, end.count), room)));
+            return Ok(Some((self.last(Vec::new(), false, end.count), reservation)));
         }
         let keys = i64::try_from(kvs.len()).expect("a chunk's keys are counted in i64 throughout");
         self.sent += keys;
         self.wanted -= keys;
         if more {
-            self.query.key = after(&kvs.last().ok_or_else(no_progress)?.key);
+            self.query.key = next_key(&kvs.last().ok_or_else(no_progress)?.key);
         }
         range::sort(self.target, SortOrder::None, &mut kvs);
         if self.strips_values {
@@ -120,12 +120,12 @@ impl RangeStream {
         }
         if !more || self.wanted == 0 {
             let remaining = if more { self.count_remaining().await? } else { 0 };
-            return Ok(Some((self.last(kvs, remaining > 0, self.sent + remaining), room)));
+            return Ok(Some((self.last(kvs, remaining > 0, self.sent + remaining), reservation)));
         }
         let chunk = RangeResponse { kvs, ..RangeResponse::default() };
         let target_bytes = self.node.limits.request_bytes_max;
         self.query.limit = next_limit(self.query.limit, chunk.encoded_len(), target_bytes).min(self.wanted);
-        Ok(Some((RangeStreamResponse { range_response: Some(chunk) }, room)))
+        Ok(Some((RangeStreamResponse { range_response: Some(chunk) }, reservation)))
     }
 
     fn last(&mut self, kvs: Vec<KeyValue>, more: bool, count: i64) -> RangeStreamResponse {
@@ -145,33 +145,33 @@ impl RangeStream {
         Ok(self.read(query).await?.1.count)
     }
 
-    async fn read(&self, query: RangeQuery) -> Result<(Chunk, RangeEnd, Held), Refusal> {
+    async fn read(&self, query: RangeQuery) -> Result<(RangeChunk, RangeSummary, Reservation), Refusal> {
         metrics::get().mvcc.ranges.increment(1);
         let bytes_max = CHUNK_SIZES_MAX * self.node.limits.request_bytes_max;
-        reads::read(&self.node, &self.caller, Part { query, bytes_max, budget: self.node.budget.clone() }).await
+        reads::read(&self.node, &self.caller, ChunkRead { query, bytes_max, budget: self.node.budget.clone() }).await
     }
 }
 
 /// The read of one chunk.
-struct Part {
+struct ChunkRead {
     query: RangeQuery,
     bytes_max: usize,
     budget: Budget,
 }
 
-impl Read for Part {
-    type Found = (Chunk, RangeEnd, Held);
+impl StoreRead for ChunkRead {
+    type Found = (RangeChunk, RangeSummary, Reservation);
 
-    fn read(&self, store: &Store, meter: &mut Meter) -> Result<Self::Found, ReadError> {
-        let mut chunk = Chunk { bytes_max: self.bytes_max, ..Chunk::default() };
+    fn read(&self, store: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError> {
+        let mut chunk = RangeChunk { bytes_max: self.bytes_max, ..RangeChunk::default() };
         // Counting the remaining keys at an old revision would get slower with each chunk.
         let end = match self.query.count_only {
             true => store.visit_within(&self.query, meter, &mut chunk)?,
-            false => store.visit_on(&self.query, meter, &mut chunk)?,
+            false => store.visit_uncounted(&self.query, meter, &mut chunk)?,
         };
         chunk.kvs.truncate(usize::try_from(self.query.limit).unwrap_or(usize::MAX));
-        let room = self.budget.hold(chunk.bytes);
-        Ok((chunk, end, room))
+        let reservation = self.budget.reserve(chunk.bytes);
+        Ok((chunk, end, reservation))
     }
 
     fn is_counted(_: &Self::Found) -> bool {
@@ -181,19 +181,19 @@ impl Read for Part {
 
 /// Collects a chunk, bounded in bytes. The key limit derives from earlier chunks, and later values may be much larger.
 #[derive(Default)]
-struct Chunk {
+struct RangeChunk {
     kvs: Vec<KeyValue>,
     bytes: usize,
     bytes_max: usize,
     is_full: bool,
 }
 
-impl Sink for Chunk {
+impl RangeSink for RangeChunk {
     fn restart(&mut self) {
-        *self = Chunk { bytes_max: self.bytes_max, ..Chunk::default() };
+        *self = RangeChunk { bytes_max: self.bytes_max, ..RangeChunk::default() };
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         self.kvs.push(found.to_owned());
         self.bytes += found.key.len() + found.value.len();
         self.is_full = self.bytes >= self.bytes_max;
@@ -203,7 +203,7 @@ impl Sink for Chunk {
 
 /// Copies a range bound, truncated so that it still compares the same with every valid key. The original keeps the buffer of
 /// the whole request alive.
-fn shortened(key: &Bytes) -> Bytes {
+fn truncated_bound(key: &Bytes) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX + 1)])
 }
 
@@ -228,7 +228,7 @@ fn no_progress() -> Refusal {
 }
 
 /// The smallest key after this one.
-fn after(key: &Bytes) -> Bytes {
+fn next_key(key: &Bytes) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);

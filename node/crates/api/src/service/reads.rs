@@ -7,43 +7,43 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::budget::{Held, Use};
+use kuorum_base::budget::{Reservation, BudgetUse};
 use kuorum_state::refusal::Refusal;
-use kuorum_store::mvcc::{Meter, ReadError, Store};
+use kuorum_store::mvcc::{ReadBudget, ReadError, Store};
 use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::encoded::MESSAGE_BYTES_MAX;
-use super::lanes::Lane;
+use super::thread_pool::ThreadPool;
 use super::{Node, refusal_of};
 
 /// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
-pub(super) const ON_SHARD: Meter = Meter { keys: 1_000, bytes: 512 << 10, scans: false, kept_bytes: usize::MAX };
+pub(super) const INLINE_LIMITS: ReadBudget = ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, result_bytes: usize::MAX };
 /// The limits of a read in the medium pool: about twenty milliseconds.
-const MEDIUM: Meter = Meter { keys: 65_536, bytes: 8 << 20, scans: true, kept_bytes: usize::MAX };
+const MEDIUM_LIMITS: ReadBudget = ReadBudget { keys: 65_536, bytes: 8 << 20, allows_scans: true, result_bytes: usize::MAX };
 /// The initial result limit of a long read. A read that exceeds it restarts with [`GROWTH`] times as much.
-const FOUND_BYTES_FIRST: usize = 64 << 20;
+const RESULT_BYTES_FIRST: usize = 64 << 20;
 const GROWTH: usize = 4;
 /// Encoding makes a second copy of the result.
 const COPIES: usize = 2;
 
 /// A read of the store. It may run several times, each time within the limits of a meter.
-pub(super) trait Read: Send + Sync + 'static {
+pub(super) trait StoreRead: Send + Sync + 'static {
     type Found: Send + 'static;
     /// The limit on the result, in bytes of memory.
-    const FOUND_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
+    const RESULT_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
 
     /// # Errors
-    /// `Large` or `TooLarge` when the meter is exhausted.
-    fn read(&self, store: &Store, meter: &mut Meter) -> Result<Self::Found, ReadError>;
+    /// `OverBudget` or `ResultTooLarge` when the meter is exhausted.
+    fn read(&self, store: &Store, meter: &mut ReadBudget) -> Result<Self::Found, ReadError>;
 
     /// Whether the result counts against the budget.
     fn is_counted(found: &Self::Found) -> bool;
 }
 
 /// Runs a read whose whole result is in memory at once.
-pub(super) async fn read<R: Read>(node: &Node, caller: &Arc<Caller>, read: R) -> Result<R::Found, Refusal> {
-    if let Some(found) = on_shard(node, caller, &read).await? {
+pub(super) async fn read<R: StoreRead>(node: &Node, caller: &Arc<Caller>, read: R) -> Result<R::Found, Refusal> {
+    if let Some(found) = inline(node, caller, &read).await? {
         return Ok(found);
     }
     let read = Arc::new(read);
@@ -54,87 +54,87 @@ pub(super) async fn read<R: Read>(node: &Node, caller: &Arc<Caller>, read: R) ->
 }
 
 /// Runs a read on the I/O worker. `None` if it needs a thread pool.
-pub(super) async fn on_shard<R: Read>(node: &Node, caller: &Caller, read: &R) -> Result<Option<R::Found>, Refusal> {
+pub(super) async fn inline<R: StoreRead>(node: &Node, caller: &Caller, read: &R) -> Result<Option<R::Found>, Refusal> {
     while !caller.is_busy() {
-        let was_full = node.budget.is_full(Use::SmallAnswer);
-        let mut meter = ON_SHARD;
+        let was_full = node.budget.is_full(BudgetUse::SmallResponse);
+        let mut meter = INLINE_LIMITS;
         let found = read.read(&node.store.get(), &mut meter);
-        caller.kept_busy(ON_SHARD.keys - meter.keys, ON_SHARD.bytes - meter.bytes);
+        caller.record_read(INLINE_LIMITS.keys - meter.keys, INLINE_LIMITS.bytes - meter.bytes);
         let found = unless_large(found)?;
         if !was_full || !found.as_ref().is_some_and(R::is_counted) {
             return Ok(found);
         }
         // Only the smallest responses bypass the budget. Drop this one, and retry when there is capacity.
         drop(found);
-        node.room(Use::SmallAnswer).await?;
+        node.wait_for_budget(BudgetUse::SmallResponse).await?;
     }
     Ok(None)
 }
 
 /// Runs a read in the medium pool. `None` if it is too long for that.
-pub(super) async fn medium<R: Read>(node: &Node, caller: &Caller, read: &Arc<R>) -> Result<Option<R::Found>, Refusal> {
+pub(super) async fn medium<R: StoreRead>(node: &Node, caller: &Caller, read: &Arc<R>) -> Result<Option<R::Found>, Refusal> {
     let (store, read) = (node.store.get(), Arc::clone(read));
-    let read = move || read.read(&store, &mut MEDIUM.clone());
-    unless_large(with_room(node, (Use::LargeAnswer, &node.lanes.medium), caller, node.patience, read).await?)
+    let read = move || read.read(&store, &mut MEDIUM_LIMITS.clone());
+    unless_large(run_with_budget(node, (BudgetUse::LargeResponse, &node.pools.medium), caller, node.request_timeout, read).await?)
 }
 
 fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>, Refusal> {
     match found {
-        Err(ReadError::Large) => Ok(None),
+        Err(ReadError::OverBudget) => Ok(None),
         found => found.map(Some).map_err(refusal_of),
     }
 }
 
 /// Runs a read in the long pool, with no limit on the keys that it visits.
-pub(super) async fn long<R: Read>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found, Refusal> {
+pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found, Refusal> {
     // Leaves part of the budget for large responses to others.
-    let most = (node.budget.mark(Use::Events) / COPIES).min(R::FOUND_BYTES_MAX);
+    let most = (node.budget.limit(BudgetUse::Events) / COPIES).min(R::RESULT_BYTES_MAX);
     // Starts below the maximum, so that on a small machine one slow client does not block the others.
-    let mut kept_bytes = FOUND_BYTES_FIRST.min(most / 2);
+    let mut result_bytes = RESULT_BYTES_FIRST.min(most / 2);
     loop {
         // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
-        let room = tokio::time::timeout(node.patience, node.budget.hold_large(kept_bytes * COPIES));
+        let reservation = tokio::time::timeout(node.request_timeout, node.budget.reserve_large(result_bytes * COPIES));
         // A read that is canceled while queued releases its reservation at once.
-        let room = Waiting(Arc::new(Mutex::new(Some(room.await.map_err(|_| Refusal::NoRoom)?))));
-        let (store, read, held) = (node.store.get(), Arc::clone(&read), Arc::clone(&room.0));
+        let reservation = QueuedReservation(Arc::new(Mutex::new(Some(reservation.await.map_err(|_| Refusal::BudgetExhausted)?))));
+        let (store, read, held) = (node.store.get(), Arc::clone(&read), Arc::clone(&reservation.0));
         let found = move || {
-            let room = held.lock().take();
-            let found = read.read(&store, &mut Meter { kept_bytes, ..Meter::UNBOUNDED });
-            drop(room);
+            let reservation = held.lock().take();
+            let found = read.read(&store, &mut ReadBudget { result_bytes, ..ReadBudget::UNBOUNDED });
+            drop(reservation);
             found
         };
-        match node.lanes.long.run(caller.peer, found).await? {
-            Err(ReadError::TooLarge) if kept_bytes < most => kept_bytes = kept_bytes.saturating_mul(GROWTH).min(most),
+        match node.pools.long.run(caller.peer, found).await? {
+            Err(ReadError::ResultTooLarge) if result_bytes < most => result_bytes = result_bytes.saturating_mul(GROWTH).min(most),
             found => return found.map_err(refusal_of),
         }
     }
 }
 
 /// The reservation of a queued read.
-struct Waiting(Arc<Mutex<Option<Held>>>);
+struct QueuedReservation(Arc<Mutex<Option<Reservation>>>);
 
-impl Drop for Waiting {
+impl Drop for QueuedReservation {
     fn drop(&mut self) {
         self.0.lock().take();
     }
 }
 
-/// Runs a job in a pool, once the budget has capacity for its result. Waits at most `patience` for that. So memory exceeds the
+/// Runs a job in a pool, once the budget has capacity for its result. Waits at most `timeout` for that. So memory exceeds the
 /// budget by at most one result per pool thread.
-pub(super) async fn with_room<T: Send + 'static>(
+pub(super) async fn run_with_budget<T: Send + 'static>(
     node: &Node,
-    (purpose, lane): (Use, &Lane),
+    (purpose, pool): (BudgetUse, &ThreadPool),
     caller: &Caller,
-    patience: Duration,
+    timeout: Duration,
     work: impl Fn() -> T + Send + Sync + 'static,
 ) -> Result<T, Refusal> {
     let work = Arc::new(work);
     loop {
-        let room = tokio::time::timeout(patience, node.budget.wait_for_room(purpose));
-        room.await.map_err(|_| Refusal::NoRoom)?;
+        let reservation = tokio::time::timeout(timeout, node.budget.wait_for_capacity(purpose));
+        reservation.await.map_err(|_| Refusal::BudgetExhausted)?;
         let (budget, work) = (node.budget.clone(), Arc::clone(&work));
         let begin = move || (!budget.is_full(purpose)).then(|| work());
-        if let Some(done) = lane.run(caller.peer, begin).await? {
+        if let Some(done) = pool.run(caller.peer, begin).await? {
             return Ok(done);
         }
     }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 use kuorum_base::{info, metrics, warn};
-use kuorum_maintenance::snapshot::{Failure, Hashed, Outgoing};
+use kuorum_maintenance::snapshot::{SnapshotError, HashingWriter, PreparedSnapshot};
 use kuorum_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use kuorum_state::auth::{Author, Refused, State};
+use kuorum_state::auth::{Author, AuthError, AuthState};
 use kuorum_state::refusal::Refusal;
 use prost::Message as _;
 use tokio::sync::mpsc::error::TrySendError;
@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::caller::Caller;
-use super::places::{Place, Places};
+use super::stream_slots::{StreamSlot, StreamSlots};
 use super::{Node, users};
 
 /// Concurrent snapshots. Each may hold a copy of the store on disk.
@@ -30,7 +30,7 @@ const SNAPSHOTS_MAX: usize = 4;
 /// Snapshots that read the store concurrently. The duration of that phase does not depend on the client.
 const READS_MAX: usize = 2;
 /// How long a snapshot waits for its permit to read the store.
-const READ_PATIENCE: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of the file in one message (etcd: snapshotSendBufferSize).
 const PIECE_BYTES: usize = 32 << 10;
 /// Messages that may be queued for the client: 1 MiB.
@@ -43,13 +43,13 @@ const QUEUE_POLLS_MAX: u32 = 30_000;
 pub struct Snapshots {
     /// For the external sort of histories that do not fit into memory.
     dir: PathBuf,
-    places: Places,
+    slots: StreamSlots,
     reads: Arc<Semaphore>,
 }
 
 impl Snapshots {
     pub fn new(dir: PathBuf) -> Snapshots {
-        Snapshots { dir, places: Places::new(SNAPSHOTS_MAX), reads: Arc::new(Semaphore::new(READS_MAX)) }
+        Snapshots { dir, slots: StreamSlots::new(SNAPSHOTS_MAX), reads: Arc::new(Semaphore::new(READS_MAX)) }
     }
 }
 
@@ -67,16 +67,16 @@ impl SnapshotStream {
         caller: Arc<Caller>,
         _request: SnapshotRequest,
     ) -> Result<SnapshotStream, Refusal> {
-        let author = users::permit(&node, &caller, State::check_root).await?.author;
-        let place = node.snapshots.places.take().await?;
-        let read = timeout(READ_PATIENCE, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
-        let read = read.map_err(|_| Refusal::NoPlace)?.map_err(|_| Refusal::Stopped)?;
+        let author = users::permit(&node, &caller, AuthState::check_root).await?.author;
+        let slot = node.snapshots.slots.take().await?;
+        let read = timeout(READ_TIMEOUT, Arc::clone(&node.snapshots.reads).acquire_owned()).await;
+        let read = read.map_err(|_| Refusal::NoStreamSlot)?.map_err(|_| Refusal::Stopped)?;
         let (sender, messages) = mpsc::channel(PIECES_MAX);
         let (ended, outcome) = oneshot::channel();
         let send = move || {
-            rest::be_nice(rest::NICENESS);
+            throttle::lower_priority(throttle::NICENESS);
             // A client that has gone needs no answer.
-            ended.send(send(&node, &sender, (place, author), read)).ok();
+            ended.send(send(&node, &sender, (slot, author), read)).ok();
         };
         let started = std::thread::Builder::new().name("snapshot".into()).spawn(send);
         started.map_err(|error| Refusal::Internal(format!("cannot start a thread: {error}")))?;
@@ -97,29 +97,29 @@ impl SnapshotStream {
 fn send(
     node: &Node,
     client: &mpsc::Sender<Bytes>,
-    (mut place, author): (Place, Author),
+    (mut slot, author): (StreamSlot, Author),
     read: OwnedSemaphorePermit,
 ) -> Result<(), Refusal> {
     let (store, dir) = (node.store.get(), &node.snapshots.dir);
-    Outgoing::check_room(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
-    let outgoing = Outgoing::read(&store, dir, &|| !client.is_closed());
-    if let Err(refused) = node.users.auth.see().check_root(&author) {
+    PreparedSnapshot::check_free_space(&store, dir).map_err(|error| Refusal::Invalid(error.to_string()))?;
+    let outgoing = PreparedSnapshot::read(&store, dir, &|| !client.is_closed());
+    if let Err(refused) = node.users.auth.view().check_root(&author) {
         // The snapshot may hold writes from after the caller lost its rights. Clients log in again after `OldRevision`.
-        return Err(if author.is_nobody() { Refused::OldRevision } else { refused }.into());
+        return Err(if author.is_anonymous() { AuthError::OldRevision } else { refused }.into());
     }
     // A Raft snapshot may replace the store while the client reads.
     drop((store, read));
-    place.begin();
-    outgoing.and_then(|outgoing| write(node, client, &place, outgoing)).map_err(|error| {
+    slot.begin();
+    outgoing.and_then(|outgoing| write(node, client, &slot, outgoing)).map_err(|error| {
         if client.is_closed() {
             return Refusal::Stopped;
         }
         warn!("a snapshot was not sent", error = error.to_string());
-        if place.is_lost() { Refusal::PlaceLost } else { Refusal::Internal(format!("the snapshot broke off: {error}")) }
+        if slot.is_evicted() { Refusal::StreamSlotLost } else { Refusal::Internal(format!("the snapshot broke off: {error}")) }
     })
 }
 
-fn write(node: &Node, client: &mpsc::Sender<Bytes>, place: &Place, outgoing: Outgoing) -> Result<(), Failure> {
+fn write(node: &Node, client: &mpsc::Sender<Bytes>, slot: &StreamSlot, outgoing: PreparedSnapshot) -> Result<(), SnapshotError> {
     let (bytes, revision) = (outgoing.file_bytes(), outgoing.revision.0);
     let version = node.members.versions().cluster.to_string();
     info!(
@@ -128,27 +128,27 @@ fn write(node: &Node, client: &mpsc::Sender<Bytes>, place: &Place, outgoing: Out
         revision = revision,
         "storage-version" = version
     );
-    let pieces = Pieces { client, place, version, piece: BytesMut::new(), remaining_bytes: bytes };
+    let pieces = SnapshotChunker { client, slot, version, piece: BytesMut::new(), remaining_bytes: bytes };
     let begun = Instant::now();
-    let (mut pieces, hash) = outgoing.write(Hashed::new(pieces))?.finish();
+    let (mut pieces, hash) = outgoing.write(HashingWriter::new(pieces))?.finish();
     let sent = pieces.flush().and_then(|()| pieces.send(Bytes::copy_from_slice(&hash)));
-    sent.map_err(|error| Failure::Writing(error.into()))?;
+    sent.map_err(|error| SnapshotError::Writing(error.into()))?;
     metrics::get().disk.snapshot_seconds.record(begun.elapsed().as_secs_f64());
     info!("successfully sent database snapshot to client", "total-bytes" = bytes, revision = revision);
     Ok(())
 }
 
 /// Splits the file into messages.
-struct Pieces<'a> {
+struct SnapshotChunker<'a> {
     client: &'a mpsc::Sender<Bytes>,
-    place: &'a Place,
+    slot: &'a StreamSlot,
     /// The storage version.
     version: String,
     piece: BytesMut,
     remaining_bytes: u64,
 }
 
-impl Pieces<'_> {
+impl SnapshotChunker<'_> {
     /// Sends a message. Blocks while the queue is full.
     fn send(&self, blob: Bytes) -> io::Result<()> {
         let version = self.version.clone();
@@ -156,12 +156,12 @@ impl Pieces<'_> {
         let mut message: Bytes = response.encode_to_vec().into();
         let bytes = message.len();
         for _ in 0..QUEUE_POLLS_MAX {
-            if self.place.is_lost() {
+            if self.slot.is_evicted() {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "evicted as the slowest client while others wait"));
             }
             match self.client.try_send(message) {
                 Ok(()) => {
-                    self.place.moved(bytes);
+                    self.slot.count_bytes(bytes);
                     return Ok(());
                 }
                 Err(TrySendError::Closed(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
@@ -173,7 +173,7 @@ impl Pieces<'_> {
     }
 }
 
-impl Write for Pieces<'_> {
+impl Write for SnapshotChunker<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PIECE_BYTES - self.piece.len());
         self.piece.extend_from_slice(&bytes[..taken]);

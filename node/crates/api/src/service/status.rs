@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use kuorum_base::bounds::KEY_BYTES_MAX;
 use kuorum_state::auth;
-use kuorum_state::policy::plugins::Refused;
-use kuorum_state::refusal::{DenialCode, NoTurn, Refusal, Unjudged};
+use kuorum_state::policy::plugins::PluginChangeError;
+use kuorum_state::refusal::{DenialCode, ConcurrencyError, Refusal, NoVerdict};
 use tonic::Code;
 
 /// The text alone, for HTTP endpoints and log lines.
@@ -24,9 +24,9 @@ pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::KeyTooLarge => {
             (Code::InvalidArgument, format!("etcdserver: key is longer than {KEY_BYTES_MAX} bytes").into())
         }
-        Refusal::UnfitPlugin(sentence) => (Code::InvalidArgument, format!("kuorum: {sentence}").into()),
-        Refusal::NotTrusted(sentence) => (Code::PermissionDenied, format!("kuorum: {sentence}").into()),
-        Refusal::Invalid(sentence) => (Code::InvalidArgument, format!("etcdserver: {sentence}").into()),
+        Refusal::InvalidPlugin(message) => (Code::InvalidArgument, format!("kuorum: {message}").into()),
+        Refusal::NotTrusted(message) => (Code::PermissionDenied, format!("kuorum: {message}").into()),
+        Refusal::Invalid(message) => (Code::InvalidArgument, format!("etcdserver: {message}").into()),
         Refusal::Auth(refused) => {
             let (code, text) = auth_text(*refused);
             (code, Cow::Borrowed(text))
@@ -34,30 +34,30 @@ pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         Refusal::Plugin(refused) => (plugin_code(refused), format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
         Refusal::Denied(denial) => (denial_code(denial.code), denial.message.clone().into()),
-        Refusal::Unjudged(unjudged) => (Code::Unavailable, unjudged_text(unjudged).into()),
+        Refusal::NoVerdict(unchecked) => (Code::Unavailable, unchecked_text(unchecked).into()),
         // etcd implements locks and elections through an internal client, which loses the code.
-        Refusal::InTurn(refusal) => (Code::Unknown, text(refusal)),
-        Refusal::NoTurn(lacks) => (Code::Unknown, no_turn_text(*lacks).into()),
+        Refusal::ConcurrencyRequest(refusal) => (Code::Unknown, text(refusal)),
+        Refusal::Concurrency(lacks) => (Code::Unknown, concurrency_text(*lacks).into()),
         Refusal::WatchCancelled(reason) => (Code::FailedPrecondition, reason.clone().into()),
-        Refusal::Unimplemented(sentence) => (Code::Unimplemented, Cow::Borrowed(sentence)),
-        Refusal::UnsendableAnswer { bytes } => (
+        Refusal::Unimplemented(message) => (Code::Unimplemented, Cow::Borrowed(message)),
+        Refusal::UnsendableResponse { bytes } => (
             Code::ResourceExhausted,
             format!("grpc: trying to send message larger than max ({bytes} vs. {})", i32::MAX).into(),
         ),
-        Refusal::Internal(sentence) => (Code::Internal, format!("etcdserver: {sentence}").into()),
+        Refusal::Internal(message) => (Code::Internal, format!("etcdserver: {message}").into()),
         other => unreachable!("{other:?} has a fixed text"),
     }
 }
 
 // Refusals that etcd has no text for.
-const SHOWN_TOO_LARGE: &str =
+const WRITE_RESPONSE_TOO_LARGE: &str =
     "kuorum: the request is done, but what it asks to read is too large for one answer; read it in parts";
-const ANSWER_TOO_LARGE: &str =
+const RESPONSE_TOO_LARGE: &str =
     "kuorum: the answer is larger than --max-client-buffer-bytes allows; ask for less at a time";
 const NO_REVISIONS: &str =
     "kuorum: the store's revisions are nearly used up; copy the keys into a new cluster with `etcdctl make-mirror`";
-const NO_PLACE: &str = "kuorum: too many snapshots or uploads are under way; try again later, or ask another member";
-const PLACE_LOST: &str = "kuorum: the client was too slow, and others waited for its slot; try again later";
+const NO_SLOT: &str = "kuorum: too many snapshots or uploads are under way; try again later, or ask another member";
+const SLOT_LOST: &str = "kuorum: the client was too slow, and others waited for its slot; try again later";
 const LEARNER_NOT_PREPARED: &str =
     "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` tells why";
 const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
@@ -109,7 +109,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         }
         // etcd's table says ResourceExhausted, but what goes over its wire is Unknown, and clients know it by its text.
         Refusal::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
-        Refusal::NoRoom => (Code::ResourceExhausted, "etcdserver: too many requests"),
+        Refusal::BudgetExhausted => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         // The write is known not to be applied. etcd cannot tell that.
         Refusal::LeaderChanged => {
@@ -122,11 +122,11 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::TransferTimeout => (Code::Unknown, "etcdserver: request timed out, leader transfer took too long"),
         Refusal::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
         Refusal::UnknownHealthService => (Code::NotFound, "unknown service"),
-        Refusal::ShownTooLarge => (Code::ResourceExhausted, SHOWN_TOO_LARGE),
+        Refusal::WriteResponseTooLarge => (Code::ResourceExhausted, WRITE_RESPONSE_TOO_LARGE),
         Refusal::NoRevisions => (Code::FailedPrecondition, NO_REVISIONS),
-        Refusal::NoPlace => (Code::ResourceExhausted, NO_PLACE),
-        Refusal::PlaceLost => (Code::ResourceExhausted, PLACE_LOST),
-        Refusal::AnswerTooLarge => (Code::ResourceExhausted, ANSWER_TOO_LARGE),
+        Refusal::NoStreamSlot => (Code::ResourceExhausted, NO_SLOT),
+        Refusal::StreamSlotLost => (Code::ResourceExhausted, SLOT_LOST),
+        Refusal::ResponseTooLarge => (Code::ResourceExhausted, RESPONSE_TOO_LARGE),
         Refusal::LearnerNotPrepared => (Code::FailedPrecondition, LEARNER_NOT_PREPARED),
         Refusal::StalePolicy => (Code::Unavailable, STALE_POLICY),
         Refusal::SlowPolicy => (Code::Unavailable, SLOW_POLICY),
@@ -134,28 +134,28 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::KeyTooLarge
         | Refusal::Invalid(_)
         | Refusal::OverLimit(_)
-        | Refusal::UnfitPlugin(_)
+        | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)
         | Refusal::Auth(_)
         | Refusal::Plugin(_)
         | Refusal::Denied(_)
-        | Refusal::Unjudged(_)
+        | Refusal::NoVerdict(_)
         | Refusal::WatchCancelled(_)
-        | Refusal::NoTurn(_)
-        | Refusal::InTurn(_)
-        | Refusal::UnsendableAnswer { .. }
+        | Refusal::Concurrency(_)
+        | Refusal::ConcurrencyRequest(_)
+        | Refusal::UnsendableResponse { .. }
         | Refusal::Unimplemented(_)
         | Refusal::Internal(_) => return None,
     })
 }
 
 /// etcd's client library has no codes for these errors, so its server sends none.
-fn no_turn_text(lacks: NoTurn) -> &'static str {
-    match lacks {
-        NoTurn::LeaderUnnamed => "\"leader\" field must be provided",
-        NoTurn::NotLeader => "election: not leader",
-        NoTurn::NoLeader => "election: no leader",
-        NoTurn::SessionExpired => "mutex: session is expired",
+fn concurrency_text(reason: ConcurrencyError) -> &'static str {
+    match reason {
+        ConcurrencyError::MissingLeaderKey => "\"leader\" field must be provided",
+        ConcurrencyError::NotLeader => "election: not leader",
+        ConcurrencyError::NoLeader => "election: no leader",
+        ConcurrencyError::SessionExpired => "mutex: session is expired",
     }
 }
 
@@ -168,7 +168,7 @@ fn denial_code(code: DenialCode) -> Code {
     }
 }
 
-fn unjudged_text(Unjudged { plugin, failure }: &Unjudged) -> String {
+fn unchecked_text(NoVerdict { plugin, failure }: &NoVerdict) -> String {
     match failure {
         Some(failure) => format!("kuorum: plugin {plugin}, which is enforced, did not answer: {failure}"),
         None => format!("kuorum: plugin {plugin}, which is enforced, is not ready on this member yet"),
@@ -176,64 +176,64 @@ fn unjudged_text(Unjudged { plugin, failure }: &Unjudged) -> String {
 }
 
 /// Where etcd has no code for an error, its wire says Unknown.
-fn auth_text(refused: auth::Refused) -> (Code, &'static str) {
-    use auth::Refused;
+fn auth_text(refused: auth::AuthError) -> (Code, &'static str) {
+    use auth::AuthError;
     match refused {
-        Refused::NoName => (Code::InvalidArgument, "etcdserver: user name is empty"),
-        Refused::BadToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
-        Refused::OldRevision => (Code::InvalidArgument, "etcdserver: revision of auth store is old"),
-        Refused::Denied => (Code::PermissionDenied, "etcdserver: permission denied"),
-        Refused::NotEnabled => (Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
-        Refused::WrongPassword => {
+        AuthError::NoName => (Code::InvalidArgument, "etcdserver: user name is empty"),
+        AuthError::BadToken => (Code::Unauthenticated, "etcdserver: invalid auth token"),
+        AuthError::OldRevision => (Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+        AuthError::Denied => (Code::PermissionDenied, "etcdserver: permission denied"),
+        AuthError::NotEnabled => (Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
+        AuthError::WrongPassword => {
             (Code::InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        Refused::PasswordOfNone => {
+        AuthError::PasswordOfNone => {
             (Code::Unknown, "auth: authentication failed, password was given for no password user")
         }
-        Refused::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
-        Refused::BadHash => (Code::Unknown, "auth: authentication failed, password was given for no password user"),
-        Refused::CannotSign => (Code::Unknown, "auth: token signing attempted with verify-only key"),
-        Refused::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
-        Refused::NoRootRole => (Code::FailedPrecondition, "etcdserver: root user does not have root role"),
-        Refused::UserExists => (Code::FailedPrecondition, "etcdserver: user name already exists"),
-        Refused::NoUser => (Code::FailedPrecondition, "etcdserver: user name not found"),
-        Refused::NoRoleName => (Code::InvalidArgument, "etcdserver: role name is empty"),
-        Refused::RoleExists => (Code::FailedPrecondition, "etcdserver: role name already exists"),
-        Refused::NoRole => (Code::FailedPrecondition, "etcdserver: role name not found"),
-        Refused::RoleNotGranted => (Code::FailedPrecondition, "etcdserver: role is not granted to the user"),
-        Refused::NoPermission => (Code::InvalidArgument, "etcdserver: permission not given"),
-        Refused::PermissionNotGranted => {
+        AuthError::PasswordTooLong => (Code::Unknown, "bcrypt: password length exceeds 72 bytes"),
+        AuthError::BadHash => (Code::Unknown, "auth: authentication failed, password was given for no password user"),
+        AuthError::CannotSign => (Code::Unknown, "auth: token signing attempted with verify-only key"),
+        AuthError::NoRootUser => (Code::FailedPrecondition, "etcdserver: root user does not exist"),
+        AuthError::NoRootRole => (Code::FailedPrecondition, "etcdserver: root user does not have root role"),
+        AuthError::UserExists => (Code::FailedPrecondition, "etcdserver: user name already exists"),
+        AuthError::NoUser => (Code::FailedPrecondition, "etcdserver: user name not found"),
+        AuthError::NoRoleName => (Code::InvalidArgument, "etcdserver: role name is empty"),
+        AuthError::RoleExists => (Code::FailedPrecondition, "etcdserver: role name already exists"),
+        AuthError::NoRole => (Code::FailedPrecondition, "etcdserver: role name not found"),
+        AuthError::RoleNotGranted => (Code::FailedPrecondition, "etcdserver: role is not granted to the user"),
+        AuthError::NoPermission => (Code::InvalidArgument, "etcdserver: permission not given"),
+        AuthError::PermissionNotGranted => {
             (Code::FailedPrecondition, "etcdserver: permission is not granted to the role")
         }
-        Refused::BadChange => (Code::InvalidArgument, "etcdserver: invalid auth management"),
-        Refused::NameTooLong => (Code::InvalidArgument, "etcdserver: a name has at most 30720 bytes"),
+        AuthError::BadChange => (Code::InvalidArgument, "etcdserver: invalid auth management"),
+        AuthError::NameTooLong => (Code::InvalidArgument, "etcdserver: a name has at most 30720 bytes"),
     }
 }
 
-fn plugin_code(refused: &Refused) -> Code {
+fn plugin_code(refused: &PluginChangeError) -> Code {
     match refused {
-        Refused::BadName(_)
-        | Refused::BadHash
-        | Refused::BadSignature(_)
-        | Refused::ConfigTooLarge
-        | Refused::SourceTooLarge
-        | Refused::TooManyGrants
-        | Refused::GrantTooLarge
-        | Refused::OutsideTooLarge
-        | Refused::BadComponentSize(_)
-        | Refused::BadChunk(_)
-        | Refused::FailureTooLarge
-        | Refused::UnknownMode(_)
-        | Refused::Empty => Code::InvalidArgument,
-        Refused::NoPlugin(_) | Refused::NoRevision { .. } | Refused::NoMember => Code::NotFound,
-        Refused::TooManyPlugins | Refused::NoRoom => Code::ResourceExhausted,
-        Refused::UploadReplaced | Refused::EpochMoved { .. } => Code::Aborted,
-        Refused::IsPrevious { .. }
-        | Refused::NoPrevious(_)
-        | Refused::NoComponent
-        | Refused::NotReady { .. }
-        | Refused::Unusable(_)
-        | Refused::InUse(_) => Code::FailedPrecondition,
+        PluginChangeError::BadName(_)
+        | PluginChangeError::BadHash
+        | PluginChangeError::BadSignature(_)
+        | PluginChangeError::ConfigTooLarge
+        | PluginChangeError::SourceTooLarge
+        | PluginChangeError::TooManyGrants
+        | PluginChangeError::GrantTooLarge
+        | PluginChangeError::OutsideTooLarge
+        | PluginChangeError::BadComponentSize(_)
+        | PluginChangeError::BadChunk(_)
+        | PluginChangeError::FailureTooLarge
+        | PluginChangeError::UnknownMode(_)
+        | PluginChangeError::Empty => Code::InvalidArgument,
+        PluginChangeError::NoPlugin(_) | PluginChangeError::NoRevision { .. } | PluginChangeError::NoMember => Code::NotFound,
+        PluginChangeError::TooManyPlugins | PluginChangeError::ComponentsTooLarge => Code::ResourceExhausted,
+        PluginChangeError::UploadReplaced | PluginChangeError::EpochMoved { .. } => Code::Aborted,
+        PluginChangeError::IsPrevious { .. }
+        | PluginChangeError::NoPrevious(_)
+        | PluginChangeError::NoComponent
+        | PluginChangeError::NotReady { .. }
+        | PluginChangeError::Unusable(_)
+        | PluginChangeError::InUse(_) => Code::FailedPrecondition,
     }
 }
 
@@ -245,7 +245,7 @@ mod tests {
     fn every_refusal_has_a_code_and_a_text() {
         use Refusal::*;
         // The compiler keeps `fixed` complete. The refusals that it leaves out need a text too.
-        let plugin = Plugin(Box::new(Refused::NoComponent));
+        let plugin = Plugin(Box::new(PluginChangeError::NoComponent));
         for refusal in [KeyTooLarge, Invalid("x".into()), plugin, Unimplemented("x"), Internal("x".into())] {
             assert!(fixed(&refusal).is_none());
             assert!(!text(&refusal).is_empty());
@@ -254,16 +254,16 @@ mod tests {
 
     #[test]
     fn what_clients_match_on_is_etcds() {
-        let told = |refusal: Refusal| {
+        let described = |refusal: Refusal| {
             let (code, text) = describe(&refusal);
             (code, text.into_owned())
         };
         // Seen on etcd 3.7.3.
-        assert_eq!(told(Refusal::EmptyKey), (Code::InvalidArgument, "etcdserver: key is not provided".into()));
+        assert_eq!(described(Refusal::EmptyKey), (Code::InvalidArgument, "etcdserver: key is not provided".into()));
         assert_eq!(
-            told(Refusal::BadLeaderTransferee),
+            described(Refusal::BadLeaderTransferee),
             (Code::FailedPrecondition, "etcdserver: bad leader transferee".into())
         );
-        assert_eq!(told(Refusal::TooManyRequests), (Code::Unknown, "etcdserver: too many requests".into()));
+        assert_eq!(described(Refusal::TooManyRequests), (Code::Unknown, "etcdserver: too many requests".into()));
     }
 }

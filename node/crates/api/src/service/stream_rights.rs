@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kuorum_state::auth::Refused;
-use kuorum_state::auth::token::Lookup;
+use kuorum_state::auth::AuthError;
+use kuorum_state::auth::token::TokenUse;
 use kuorum_state::refusal::Refusal;
 
 use super::caller::Caller;
 use super::{Node, users};
 
 /// How often an idle stream is checked.
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct StreamRights {
     node: Arc<Node>,
@@ -38,22 +38,22 @@ impl StreamRights {
         if !auth.is_enabled() {
             return Ok(());
         }
-        let state = auth.see();
-        let author = users::identify(&self.node, &self.caller, &state, Lookup::Check)?;
+        let state = auth.view();
+        let author = users::identify(&self.node, &self.caller, &state, TokenUse::Check)?;
         state.check_root(&author)?;
         if self.caller.token.is_some()
             && let Ok(password) = state.password_of(&author.user)
             && *self.password.get_or_insert_with(|| password.clone()) != password
         {
-            return Err(Refused::BadToken.into());
+            return Err(AuthError::BadToken.into());
         }
         Ok(())
     }
 
     /// Resolves when the rights have ended.
-    pub(crate) async fn lost(&mut self) -> Refusal {
+    pub(crate) async fn revoked(&mut self) -> Refusal {
         loop {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(refusal) = self.check() {
                 return refusal;
             }

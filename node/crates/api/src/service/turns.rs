@@ -4,7 +4,7 @@
 //! candidates meet in the same election. All steps use the ordinary services, with the caller's rights and limits. Only the key
 //! of a caller that has gone is deleted with the cluster's rights ([`guard`]).
 
-mod place;
+mod guard;
 
 use std::sync::Arc;
 
@@ -17,33 +17,33 @@ use kuorum_proto::etcdserverpb::{
 use kuorum_proto::mvccpb::{KeyValue, event};
 use prost::Message;
 
-use self::place::Place;
-pub(crate) use self::place::all_have_left;
-use kuorum_state::refusal::{NoTurn, Refusal};
+use self::guard::QueueGuard;
+pub(crate) use self::guard::wait_for_cleanups;
+use kuorum_state::refusal::{ConcurrencyError, Refusal};
 use kuorum_state::watch::{WatchRequests, WatchResponses};
 
 use super::caller::Caller;
-use super::encoded::Encoded;
+use super::encoded::EncodedResponse;
 use super::{Node, kv, lease, watch};
 
 /// The TTL of the lease that the server grants to a caller without one (etcd: defaultSessionTTL).
-const OWN_LEASE_SECONDS: i64 = 60;
+const DEFAULT_TTL_SECONDS: i64 = 60;
 
 /// An in-process client that calls the services as `caller`. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct LocalClient {
     pub(super) node: Arc<Node>,
     pub(super) caller: Arc<Caller>,
 }
 
 /// A candidate's key.
 #[derive(Clone)]
-pub(super) struct Turn {
+pub(super) struct QueueKey {
     pub(super) key: Bytes,
     pub(super) create_revision: i64,
 }
 
-impl Turn {
+impl QueueKey {
     /// A txn that deletes the key, unless it was recreated since.
     fn deletion(&self) -> TxnRequest {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
@@ -57,13 +57,13 @@ impl Turn {
 
 /// The keys under the name of a lock or an election.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct WaitQueue {
     pub(super) prefix: Bytes,
 }
 
-impl Line {
-    pub(super) fn of(name: &[u8]) -> Line {
-        Line { prefix: [name, b"/"].concat().into() }
+impl WaitQueue {
+    pub(super) fn of(name: &[u8]) -> WaitQueue {
+        WaitQueue { prefix: [name, b"/"].concat().into() }
     }
 
     /// The key of a lease. Go writes negative numbers with their sign.
@@ -125,8 +125,8 @@ pub(super) fn one(key: &Bytes) -> RangeRequest {
 }
 
 /// The first KV pair of the range response at this index of a txn.
-pub(super) fn found(response: &TxnResponse, place: usize) -> Option<&KeyValue> {
-    match response.responses.get(place)?.response.as_ref()? {
+pub(super) fn found(response: &TxnResponse, index: usize) -> Option<&KeyValue> {
+    match response.responses.get(index)?.response.as_ref()? {
         response_op::Response::ResponseRange(range) => range.kvs.first(),
         _ => None,
     }
@@ -137,27 +137,27 @@ pub(super) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
 }
 
 /// Wraps a refusal so that it loses its code, as in etcd. Refusals by plugins keep theirs, since etcd has no such refusals.
-pub(super) fn in_turn(refusal: Refusal) -> Refusal {
+pub(super) fn wrap_refusal(refusal: Refusal) -> Refusal {
     match refusal {
-        Refusal::Denied(_) | Refusal::Unjudged(_) => refusal,
-        other => Refusal::InTurn(Box::new(other)),
+        Refusal::Denied(_) | Refusal::NoVerdict(_) => refusal,
+        other => Refusal::ConcurrencyRequest(Box::new(other)),
     }
 }
 
 /// Decodes a service's encoded response.
-pub(super) fn decoded<M: Message + Default>(encoded: Encoded) -> Result<M, Refusal> {
-    let Encoded { first, rest, later: None, .. } = encoded else { return Err(Refusal::AnswerTooLarge) };
+pub(super) fn decoded<M: Message + Default>(encoded: EncodedResponse) -> Result<M, Refusal> {
+    let EncodedResponse { first, rest, lazy_rest: None, .. } = encoded else { return Err(Refusal::ResponseTooLarge) };
     let whole = if rest.is_empty() { first } else { [&[first][..], &rest].concat().concat().into() };
     M::decode(whole).map_err(|error| Refusal::Internal(error.to_string()))
 }
 
-impl Asker {
+impl LocalClient {
     pub(super) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
-        decoded(kv::txn(Arc::clone(&self.node), Arc::clone(&self.caller), txn).await.map_err(in_turn)?)
+        decoded(kv::txn(Arc::clone(&self.node), Arc::clone(&self.caller), txn).await.map_err(wrap_refusal)?)
     }
 
     pub(super) async fn range(&self, range: RangeRequest) -> Result<RangeResponse, Refusal> {
-        decoded(kv::range(Arc::clone(&self.node), Arc::clone(&self.caller), range).await.map_err(in_turn)?)
+        decoded(kv::range(Arc::clone(&self.node), Arc::clone(&self.caller), range).await.map_err(wrap_refusal)?)
     }
 
     /// Returns the caller's lease, or grants one.
@@ -165,23 +165,23 @@ impl Asker {
         if named != 0 {
             return Ok(named);
         }
-        let grant = LeaseGrantRequest { ttl: OWN_LEASE_SECONDS, id: 0 };
-        Ok(lease::grant(Arc::clone(&self.node), Arc::clone(&self.caller), grant).await.map_err(in_turn)?.id)
+        let grant = LeaseGrantRequest { ttl: DEFAULT_TTL_SECONDS, id: 0 };
+        Ok(lease::grant(Arc::clone(&self.node), Arc::clone(&self.caller), grant).await.map_err(wrap_refusal)?.id)
     }
 
     /// Waits until no key in the queue is older than this one. If the call fails or is canceled meanwhile, the key is deleted.
-    pub(super) async fn wait_for(&self, place: &mut Place) -> Result<(), Refusal> {
-        let (line, turn) = place.begin_waiting();
+    pub(super) async fn wait_for(&self, guard: &mut QueueGuard) -> Result<(), Refusal> {
+        let (queue, candidate) = guard.begin_waiting();
         loop {
             let before = RangeRequest {
                 sort_order: range_request::SortOrder::Descend.into(),
-                max_create_revision: turn.create_revision - 1,
-                ..line.one_by_creation()
+                max_create_revision: candidate.create_revision - 1,
+                ..queue.one_by_creation()
             };
             let response = self.range(without_values(before)).await?;
             let Some(previous) = response.kvs.first() else { break };
             let mut events =
-                Events::of(self, previous.key.clone(), Bytes::new(), revision_of(response.header.as_ref()));
+                LocalWatch::of(self, previous.key.clone(), Bytes::new(), revision_of(response.header.as_ref()));
             let is_delete = |response: &WatchResponse| {
                 response.events.iter().any(|event| event.r#type() == event::EventType::Delete)
             };
@@ -191,34 +191,34 @@ impl Asker {
     }
 
     /// Refuses a caller whose key is gone. Its lease may have expired, or an earlier call with that lease may have deleted it.
-    pub(super) async fn check(&self, turn: &Turn, refusal: NoTurn) -> Result<Option<ResponseHeader>, Refusal> {
-        let response = self.range(one(&turn.key)).await?;
-        match response.kvs.first().is_some_and(|found| found.create_revision == turn.create_revision) {
+    pub(super) async fn check(&self, candidate: &QueueKey, refusal: ConcurrencyError) -> Result<Option<ResponseHeader>, Refusal> {
+        let response = self.range(one(&candidate.key)).await?;
+        match response.kvs.first().is_some_and(|found| found.create_revision == candidate.create_revision) {
             true => Ok(response.header),
-            false => Err(Refusal::NoTurn(refusal)),
+            false => Err(Refusal::Concurrency(refusal)),
         }
     }
 
     /// Deletes a key, unless it was recreated since.
-    pub(super) async fn leave(&self, turn: &Turn) -> Result<TxnResponse, Refusal> {
-        self.txn(turn.deletion()).await
+    pub(super) async fn leave(&self, candidate: &QueueKey) -> Result<TxnResponse, Refusal> {
+        self.txn(candidate.deletion()).await
     }
 }
 
 /// An in-process watch.
-pub(super) struct Events {
+pub(super) struct LocalWatch {
     /// Dropping this half would close the stream.
     _requests: WatchRequests,
     responses: WatchResponses,
 }
 
-impl Events {
-    pub(super) fn of(asker: &Asker, key: Bytes, range_end: Bytes, start_revision: i64) -> Events {
-        let (requests, responses) = asker.node.watch.open();
+impl LocalWatch {
+    pub(super) fn of(client: &LocalClient, key: Bytes, range_end: Bytes, start_revision: i64) -> LocalWatch {
+        let (requests, responses) = client.node.watch.open();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         let request_union = Some(watch_request::RequestUnion::CreateRequest(create));
-        watch::handle(&asker.node, &asker.caller, &requests, WatchRequest { request_union });
-        Events { _requests: requests, responses }
+        watch::handle(&client.node, &client.caller, &requests, WatchRequest { request_union });
+        LocalWatch { _requests: requests, responses }
     }
 
     /// The next events. `None` if some are compacted, and the caller has to read the keys again.

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::method::{Asker, Method};
+use kuorum_base::method::{MethodAccess, Method};
 use kuorum_proto::etcdserverpb::{DeleteRangeRequest, TxnRequest};
-use kuorum_state::admission::permission::Check;
-use kuorum_state::admission::{Write, shape};
-use kuorum_state::auth::token::Tokens;
-use kuorum_state::auth::token::{Known, Lookup};
-use kuorum_state::auth::{Access, Auth, Author, Refused, Rights, Seen, State};
+use kuorum_state::admission::permission::PermissionCheck;
+use kuorum_state::admission::{WriteRequest, validation};
+use kuorum_state::auth::token::SimpleTokens;
+use kuorum_state::auth::token::{TokenStatus, TokenUse};
+use kuorum_state::auth::{KeyAccess, Auth, Author, AuthError, KeyRights, AuthView, AuthState};
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeySet as _;
@@ -27,19 +27,19 @@ use super::jwt::Jwt;
 
 /// The token provider.
 #[derive(Clone)]
-pub enum Logins {
+pub enum TokenProvider {
     /// Logins are disabled.
     None,
-    Simple(Tokens),
+    Simple(SimpleTokens),
     Signed(Arc<Jwt>),
 }
 
-impl Logins {
+impl TokenProvider {
     /// The simple tokens, which apply maintains.
-    pub fn tokens(&self) -> Option<&Tokens> {
+    pub fn tokens(&self) -> Option<&SimpleTokens> {
         match self {
-            Logins::Simple(tokens) => Some(tokens),
-            Logins::None | Logins::Signed(_) => None,
+            TokenProvider::Simple(tokens) => Some(tokens),
+            TokenProvider::None | TokenProvider::Signed(_) => None,
         }
     }
 }
@@ -47,57 +47,57 @@ impl Logins {
 /// Users and roles, and how they log in.
 pub struct Users {
     pub auth: Auth,
-    pub logins: Logins,
+    pub logins: TokenProvider,
     pub bcrypt_cost: u32,
     /// Whether a client without a token is authenticated by its certificate's common name.
-    pub names_by_certificate: bool,
+    pub cert_auth: bool,
 }
 
 /// A passed permission check, and the user who passed it.
-pub(super) struct Permit {
+pub(super) struct Authorization {
     /// The users and roles that it is based on. `None` while authentication is off, and for the cluster itself.
-    users: Option<Seen>,
+    users: Option<AuthView>,
     pub(super) author: Author,
 }
 
-impl Permit {
+impl Authorization {
     /// Checks after a read that the permission held throughout.
     ///
     /// # Errors
     /// `OldRevision` when users or roles have changed meanwhile.
     pub(super) fn confirm(&self, node: &Node) -> Result<(), Refusal> {
         let auth = &node.users.auth;
-        let counts = self.users.as_ref().map_or_else(|| !auth.is_enabled(), |users| auth.still_counts(users));
-        if counts { Ok(()) } else { Err(Refused::OldRevision.into()) }
+        let is_valid = self.users.as_ref().map_or_else(|| !auth.is_enabled(), |users| auth.is_current(users));
+        if is_valid { Ok(()) } else { Err(AuthError::OldRevision.into()) }
     }
 
     /// Whether the caller may read all of these keys.
-    pub(super) fn check_reads(&self, keys: &[Bytes]) -> Result<(), Refused> {
+    pub(super) fn check_reads(&self, keys: &[Bytes]) -> Result<(), AuthError> {
         let Some(users) = &self.users else { return Ok(()) };
         if users.check_root(&self.author).is_ok() {
             return Ok(());
         }
         match users.rights(&self.author)? {
-            Rights::All => Ok(()),
-            Rights::Some(permissions) if permissions.keys(Access::Read).contains_all(keys) => Ok(()),
-            Rights::Some(_) => Err(Refused::Denied),
+            KeyRights::All => Ok(()),
+            KeyRights::Some(permissions) if permissions.keys(KeyAccess::Read).contains_all(keys) => Ok(()),
+            KeyRights::Some(_) => Err(AuthError::Denied),
         }
     }
 
     /// The caller with user name and roles, as plugins see it. `None` for an anonymous caller.
     pub(super) fn named(&self, caller: &Caller) -> Option<Arc<Caller>> {
-        let users = self.users.as_ref().filter(|_| !self.author.is_nobody())?;
+        let users = self.users.as_ref().filter(|_| !self.author.is_anonymous())?;
         let roles = users.roles_of(&self.author.user).unwrap_or_default().to_vec();
-        Some(caller.known_as(self.author.user.clone(), roles))
+        Some(caller.with_user(self.author.user.clone(), roles))
     }
 }
 
 /// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.
-pub async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
-    let permit = match method.asker() {
-        Asker::Anybody => return Ok(()),
-        Asker::Named => permit(node, caller, State::check_named).await,
-        Asker::Root => permit(node, caller, State::check_root).await,
+pub async fn authorize_method(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
+    let permit = match method.access() {
+        MethodAccess::Anyone => return Ok(()),
+        MethodAccess::Authenticated => permit(node, caller, AuthState::check_authenticated).await,
+        MethodAccess::Root => permit(node, caller, AuthState::check_root).await,
     };
     permit.map(drop)
 }
@@ -106,13 +106,13 @@ pub async fn guard(node: &Node, caller: &Caller, method: Method) -> Result<(), R
 pub(super) async fn permit(
     node: &Node,
     caller: &Caller,
-    check: impl Fn(&State, &Author) -> Result<(), Refused>,
-) -> Result<Permit, Refusal> {
+    check: impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
+) -> Result<Authorization, Refusal> {
     if caller.has_cluster_rights() {
-        return Ok(Permit { users: None, author: Author::cluster() });
+        return Ok(Authorization { users: None, author: Author::cluster() });
     }
     if !node.users.auth.is_enabled() {
-        return Ok(Permit { users: None, author: Author::default() });
+        return Ok(Authorization { users: None, author: Author::default() });
     }
     match checked(node, caller, &check).await {
         Err(Refusal::Auth(_)) if node.consensus.status().leader.is_some() => {
@@ -126,30 +126,30 @@ pub(super) async fn permit(
 async fn checked(
     node: &Node,
     caller: &Caller,
-    check: &impl Fn(&State, &Author) -> Result<(), Refused>,
-) -> Result<Permit, Refusal> {
-    let users = node.users.auth.see();
+    check: &impl Fn(&AuthState, &Author) -> Result<(), AuthError>,
+) -> Result<Authorization, Refusal> {
+    let users = node.users.auth.view();
     let author = match (&node.users.logins, &caller.token) {
         // Verifying a signature that is not cached may take milliseconds.
-        (Logins::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.remembers(token) => {
+        (TokenProvider::Signed(jwt), Some(token)) if users.is_enabled() && !jwt.is_cached(token) => {
             let (jwt, token, now) = (Arc::clone(jwt), token.clone(), unix_ms() / 1_000);
-            let known = node.lanes.medium.run(caller.peer, move || jwt.author_of(&token, now)).await?;
-            known.ok_or(Refused::BadToken)?
+            let known = node.pools.medium.run(caller.peer, move || jwt.author_of(&token, now)).await?;
+            known.ok_or(AuthError::BadToken)?
         }
         _ => author_of(node, caller, &users)?,
     };
     check(&users, &author)?;
-    Ok(Permit { users: Some(users), author })
+    Ok(Authorization { users: Some(users), author })
 }
 
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
 pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
-    if let (Logins::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
-        && !jwt.remembers(token)
+    if let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
+        && !jwt.is_cached(token)
     {
         return None;
     }
-    let author = author_of(node, caller, &node.users.auth.see()).ok()?;
+    let author = author_of(node, caller, &node.users.auth.view()).ok()?;
     Some(author.user).filter(|name| !name.is_empty())
 }
 
@@ -157,29 +157,29 @@ pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
 /// called, and see the caller's current name and roles.
 pub(super) fn for_cleanup(node: &Node, caller: &Caller) -> Arc<Caller> {
     let user = node.users.auth.is_enabled().then(|| name_of(node, caller)).flatten();
-    let roles = user.as_ref().and_then(|user| Some(node.users.auth.see().roles_of(user).ok()?.to_vec()));
+    let roles = user.as_ref().and_then(|user| Some(node.users.auth.view().roles_of(user).ok()?.to_vec()));
     caller.with_cluster_rights(user, roles.unwrap_or_default())
 }
 
 /// Authenticates a caller from local state. This extends the life of a simple token.
-fn author_of(node: &Node, caller: &Caller, users: &State) -> Result<Author, Refused> {
-    identify(node, caller, users, Lookup::Use)
+fn author_of(node: &Node, caller: &Caller, users: &AuthState) -> Result<Author, AuthError> {
+    identify(node, caller, users, TokenUse::Refresh)
 }
 
-pub(super) fn identify(node: &Node, caller: &Caller, users: &State, lookup: Lookup) -> Result<Author, Refused> {
-    let at_once = |user: &str| Author { user: user.to_owned(), revision: users.revision() };
+pub(super) fn identify(node: &Node, caller: &Caller, users: &AuthState, lookup: TokenUse) -> Result<Author, AuthError> {
+    let author_now = |user: &str| Author { user: user.to_owned(), revision: users.revision() };
     let Some(token) = caller.token.as_ref().filter(|_| users.is_enabled()) else {
-        let name = caller.certificate.as_deref().filter(|_| node.users.names_by_certificate);
-        return Ok(name.map(at_once).unwrap_or_default());
+        let name = caller.certificate.as_deref().filter(|_| node.users.cert_auth);
+        return Ok(name.map(author_now).unwrap_or_default());
     };
     match &node.users.logins {
-        Logins::None => Err(Refused::BadToken),
-        Logins::Signed(jwt) => jwt.author_of(token, unix_ms() / 1_000).ok_or(Refused::BadToken),
-        Logins::Simple(tokens) => {
+        TokenProvider::None => Err(AuthError::BadToken),
+        TokenProvider::Signed(jwt) => jwt.author_of(token, unix_ms() / 1_000).ok_or(AuthError::BadToken),
+        TokenProvider::Simple(tokens) => {
             match tokens.user_of(token, node.consensus.status().applied, now_ms(node.started), lookup) {
-                Known::User(user) => Ok(at_once(&user)),
+                TokenStatus::User(user) => Ok(author_now(&user)),
                 // `permit` retries after a read barrier.
-                Known::NotYet | Known::Nobody => Err(Refused::BadToken),
+                TokenStatus::NotApplied | TokenStatus::Invalid => Err(AuthError::BadToken),
             }
         }
     }
@@ -187,13 +187,13 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &State, lookup: Look
 
 // ---- keys
 
-pub(super) async fn permit_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<Permit, Refusal> {
-    permit(node, caller, |users, author| Check::new(users, author, &node.leases).keys(Access::Read, key, range_end))
+pub(super) async fn permit_read(node: &Node, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<Authorization, Refusal> {
+    permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).keys(KeyAccess::Read, key, range_end))
         .await
 }
 
-pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -> Result<Permit, Refusal> {
-    permit(node, caller, |users, author| Check::new(users, author, &node.leases).txn(txn)).await
+pub(super) async fn permit_txn(node: &Node, caller: &Caller, txn: &TxnRequest) -> Result<Authorization, Refusal> {
+    permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).txn(txn)).await
 }
 
 /// Validates a delete request before checking permissions, as etcd does.
@@ -201,17 +201,17 @@ pub(super) async fn permit_delete(
     node: &Node,
     caller: &Caller,
     request: &DeleteRangeRequest,
-) -> Result<Permit, Refusal> {
-    shape::check_delete(request)?;
-    permit(node, caller, |users, author| Check::new(users, author, &node.leases).delete(request)).await
+) -> Result<Authorization, Refusal> {
+    validation::check_delete(request)?;
+    permit(node, caller, |users, author| PermissionCheck::new(users, author, &node.leases).delete(request)).await
 }
 
 /// Checks the permission for a write before it is proposed. Apply checks it again.
-pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &Write) -> Result<Permit, Refusal> {
-    let check = |users: &State, author: &Author| match write {
-        Write::Put(put) => Check::new(users, author, &node.leases).put(put),
-        Write::Txn(txn) => Check::new(users, author, &node.leases).txn(txn),
-        Write::LeaseGrant { .. } => users.check_named(author),
+pub(super) async fn permit_write(node: &Node, caller: &Caller, write: &WriteRequest) -> Result<Authorization, Refusal> {
+    let check = |users: &AuthState, author: &Author| match write {
+        WriteRequest::Put(put) => PermissionCheck::new(users, author, &node.leases).put(put),
+        WriteRequest::Txn(txn) => PermissionCheck::new(users, author, &node.leases).txn(txn),
+        WriteRequest::LeaseGrant { .. } => users.check_authenticated(author),
     };
     permit(node, caller, check).await
 }
@@ -225,15 +225,15 @@ pub(super) async fn permit_renewals(node: &Node, caller: &Caller, ids: &[i64]) -
         return Ok(ids.len());
     }
     let first = ids.first().copied().unwrap_or_default();
-    let renews = |users: &State, author: &Author, id: i64| {
+    let renews = |users: &AuthState, author: &Author, id: i64| {
         // Root may renew even with an outdated token.
         if users.check_root(author).is_ok() {
             return Ok(());
         }
-        users.check_named(author)?;
-        Check::new(users, author, &node.leases).lease(Access::Write, LeaseId(id))
+        users.check_authenticated(author)?;
+        PermissionCheck::new(users, author, &node.leases).lease(KeyAccess::Write, LeaseId(id))
     };
-    let Permit { users, author } = permit(node, caller, |users, author| renews(users, author, first)).await?;
+    let Authorization { users, author } = permit(node, caller, |users, author| renews(users, author, first)).await?;
     let Some(users) = users else { return Ok(ids.len()) };
     Ok(ids.iter().take_while(|id| renews(&users, &author, **id).is_ok()).count().max(1))
 }
@@ -245,11 +245,11 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
     if !node.users.auth.is_enabled() {
         return None;
     }
-    let users = node.users.auth.see();
+    let users = node.users.auth.view();
     let key = if key.is_empty() { &[0] } else { key };
     let author = author_of(node, caller, &users);
     let permitted =
-        author.and_then(|author| Check::new(&users, &author, &node.leases).keys(Access::Read, key, range_end));
+        author.and_then(|author| PermissionCheck::new(&users, &author, &node.leases).keys(KeyAccess::Read, key, range_end));
     permitted.err().map(Refusal::from)
 }
 
@@ -258,13 +258,13 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
 ///
 /// # Errors
 /// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after `BadToken`.
-pub async fn settled(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
+pub async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
     // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to do.
-    let is_newest = !node.users.auth.is_enabled()
+    let is_current = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());
     match permit(node, caller, |_, _| Ok(())).await {
-        Err(Refusal::Auth(Refused::BadToken)) if !is_newest => Err(Refusal::Timeout),
-        Err(Refusal::Auth(Refused::BadToken)) => Ok(caller.with_token(String::new())),
+        Err(Refusal::Auth(AuthError::BadToken)) if !is_current => Err(Refusal::Timeout),
+        Err(Refusal::Auth(AuthError::BadToken)) => Ok(caller.with_token(String::new())),
         _ => Ok(Arc::clone(caller)),
     }
 }

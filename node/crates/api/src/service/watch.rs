@@ -27,7 +27,7 @@ pub fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: W
             return refusal;
         }
         Some(RequestUnion::CancelRequest(cancel)) => requests.cancel(cancel.watch_id),
-        Some(RequestUnion::ProgressRequest(_)) => requests.ask_progress(),
+        Some(RequestUnion::ProgressRequest(_)) => requests.request_progress(),
         None => {}
     }
     None

@@ -57,15 +57,15 @@ pub fn parse_compact(text: &str) -> Option<u64> {
 pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     let (written, text) = (text.trim(), text.trim().to_ascii_uppercase());
     let read = match text.strip_suffix("AGO") {
-        Some(span) => before(now_ms, &written[..span.len()]),
+        Some(span) => parse_relative(now_ms, &written[..span.len()]),
         None if text == "NOW" => Some(now_ms),
-        None => text.split('-').next().and_then(parse_compact).or_else(|| since_1970(&text)),
+        None => text.split('-').next().and_then(parse_compact).or_else(|| parse_unix_time(&text)),
     };
     let no_time = || "is no time: write 2026-12-19T18:20:00Z, or 10m ago".to_owned();
     if let Some(unix_ms) = read {
         return Ok(unix_ms);
     }
-    let fields = Fields::read(&text).ok_or_else(no_time)?;
+    let fields = DateFields::read(&text).ok_or_else(no_time)?;
     let local = fields.local().ok_or_else(no_time)?;
     let Some(zone) = fields.zone else {
         let example = self::text(unix_ms(local.assume_utc()).ok_or_else(no_time)?);
@@ -74,14 +74,14 @@ pub fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     unix_ms(local.assume_offset(zone)).ok_or_else(no_time)
 }
 
-fn before(now_ms: u64, span: &str) -> Option<u64> {
+fn parse_relative(now_ms: u64, span: &str) -> Option<u64> {
     let span = span.strip_prefix("an ").or(span.strip_prefix("a ")).map_or(span.to_owned(), |unit| format!("1{unit}"));
     now_ms.checked_sub(u64::try_from(super::duration::parse(&span).ok()?).ok()? / 1_000_000)
 }
 
 /// Parses Unix seconds or milliseconds. Without `@` they must have 10 or 13 digits, so that a revision or a date is not
 /// mistaken for them.
-fn since_1970(text: &str) -> Option<u64> {
+fn parse_unix_time(text: &str) -> Option<u64> {
     let number = text.strip_prefix('@').unwrap_or(text);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let count = whole.parse::<u64>().ok().filter(|_| is_digits(whole))?;
@@ -96,7 +96,7 @@ fn since_1970(text: &str) -> Option<u64> {
 
 /// The fields of a time in free form. Each may occur only once.
 #[derive(Default)]
-struct Fields {
+struct DateFields {
     year: Option<i32>,
     month: Option<Month>,
     day: Option<u8>,
@@ -105,39 +105,39 @@ struct Fields {
     zone: Option<UtcOffset>,
 }
 
-impl Fields {
-    fn read(text: &str) -> Option<Fields> {
-        let mut fields = Fields::default();
+impl DateFields {
+    fn read(text: &str) -> Option<DateFields> {
+        let mut fields = DateFields::default();
         for word in text.split_whitespace().filter(|_| text.is_ascii()) {
-            fields.take(word.trim_end_matches(','))?;
+            fields.add_word(word.trim_end_matches(','))?;
         }
         Some(fields)
     }
 
-    fn take(&mut self, word: &str) -> Option<()> {
+    fn add_word(&mut self, word: &str) -> Option<()> {
         let is_start_of = |name: String| word.len() >= 3 && name.to_ascii_uppercase().starts_with(word);
         let month =
             (1..=12).filter_map(|number| Month::try_from(number).ok()).find(|name| is_start_of(name.to_string()));
         match word {
             "Z" | "UTC" | "GMT" => self.zone.get_or_insert(UtcOffset::UTC).is_utc().then_some(()),
-            "AM" | "PM" => once(&mut self.is_afternoon, word == "PM"),
-            _ if month.is_some() => once(&mut self.month, month?),
+            "AM" | "PM" => set_once(&mut self.is_afternoon, word == "PM"),
+            _ if month.is_some() => set_once(&mut self.month, month?),
             // A weekday is redundant. A zone name is ambiguous, so it is skipped and an offset is still required.
-            _ if word.bytes().all(|letter| letter.is_ascii_alphabetic()) => {
+            _ if word.bytes().all(|character| character.is_ascii_alphabetic()) => {
                 let is_weekday = (0..7).any(|days| is_start_of(Weekday::Monday.nth_next(days).to_string()));
                 (is_weekday || (self.time.is_some() && word.len() <= 5 && word.ends_with(['T', 'K', 'B'])))
                     .then_some(())
             }
-            _ if word.starts_with(['+', '-']) => once(&mut self.zone, offset(word)?),
-            _ if is_digits(word) && word.len() <= 2 => once(&mut self.day, word.parse().ok()?),
-            _ if is_digits(word) && word.len() == 4 => once(&mut self.year, word.parse().ok()?),
-            _ if self.year.is_none() && self.month.is_none() => self.take_date(word),
-            _ => self.take_time(word),
+            _ if word.starts_with(['+', '-']) => set_once(&mut self.zone, offset(word)?),
+            _ if is_digits(word) && word.len() <= 2 => set_once(&mut self.day, word.parse().ok()?),
+            _ if is_digits(word) && word.len() == 4 => set_once(&mut self.year, word.parse().ok()?),
+            _ if self.year.is_none() && self.month.is_none() => self.add_date(word),
+            _ => self.add_time(word),
         }
     }
 
     /// Parses `2026-12-19`, `2026/12/19` or `20261219`, and an optional time after a `T`.
-    fn take_date(&mut self, word: &str) -> Option<()> {
+    fn add_date(&mut self, word: &str) -> Option<()> {
         let (date, time) = word.split_once('T').map_or((word, None), |(date, time)| (date, Some(time)));
         let date = match date.split(['-', '/']).collect::<Vec<_>>()[..] {
             [year, month, day] if year.len() == 4 => calendar_date(year, month, day),
@@ -145,13 +145,13 @@ impl Fields {
             _ => None,
         }?;
         (self.year, self.month) = (Some(date.year()), Some(date.month()));
-        once(&mut self.day, date.day())?;
-        time.map_or(Some(()), |time| self.take_time(time))
+        set_once(&mut self.day, date.day())?;
+        time.map_or(Some(()), |time| self.add_time(time))
     }
 
     /// Parses `18:20`, `18:20:00.123` or `182000`, and an optional zone after it.
-    fn take_time(&mut self, word: &str) -> Option<()> {
-        let end = word.find(|letter: char| !letter.is_ascii_digit() && !":.,".contains(letter)).unwrap_or(word.len());
+    fn add_time(&mut self, word: &str) -> Option<()> {
+        let end = word.find(|character: char| !character.is_ascii_digit() && !":.,".contains(character)).unwrap_or(word.len());
         let (clock, zone) = word.split_at(end);
         let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
         let (hour, minute, second) = match clock.split(':').collect::<Vec<_>>()[..] {
@@ -161,8 +161,8 @@ impl Fields {
             _ => return None,
         };
         let time = Time::from_hms_milli(hour.parse().ok()?, number(minute)?, number(second)?, milliseconds(fraction)?);
-        once(&mut self.time, time.ok()?)?;
-        if zone.is_empty() { Some(()) } else { self.take(zone) }
+        set_once(&mut self.time, time.ok()?)?;
+        if zone.is_empty() { Some(()) } else { self.add_word(zone) }
     }
 
     /// The date and time without the zone. A date alone means midnight.
@@ -177,7 +177,7 @@ impl Fields {
     }
 }
 
-fn once<T>(field: &mut Option<T>, value: T) -> Option<()> {
+fn set_once<T>(field: &mut Option<T>, value: T) -> Option<()> {
     field.replace(value).is_none().then_some(())
 }
 
@@ -223,7 +223,7 @@ mod tests {
     const AT_MS: u64 = 1_797_704_400_123;
 
     #[test]
-    fn times_come_back_from_their_texts() {
+    fn times_round_trip_through_text() {
         assert_eq!((text(AT_MS), compact(AT_MS)), ("2026-12-19T18:20:00Z".into(), "20261219T182000123Z".into()));
         assert_eq!(parse_compact(&compact(AT_MS)), Some(AT_MS));
         assert_eq!(parse(&text(AT_MS), 0), Ok(AT_MS - 123));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_could_mean_two_moments_is_refused() {
+    fn an_ambiguous_time_is_refused() {
         for text in ["2026-12-19T18:20:00", "2026-12-19 18:20 CST", "Sat Dec 19 18:20:00 CET 2026"] {
             assert!(parse(text, AT_MS).unwrap_err().ends_with("or Z for UTC, as in 2026-12-19T18:20:00Z"), "{text}");
         }

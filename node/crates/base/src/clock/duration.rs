@@ -66,10 +66,10 @@ fn leading_digits(text: &str) -> (&str, &str) {
 fn scaled(whole: &str, fraction: &str, scale: i128) -> Option<i128> {
     let whole: i128 = if whole.is_empty() { 0 } else { whole.parse::<i64>().ok()?.into() };
     let mut nanoseconds = whole * scale;
-    let mut place = scale;
+    let mut digit_weight = scale;
     for digit in fraction.bytes() {
-        place /= 10;
-        nanoseconds += i128::from(digit - b'0') * place;
+        digit_weight /= 10;
+        nanoseconds += i128::from(digit - b'0') * digit_weight;
     }
     Some(nanoseconds)
 }

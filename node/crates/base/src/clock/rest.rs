@@ -13,65 +13,65 @@ use super::Stopwatch;
 /// The nice value of threads whose work is less urgent than requests and may occupy a core for seconds.
 pub const NICENESS: i32 = 10;
 /// The length of a time slice before a sleep, unless one step of the work takes longer.
-const TURN: Duration = Duration::from_millis(1);
+const SLICE: Duration = Duration::from_millis(1);
 /// A sleep is this many times as long as the slice before it.
-const REST_PER_TURN: u32 = 4;
+const SLEEP_FACTOR: u32 = 4;
 /// The same factor after a slice in which clients wrote. Writes nearly stall during a slice, and must lose less than 10%.
-const REST_PER_BUSY_TURN: u32 = 14;
+const BUSY_SLEEP_FACTOR: u32 = 14;
 /// The longest slice that counts toward a sleep. A thread that was blocked did not work all the time.
-const TURN_MAX: Duration = Duration::from_millis(50);
+const SLICE_MAX: Duration = Duration::from_millis(50);
 /// The length of a time slice before a yield. The OS scheduler alone lets other threads wait for milliseconds.
-const YIELDING_TURN: Duration = Duration::from_micros(200);
+const YIELDING_SLICE: Duration = Duration::from_micros(200);
 
 /// What a thread does when its time slice ends.
 #[derive(Clone, Copy)]
 enum Pause {
-    Rest,
+    Sleep,
     Yield,
 }
 
 /// Whether the WAL was written since the last sleep. A process has only one thread that sleeps this way.
-static IS_BUSY: AtomicBool = AtomicBool::new(false);
+static HAS_WAL_WRITE: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    static TURN_UNDER_WAY: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
+    static CURRENT_SLICE: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
 }
 
 /// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only makes
 /// requests slower.
-pub fn be_nice(niceness: i32) {
+pub fn lower_priority(niceness: i32) {
     rustix::process::setpriority_process(None, niceness).ok();
 }
 
 /// Records a WAL write, which means that clients are waiting for the disk.
-pub fn note_write() {
-    IS_BUSY.store(true, Ordering::Relaxed);
+pub fn note_wal_write() {
+    HAS_WAL_WRITE.store(true, Ordering::Relaxed);
 }
 
 /// Makes the calling thread sleep after each time slice.
-pub fn begin() {
-    TURN_UNDER_WAY.set(Some((Pause::Rest, Stopwatch::start())));
+pub fn enable_sleeping() {
+    CURRENT_SLICE.set(Some((Pause::Sleep, Stopwatch::start())));
 }
 
 /// Makes the calling thread yield after each time slice.
-pub fn begin_yielding() {
-    TURN_UNDER_WAY.set(Some((Pause::Yield, Stopwatch::start())));
+pub fn enable_yielding() {
+    CURRENT_SLICE.set(Some((Pause::Yield, Stopwatch::start())));
 }
 
 /// Pauses if the calling thread is throttled and its time slice has ended. Long loops call this while they hold no lock.
-pub fn if_due() {
-    let Some((pause, began)) = TURN_UNDER_WAY.get() else { return };
-    let turn = began.elapsed();
+pub fn pause_if_due() {
+    let Some((pause, began)) = CURRENT_SLICE.get() else { return };
+    let slice = began.elapsed();
     match pause {
-        Pause::Rest if turn >= TURN => {
-            let times = if IS_BUSY.load(Ordering::Relaxed) { REST_PER_BUSY_TURN } else { REST_PER_TURN };
-            std::thread::sleep(turn.min(TURN_MAX) * times);
-            IS_BUSY.store(false, Ordering::Relaxed);
+        Pause::Sleep if slice >= SLICE => {
+            let factor = if HAS_WAL_WRITE.load(Ordering::Relaxed) { BUSY_SLEEP_FACTOR } else { SLEEP_FACTOR };
+            std::thread::sleep(slice.min(SLICE_MAX) * factor);
+            HAS_WAL_WRITE.store(false, Ordering::Relaxed);
         }
-        Pause::Yield if turn >= YIELDING_TURN => std::thread::yield_now(),
-        Pause::Rest | Pause::Yield => return,
+        Pause::Yield if slice >= YIELDING_SLICE => std::thread::yield_now(),
+        Pause::Sleep | Pause::Yield => return,
     }
-    TURN_UNDER_WAY.set(Some((pause, Stopwatch::start())));
+    CURRENT_SLICE.set(Some((pause, Stopwatch::start())));
 }
 
 #[cfg(test)]
@@ -79,21 +79,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_threads_that_asked_for_it_rest() {
-        let resting = |turn: Option<Duration>| {
-            let rested = std::thread::spawn(move || {
-                if let Some(turn) = turn {
-                    begin();
-                    std::thread::sleep(turn);
+    fn only_throttled_threads_sleep() {
+        let pause_after = |slice: Option<Duration>| {
+            let handle = std::thread::spawn(move || {
+                if let Some(slice) = slice {
+                    enable_sleeping();
+                    std::thread::sleep(slice);
                 }
-                let rest = Stopwatch::start();
-                if_due();
-                rest.elapsed()
+                let stopwatch = Stopwatch::start();
+                pause_if_due();
+                stopwatch.elapsed()
             });
-            rested.join().unwrap()
+            handle.join().unwrap()
         };
-        assert!(resting(Some(TURN)) >= TURN * REST_PER_TURN);
+        assert!(pause_after(Some(SLICE)) >= SLICE * SLEEP_FACTOR);
         // A busy machine may delay some attempts, but not all.
-        assert!((0..100).any(|_| resting(None) < TURN));
+        assert!((0..100).any(|_| pause_after(None) < SLICE));
     }
 }

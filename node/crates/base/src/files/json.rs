@@ -7,13 +7,13 @@ use serde::de::DeserializeOwned;
 /// # Errors
 /// A message with the line and column.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_json::from_str(text).map_err(|error| match slip(text, &error) {
-        Some(slip) => format!("{slip}, at line {} column {}", error.line(), error.column()),
+    serde_json::from_str(text).map_err(|error| match likely_mistake(text, &error) {
+        Some(likely_mistake) => format!("{likely_mistake}, at line {} column {}", error.line(), error.column()),
         None => error.to_string(),
     })
 }
 
-fn slip(text: &str, error: &serde_json::Error) -> Option<&'static str> {
+fn likely_mistake(text: &str, error: &serde_json::Error) -> Option<&'static str> {
     let lines_before: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
     let at = text.floor_char_boundary(lines_before + error.column().saturating_sub(1));
     let (before, rest) = text.split_at(at);
@@ -35,8 +35,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usual_slips_are_named() {
-        for (text, words) in [
+    fn common_mistakes_are_named() {
+        for (text, expected) in [
             ("{\n  \"a\": 1,\n}", "no comma before a closing bracket: remove it, at line 3 column 1"),
             ("{\"ü\": [1, ]}", "no comma before a closing bracket"),
             ("{\n  // why\n}", "no comments: remove it, at line 2 column 3"),
@@ -46,8 +46,8 @@ mod tests {
             ("{\u{a0}}", "invisible character"),
             ("{\"a\": ", "EOF while parsing"),
         ] {
-            let said = parse::<IgnoredAny>(text).unwrap_err();
-            assert!(said.contains(words), "{text:?} gave {said}");
+            let message = parse::<IgnoredAny>(text).unwrap_err();
+            assert!(message.contains(expected), "{text:?} gave {message}");
         }
     }
 }

@@ -5,15 +5,15 @@ const MEMORY_BYTES_ASSUMED: u64 = 4 << 30;
 
 /// The machine's memory, or the limit of the cgroup (a container, a systemd unit) if that is lower.
 pub fn memory_bytes() -> u64 {
-    lowest_of_all(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
+    effective_limit(|path| std::fs::read_to_string(path).ok()).unwrap_or(MEMORY_BYTES_ASSUMED)
 }
 
 /// Makes this process the OOM killer's first choice. Some containers don't allow it.
-pub fn give_way() {
+pub fn prefer_oom_kill() {
     std::fs::write("/proc/self/oom_score_adj", "1000").ok();
 }
 
-fn lowest_of_all(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
+fn effective_limit(read: impl Fn(&str) -> Option<String>) -> Option<u64> {
     let machine = read("/proc/meminfo").and_then(|text| {
         let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.trim().strip_suffix("kB")?.trim();
         Some(kib.parse::<u64>().ok()?.saturating_mul(1 << 10))
@@ -52,9 +52,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_of_machine_and_control_groups_counts() {
+    fn the_lowest_limit_of_machine_and_cgroups_applies() {
         let check = |files: &[(&str, &str)]| {
-            lowest_of_all(|path| files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned()))
+            effective_limit(|path| files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned()))
         };
         let machine = ("/proc/meminfo", "MemTotal:        8000 kB\nMemFree:         1 kB\n");
         assert_eq!(check(&[]), None);

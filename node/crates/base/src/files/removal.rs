@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-use super::room;
+use super::disk_reserve;
 use crate::clock::Stopwatch;
 
 /// Bytes freed per step. The pause after a step is as long as the step took, within the next two bounds.
@@ -21,18 +21,18 @@ const STEP_BYTES: u64 = 2 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// The most files in the queue. Further files are freed at once.
-const WAITING_MAX: usize = 32;
+const QUEUED_MAX: usize = 32;
 /// From this queue length on, callers that can postpone a deletion do so. The other slots are for the WAL, which can't.
-const WAITING_MANY: usize = 8;
+const QUEUED_BUSY: usize = 8;
 /// With less free space on its disk, a file is freed at once.
-const ROOM_BYTES_MIN: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// The number of queued files.
-static WAITING: AtomicUsize = AtomicUsize::new(0);
+static QUEUED: AtomicUsize = AtomicUsize::new(0);
 
 /// The queue of the `removal` thread. `None` if the thread could not be started; then all files are freed at once.
-static TO_FREE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
-    let (sender, files) = bounded(WAITING_MAX);
+static QUEUE: LazyLock<Option<Sender<Arc<File>>>> = LazyLock::new(|| {
+    let (sender, files) = bounded(QUEUED_MAX);
     std::thread::Builder::new().name("removal".into()).spawn(move || run(&files)).ok().map(|_| sender)
 });
 
@@ -43,11 +43,11 @@ fn run(new: &Receiver<Arc<File>>) {
             files.extend(new.try_iter());
             // The smallest file goes first, since a huge one takes minutes. Files that still have a reader are skipped.
             let unread = (0..files.len()).filter(|at| Arc::strong_count(&files[*at]) == 1);
-            match unread.min_by_key(|at| nameless_bytes(&files[*at])) {
-                Some(at) if shorten(&files[at]) => continue,
+            match unread.min_by_key(|at| unlinked_bytes(&files[*at])) {
+                Some(at) if truncate_step(&files[at]) => continue,
                 Some(at) => {
                     drop(files.swap_remove(at));
-                    WAITING.fetch_sub(1, Ordering::Relaxed);
+                    QUEUED.fetch_sub(1, Ordering::Relaxed);
                 }
                 None => {}
             }
@@ -58,20 +58,20 @@ fn run(new: &Receiver<Arc<File>>) {
 
 /// Queues an unlinked file. Its space is freed in the background once no other clone of the `Arc` exists. A file that still has
 /// a link is not changed.
-pub fn let_go(file: Arc<File>) {
-    let Some(to_free) = TO_FREE.as_ref().filter(|_| nameless_bytes(&file) > STEP_BYTES) else { return };
-    if WAITING.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX || to_free.try_send(file).is_err() {
-        WAITING.fetch_sub(1, Ordering::Relaxed);
+pub fn free_in_background(file: Arc<File>) {
+    let Some(queue) = QUEUE.as_ref().filter(|_| unlinked_bytes(&file) > STEP_BYTES) else { return };
+    if QUEUED.fetch_add(1, Ordering::Relaxed) >= QUEUED_MAX || queue.try_send(file).is_err() {
+        QUEUED.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Whether the queue is so long that further deletions should wait.
 pub fn is_busy() -> bool {
-    WAITING.load(Ordering::Relaxed) >= WAITING_MANY
+    QUEUED.load(Ordering::Relaxed) >= QUEUED_BUSY
 }
 
 /// Blocks while [`is_busy`] is true.
-pub fn wait_for_turn() {
+pub fn wait_while_busy() {
     while is_busy() {
         std::thread::sleep(PAUSE_MAX);
     }
@@ -85,7 +85,7 @@ pub fn remove_file(path: &Path) -> io::Result<()> {
     if let Ok(file) = file
         && file.try_lock().is_ok()
     {
-        while shorten(&file) {}
+        while truncate_step(&file) {}
     }
     Ok(())
 }
@@ -105,14 +105,14 @@ pub fn remove_dir_all(path: &Path) -> io::Result<()> {
 }
 
 /// The length of an unlinked file. 0 if it still has a link.
-fn nameless_bytes(file: &File) -> u64 {
-    file.metadata().ok().filter(|facts| facts.nlink() == 0).map_or(0, |facts| facts.len())
+fn unlinked_bytes(file: &File) -> u64 {
+    file.metadata().ok().filter(|metadata| metadata.nlink() == 0).map_or(0, |metadata| metadata.len())
 }
 
 /// Truncates a file by one step. Returns false when the rest should be freed at once.
-fn shorten(file: &File) -> bool {
-    let (bytes, step) = (nameless_bytes(file), Stopwatch::start());
-    if bytes <= STEP_BYTES || room::left_beside(file, 0) < ROOM_BYTES_MIN || file.set_len(bytes - STEP_BYTES).is_err() {
+fn truncate_step(file: &File) -> bool {
+    let (bytes, step) = (unlinked_bytes(file), Stopwatch::start());
+    if bytes <= STEP_BYTES || disk_reserve::available_for_file(file, 0) < FREE_BYTES_MIN || file.set_len(bytes - STEP_BYTES).is_err() {
         return false;
     }
     std::thread::sleep(step.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_file_without_a_name_gets_shorter() {
+    fn only_an_unlinked_file_is_truncated() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("file"), dir.path().join("other"));
         let file = File::create(&path).unwrap();
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_whole_while_somebody_reads_it() {
+    fn a_file_is_not_truncated_while_it_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         File::create(&path).unwrap().set_len(2 * STEP_BYTES).unwrap();
@@ -150,11 +150,11 @@ mod tests {
         read.set_len(2 * STEP_BYTES).unwrap();
         let seen = read.try_clone().unwrap();
         fs::remove_file(&path).unwrap();
-        let_go(Arc::clone(&read));
+        free_in_background(Arc::clone(&read));
         // A file that is being read does not delay the others.
         let other = tempfile::tempfile().unwrap();
         other.set_len(3 * STEP_BYTES).unwrap();
-        let_go(Arc::new(other.try_clone().unwrap()));
+        free_in_background(Arc::new(other.try_clone().unwrap()));
         while other.metadata().unwrap().len() > STEP_BYTES {
             std::thread::sleep(PAUSE_MIN);
         }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_goes_with_all_that_is_in_it() {
+    fn a_directory_is_removed_recursively() {
         let dir = tempfile::tempdir().unwrap();
         let (store, outside) = (dir.path().join("store"), dir.path().join("outside"));
         fs::create_dir_all(store.join("tables")).unwrap();

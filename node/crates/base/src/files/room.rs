@@ -11,49 +11,49 @@ use rustix::fd::AsFd;
 use rustix::fs::{Stat, StatVfs, fstat, fstatvfs, stat, statvfs};
 
 /// The bytes to keep free, and the device to keep them on. 0 in a process that is not a server.
-static KEPT_BYTES: AtomicU64 = AtomicU64::new(0);
+static RESERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 static DEVICE: AtomicU64 = AtomicU64::new(0);
 /// The reserve exceeds what writes need by one part in this many, because free space is only polled.
 const MARGIN_DIVISOR: u64 = 8;
 
 /// Reserves this many bytes for writes on the disk of `dir`.
-pub fn keep(dir: &Path, bytes: u64) {
+pub fn reserve(dir: &Path, bytes: u64) {
     if let Ok(Stat { st_dev, .. }) = stat(dir) {
         DEVICE.store(st_dev, Ordering::Relaxed);
-        KEPT_BYTES.store(bytes + bytes / MARGIN_DIVISOR, Ordering::Relaxed);
+        RESERVED_BYTES.store(bytes + bytes / MARGIN_DIVISOR, Ordering::Relaxed);
     }
 }
 
 /// The bytes that only client writes may use on the store's disk.
-pub fn kept_bytes() -> u64 {
-    KEPT_BYTES.load(Ordering::Relaxed)
+pub fn reserved_bytes() -> u64 {
+    RESERVED_BYTES.load(Ordering::Relaxed)
 }
 
 /// The free bytes on the disk of `dir`, including the reserve. `u64::MAX` if the OS does not report them.
 pub fn free_bytes(dir: &Path) -> u64 {
-    statvfs(dir).map_or(u64::MAX, |disk| left(&disk, None, 0))
+    statvfs(dir).map_or(u64::MAX, |disk| available(&disk, None, 0))
 }
 
 /// The free bytes on the disk of `dir`, excluding the reserve. `u64::MAX` if the OS does not report them.
-pub fn left_bytes(dir: &Path) -> u64 {
-    statvfs(dir).map_or(u64::MAX, |disk| left(&disk, stat(dir).ok(), 0))
+pub fn available_bytes(dir: &Path) -> u64 {
+    statvfs(dir).map_or(u64::MAX, |disk| available(&disk, stat(dir).ok(), 0))
 }
 
-/// Like [`left_bytes`] for the disk of an open file, with a reserve of at least `least_bytes`.
-pub fn left_beside(file: impl AsFd, least_bytes: u64) -> u64 {
-    fstatvfs(&file).map_or(u64::MAX, |disk| left(&disk, fstat(&file).ok(), least_bytes))
+/// Like [`available_bytes`] for the disk of an open file, with a reserve of at least `reserve_bytes_min`.
+pub fn available_for_file(file: impl AsFd, reserve_bytes_min: u64) -> u64 {
+    fstatvfs(&file).map_or(u64::MAX, |disk| available(&disk, fstat(&file).ok(), reserve_bytes_min))
 }
 
-fn is_stores(file: Stat) -> bool {
+fn is_on_store_disk(file: Stat) -> bool {
     file.st_dev == DEVICE.load(Ordering::Relaxed)
 }
 
-fn left(disk: &StatVfs, file: Option<Stat>, least_bytes: u64) -> u64 {
+fn available(disk: &StatVfs, file: Option<Stat>, reserve_bytes_min: u64) -> u64 {
     if disk.f_blocks == 0 {
         return u64::MAX;
     }
-    let kept_bytes = if file.is_some_and(is_stores) { kept_bytes() } else { 0 };
-    (disk.f_bavail * disk.f_frsize).saturating_sub(kept_bytes.max(least_bytes))
+    let reserved_bytes = if file.is_some_and(is_on_store_disk) { reserved_bytes() } else { 0 };
+    (disk.f_bavail * disk.f_frsize).saturating_sub(reserved_bytes.max(reserve_bytes_min))
 }
 
 /// Checks that this many bytes can be written without using the reserve.
@@ -62,8 +62,8 @@ fn left(disk: &StatVfs, file: Option<Stat>, least_bytes: u64) -> u64 {
 /// `StorageFull`.
 pub fn check(dir: &Path, bytes: u64) -> io::Result<()> {
     // Other disks have no reserve: the OS reports when they are full.
-    let file = if kept_bytes() > 0 { stat(dir).ok().filter(|file| is_stores(*file)) } else { None };
-    match file.is_some() && statvfs(dir).is_ok_and(|disk| left(&disk, file, 0) < bytes) {
+    let file = if reserved_bytes() > 0 { stat(dir).ok().filter(|file| is_on_store_disk(*file)) } else { None };
+    match file.is_some() && statvfs(dir).is_ok_and(|disk| available(&disk, file, 0) < bytes) {
         true => Err(io::Error::new(io::ErrorKind::StorageFull, "the rest of the disk is kept free for writes")),
         false => Ok(()),
     }

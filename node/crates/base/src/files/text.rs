@@ -21,7 +21,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// When they are neither UTF-8 nor UTF-16. The message names the line.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     String::from_utf8(normalize(bytes)?)
-        .map_err(|error| not_text(&error.as_bytes()[..error.utf8_error().valid_up_to()]))
+        .map_err(|error| encoding_error(&error.as_bytes()[..error.utf8_error().valid_up_to()]))
 }
 
 /// Like [`decode`], but keeps bytes that are not UTF-8. PEM files may have comments in any encoding.
@@ -30,7 +30,7 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 /// When the file begins as UTF-16 and continues as something else.
 pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let converted;
-    let mut rest = match utf16_of(bytes) {
+    let mut rest = match detect_utf16(bytes) {
         Some(unit) => {
             converted = from_utf16(bytes, unit)?;
             converted.as_bytes()
@@ -40,13 +40,13 @@ pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(rest.len());
     while !rest.is_empty() {
         // Concatenated files have a BOM at the start of a later line.
-        while let Some(behind) = rest.strip_prefix(BOM) {
-            rest = behind;
+        while let Some(after) = rest.strip_prefix(BOM) {
+            rest = after;
         }
         let end = rest.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(rest.len());
         text.extend_from_slice(&rest[..end]);
         rest = match &rest[end..] {
-            [b'\r', b'\r', b'\n', behind @ ..] | [b'\r', b'\n', behind @ ..] | [_, behind @ ..] => behind,
+            [b'\r', b'\r', b'\n', after @ ..] | [b'\r', b'\n', after @ ..] | [_, after @ ..] => after,
             [] => break,
         };
         text.push(b'\n');
@@ -55,7 +55,7 @@ pub fn normalize(bytes: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// The code unit decoder if the file is UTF-16: it has a BOM, or begins with two ASCII characters in UTF-16.
-fn utf16_of(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
+fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
     match bytes {
         [0xff, 0xfe, ..] | [1..0x80, 0, 1..0x80, 0, ..] => Some(u16::from_le_bytes),
         [0xfe, 0xff, ..] | [0, 1..0x80, 0, 1..0x80, ..] => Some(u16::from_be_bytes),
@@ -76,14 +76,14 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
         match character {
             // UTF-32 begins like UTF-16, and then has zeros.
-            Ok('\0') | Err(_) => return Err(not_text(text.as_bytes())),
+            Ok('\0') | Err(_) => return Err(encoding_error(text.as_bytes())),
             Ok(character) => text.push(character),
         }
     }
-    if odd.is_empty() { Ok(text) } else { Err(not_text(text.as_bytes())) }
+    if odd.is_empty() { Ok(text) } else { Err(encoding_error(text.as_bytes())) }
 }
 
-fn not_text(before: &[u8]) -> io::Error {
+fn encoding_error(before: &[u8]) -> io::Error {
     let line = before.split(|byte| *byte == b'\n').count();
     io::Error::new(ErrorKind::InvalidData, format!("line {line} is neither UTF-8 nor UTF-16: save the file as UTF-8"))
 }

@@ -10,9 +10,9 @@ const BYTES_MAX: usize = 256 << 10;
 
 /// Counts the bytes written to a file since its last sync.
 #[derive(Default)]
-pub struct Unsynced(usize);
+pub struct UnsyncedBytes(usize);
 
-impl Unsynced {
+impl UnsyncedBytes {
     /// Appends to the file, and syncs it if due.
     pub fn write(&mut self, bytes: &[u8], mut file: &File) -> io::Result<()> {
         file.write_all(bytes)?;

@@ -4,34 +4,34 @@ use ::metrics::{Counter, Gauge};
 
 use super::registrar::Registrar;
 
-pub struct Backups {
+pub struct BackupMetrics {
     /// The newest complete backup, taken by any member.
-    pub last: Last,
+    pub last: BackupGauges,
     /// The newest backup that passed verification.
-    pub last_verified: Last,
+    pub last_verified: BackupGauges,
     pub failures: Counter,
     pub gaps: Counter,
     pub target_lost: Gauge,
 }
 
 /// The gauges that describe one backup.
-pub struct Last {
+pub struct BackupGauges {
     taken_seconds: Gauge,
     revision: Gauge,
     bytes: Gauge,
 }
 
-impl Backups {
-    pub(super) fn register(r: &Registrar) -> Backups {
+impl BackupMetrics {
+    pub(super) fn register(r: &Registrar) -> BackupMetrics {
         let last = |state| {
             let gauge = |name, help| r.labelled_gauge(name, help, [("state", state)]);
-            Last {
+            BackupGauges {
                 taken_seconds: gauge("kuorum_backup_timestamp_seconds", "Unix time of the newest backup, in seconds."),
                 revision: gauge("kuorum_backup_revision", "The last revision in the newest backup."),
                 bytes: gauge("kuorum_backup_bytes", "The size of the newest backup."),
             }
         };
-        Backups {
+        BackupMetrics {
             last: last("whole"),
             last_verified: last("verified"),
             failures: r.counter("kuorum_backup_failures_total", "Failed backup attempts of this member."),
@@ -42,7 +42,7 @@ impl Backups {
     }
 }
 
-impl Last {
+impl BackupGauges {
     #[expect(clippy::cast_precision_loss, reason = "a gauge is a float")]
     pub fn set(&self, taken_ms: u64, revision: i64, bytes: u64) {
         self.taken_seconds.set(taken_ms as f64 / 1_000.0);

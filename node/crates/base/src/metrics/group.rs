@@ -5,7 +5,7 @@ use ::metrics::{Counter, Gauge, Histogram};
 use super::registrar::Registrar;
 
 /// Metrics of Raft, apply and the API layer. Gauges marked "set by the scrape" are updated only when metrics are requested.
-pub struct Server {
+pub struct ServerMetrics {
     /// Set by the scrape.
     pub has_leader: Gauge,
     /// Set by the scrape.
@@ -31,9 +31,9 @@ pub struct Server {
     pub snapshot_applies: Gauge,
 }
 
-impl Server {
-    pub(super) fn register(r: &Registrar) -> Server {
-        Server {
+impl ServerMetrics {
+    pub(super) fn register(r: &Registrar) -> ServerMetrics {
+        ServerMetrics {
             has_leader: r.gauge("etcd_server_has_leader", "1 if this member knows a leader, else 0."),
             is_leader: r.gauge("etcd_server_is_leader", "1 if this member is the leader, else 0."),
             is_learner: r.gauge("etcd_server_is_learner", "1 if this member is a learner, else 0."),
@@ -67,7 +67,7 @@ impl Server {
 }
 
 /// Metrics of the store.
-pub struct Mvcc {
+pub struct MvccMetrics {
     pub ranges: Counter,
     pub puts: Counter,
     pub deletes: Counter,
@@ -93,9 +93,9 @@ pub struct Mvcc {
     pub hash_revision_seconds: Histogram,
 }
 
-impl Mvcc {
-    pub(super) fn register(r: &Registrar) -> Mvcc {
-        Mvcc {
+impl MvccMetrics {
+    pub(super) fn register(r: &Registrar) -> MvccMetrics {
+        MvccMetrics {
             ranges: r.counter("etcd_mvcc_range_total", "Range reads served by this member."),
             puts: r.counter("etcd_mvcc_put_total", "Puts applied by this member."),
             deletes: r.counter("etcd_mvcc_delete_total", "Keys deleted by requests that this member applied."),
@@ -129,7 +129,7 @@ impl Mvcc {
 }
 
 /// Metrics of apply, lease expiry and keep-alives.
-pub struct Lease {
+pub struct LeaseMetrics {
     pub granted: Counter,
     pub revoked: Counter,
     pub renewed: Counter,
@@ -137,9 +137,9 @@ pub struct Lease {
     pub ttl_seconds: Histogram,
 }
 
-impl Lease {
-    pub(super) fn register(r: &Registrar) -> Lease {
-        Lease {
+impl LeaseMetrics {
+    pub(super) fn register(r: &Registrar) -> LeaseMetrics {
+        LeaseMetrics {
             granted: r.counter("etcd_debugging_lease_granted_total", "Leases granted."),
             revoked: r.counter("etcd_debugging_lease_revoked_total", "Leases revoked, by request or by expiry."),
             renewed: r.counter("etcd_debugging_lease_renewed_total", "Lease renewals on this member."),
@@ -150,7 +150,7 @@ impl Lease {
 }
 
 /// Metrics of the watch hub.
-pub struct Watch {
+pub struct WatchMetrics {
     pub streams: Gauge,
     pub watchers: Gauge,
     /// Unsynced watchers, which are catching up from the store.
@@ -159,9 +159,9 @@ pub struct Watch {
     pub events: Counter,
 }
 
-impl Watch {
-    pub(super) fn register(r: &Registrar) -> Watch {
-        Watch {
+impl WatchMetrics {
+    pub(super) fn register(r: &Registrar) -> WatchMetrics {
+        WatchMetrics {
             streams: r.gauge("etcd_debugging_mvcc_watch_stream_total", "Open watch streams."),
             watchers: r.gauge("etcd_debugging_mvcc_watcher_total", "Open watchers."),
             slow_watchers: r.gauge("etcd_debugging_mvcc_slow_watcher_total", "Watchers that are catching up."),
@@ -171,7 +171,7 @@ impl Watch {
 }
 
 /// Metrics of the WAL, the store and maintenance.
-pub struct Disk {
+pub struct DiskMetrics {
     pub wal_fsync_seconds: Histogram,
     pub wal_write_seconds: Histogram,
     pub wal_written_bytes: Gauge,
@@ -181,9 +181,9 @@ pub struct Disk {
     pub defrag_inflight: Gauge,
 }
 
-impl Disk {
-    pub(super) fn register(r: &Registrar) -> Disk {
-        Disk {
+impl DiskMetrics {
+    pub(super) fn register(r: &Registrar) -> DiskMetrics {
+        DiskMetrics {
             wal_fsync_seconds: r.histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of WAL fsyncs."),
             wal_write_seconds: r
                 .histogram("etcd_disk_wal_write_duration_seconds", "Latency of WAL writes, without the fsync."),
@@ -199,15 +199,15 @@ impl Disk {
 }
 
 /// Metrics of the API layer.
-pub struct Client {
+pub struct ClientMetrics {
     pub received_bytes: Counter,
     pub sent_bytes: Counter,
 }
 
-impl Client {
-    pub(super) fn register(r: &Registrar) -> Client {
+impl ClientMetrics {
+    pub(super) fn register(r: &Registrar) -> ClientMetrics {
         r.describe_counter("etcd_server_client_requests_total", "Requests by the API version the client states.");
-        Client {
+        ClientMetrics {
             received_bytes: r.counter(
                 "etcd_network_client_grpc_received_bytes_total",
                 "Bytes of the messages received from gRPC clients.",
@@ -219,14 +219,14 @@ impl Client {
 }
 
 /// Responses and watch events that are buffered until clients read them. Set by the scrape.
-pub struct ClientBuffer {
+pub struct ClientBufferMetrics {
     pub bytes: Gauge,
     pub bytes_max: Gauge,
 }
 
-impl ClientBuffer {
-    pub(super) fn register(r: &Registrar) -> ClientBuffer {
-        ClientBuffer {
+impl ClientBufferMetrics {
+    pub(super) fn register(r: &Registrar) -> ClientBufferMetrics {
+        ClientBufferMetrics {
             bytes: r.gauge(
                 "kuorum_client_buffer_bytes",
                 "Bytes of large responses and watch events that are buffered for clients.",
@@ -239,16 +239,16 @@ impl ClientBuffer {
     }
 }
 
-/// Metrics of the health endpoints. The series of each check are in [`super::Metrics::count_check`].
-pub struct Health {
+/// Metrics of the health endpoints. The series of each check are in [`super::Metrics::count_health_check`].
+pub struct HealthMetrics {
     pub successes: Counter,
     pub failures: Counter,
 }
 
-impl Health {
-    pub(super) fn register(r: &Registrar) -> Health {
+impl HealthMetrics {
+    pub(super) fn register(r: &Registrar) -> HealthMetrics {
         r.describe_counter("etcd_server_healthchecks_total", "Health checks by endpoint, check and outcome.");
-        Health {
+        HealthMetrics {
             successes: r.counter("etcd_server_health_success", "Healthy responses of /health."),
             failures: r.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
         }

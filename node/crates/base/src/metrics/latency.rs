@@ -18,15 +18,15 @@ const SERIES_MAX: usize = 64;
 /// The request latencies of this member.
 pub struct Latencies {
     /// Ranges that are read from the store.
-    pub ranges: Histogram,
+    pub ranges: LatencyHistogram,
     /// Client requests, including the wait for other members.
-    pub requests: Histogram,
+    pub requests: LatencyHistogram,
     /// The apply of committed requests.
-    pub applies: Histogram,
+    pub applies: LatencyHistogram,
 }
 
 /// A latency histogram by operation and outcome. The first bucket's bound is `first_us`, and each next bound is doubled.
-pub struct Histogram {
+pub struct LatencyHistogram {
     name: &'static str,
     help: &'static str,
     /// Writes the labels of an operation and its success, sorted by name.
@@ -34,10 +34,10 @@ pub struct Histogram {
     first_us: u32,
     buckets: usize,
     /// Each slot is claimed by the first pair of operation and outcome that reaches it.
-    series: [OnceLock<Series>; SERIES_MAX],
+    series: [OnceLock<LatencySeries>; SERIES_MAX],
 }
 
-struct Series {
+struct LatencySeries {
     operation: &'static str,
     succeeded: bool,
     buckets: [AtomicU64; BUCKETS_MAX + 1],
@@ -48,7 +48,7 @@ impl Default for Latencies {
     fn default() -> Latencies {
         let histogram = |name, help, labels: fn(&str, bool) -> String, first_us, buckets| {
             let series = [const { OnceLock::new() }; SERIES_MAX];
-            Histogram { name, help, labels, first_us, buckets, series }
+            LatencyHistogram { name, help, labels, first_us, buckets, series }
         };
         Latencies {
             ranges: histogram(
@@ -83,17 +83,17 @@ impl Latencies {
     }
 }
 
-impl Histogram {
+impl LatencyHistogram {
     /// Records one operation. `operation` is its name in etcd's metrics.
     pub fn record(&self, operation: &'static str, succeeded: bool, took: Duration) {
-        let new = || Series {
+        let new = || LatencySeries {
             operation,
             succeeded,
             buckets: [const { AtomicU64::new(0) }; BUCKETS_MAX + 1],
             sum_ns: AtomicU64::new(0),
         };
-        let mut places = self.series.iter().map(|place| place.get_or_init(new));
-        let own = places.find(|series| series.operation == operation && series.succeeded == succeeded);
+        let mut slots = self.series.iter().map(|slot| slot.get_or_init(new));
+        let own = slots.find(|series| series.operation == operation && series.succeeded == succeeded);
         let Some(series) = own else { return };
         let took_ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
         series.buckets[self.bucket(took_ns)].fetch_add(1, Ordering::Relaxed);
@@ -108,14 +108,14 @@ impl Histogram {
     }
 
     fn append(&self, text: &mut String) {
-        let Histogram { name, help, labels, .. } = self;
+        let LatencyHistogram { name, help, labels, .. } = self;
         let mut series = self.series.iter().filter_map(OnceLock::get).peekable();
         if series.peek().is_none() {
             return;
         }
         let mut write = |line: std::fmt::Arguments<'_>| text.write_fmt(line).expect("a String takes any text");
         write(format_args!("# HELP {name} {help}\n# TYPE {name} histogram\n"));
-        for Series { operation, succeeded, buckets, sum_ns } in series {
+        for LatencySeries { operation, succeeded, buckets, sum_ns } in series {
             let labels = labels(operation, *succeeded);
             let mut count = 0;
             for (step, bucket) in (0..).zip(&buckets[..self.buckets]) {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_counted_up_to_their_bound() {
+    fn a_bucket_includes_its_upper_bound() {
         let latencies = Latencies::default();
         let mut text = String::new();
         latencies.append(&mut text);

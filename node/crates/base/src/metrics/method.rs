@@ -4,7 +4,7 @@
 use ::metrics::{Counter, Histogram};
 
 use super::registrar::Registrar;
-use crate::method::{Kind, Method};
+use crate::method::{StreamingType, Method};
 
 /// grpc-go's names of the codes, in the order of their numbers.
 pub const CODES: [&str; 17] = [
@@ -27,9 +27,9 @@ pub const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-pub struct MethodCounts(Vec<Counts>);
+pub struct MethodCounts(Vec<MethodSeries>);
 
-struct Counts {
+struct MethodSeries {
     started: Counter,
     received: Counter,
     sent: Counter,
@@ -44,19 +44,19 @@ impl MethodCounts {
         r.describe_counter("grpc_server_msg_received_total", "Messages received from clients.");
         r.describe_counter("grpc_server_msg_sent_total", "Messages sent to clients.");
         r.describe_counter("grpc_server_handled_total", "RPCs completed, by status code.");
-        MethodCounts(Method::ALL.iter().map(|method| Counts::register(r, *method, extensive)).collect())
+        MethodCounts(Method::ALL.iter().map(|method| MethodSeries::register(r, *method, extensive)).collect())
     }
 
     pub fn count_started(&self, method: Method) {
-        self.0[method.number()].started.increment(1);
+        self.0[method.index()].started.increment(1);
     }
 
     pub fn count_received(&self, method: Method) {
-        self.0[method.number()].received.increment(1);
+        self.0[method.index()].received.increment(1);
     }
 
     pub fn count_sent(&self, method: Method, messages: u64) {
-        self.0[method.number()].sent.increment(messages);
+        self.0[method.index()].sent.increment(messages);
     }
 
     /// Returns true when latencies are counted. Otherwise callers need not read the clock.
@@ -66,7 +66,7 @@ impl MethodCounts {
 
     /// Counts a completed call. `code` is the number of its gRPC status code.
     pub fn count_handled(&self, method: Method, code: usize, seconds: Option<f64>) {
-        let counts = &self.0[method.number()];
+        let counts = &self.0[method.index()];
         counts.handled[code].increment(1);
         if let (Some(histogram), Some(seconds)) = (&counts.seconds, seconds) {
             histogram.record(seconds);
@@ -74,17 +74,17 @@ impl MethodCounts {
     }
 }
 
-impl Counts {
-    fn register(r: &Registrar, method: Method, extensive: bool) -> Counts {
+impl MethodSeries {
+    fn register(r: &Registrar, method: Method, extensive: bool) -> MethodSeries {
         let kind = match method.kind() {
-            Kind::Unary => "unary",
-            Kind::ClientStream => "client_stream",
-            Kind::ServerStream => "server_stream",
-            Kind::BothStream => "bidi_stream",
+            StreamingType::Unary => "unary",
+            StreamingType::ClientStream => "client_stream",
+            StreamingType::ServerStream => "server_stream",
+            StreamingType::BidiStream => "bidi_stream",
         };
         let labels = [("grpc_type", kind), ("grpc_service", method.service()), ("grpc_method", method.name())];
         let [kind, service, name] = labels;
-        Counts {
+        MethodSeries {
             started: r.labelled_counter("grpc_server_started_total", labels),
             received: r.labelled_counter("grpc_server_msg_received_total", labels),
             sent: r.labelled_counter("grpc_server_msg_sent_total", labels),

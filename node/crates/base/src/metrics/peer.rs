@@ -14,7 +14,7 @@ const DISCONNECTED: &str = "etcd_network_disconnected_peers_total";
 
 /// Metrics of the connections to one peer.
 #[derive(Clone)]
-pub struct Peer {
+pub struct PeerMetrics {
     pub sent_bytes: Counter,
     pub sent_failures: Counter,
     pub received_bytes: Counter,
@@ -26,7 +26,7 @@ pub struct Peer {
     pub known: Gauge,
 }
 
-impl Peer {
+impl PeerMetrics {
     pub(super) fn describe(r: &Registrar) {
         r.describe_counter(SENT, "Bytes sent to the peer.");
         r.describe_counter(SENT_FAILURES, "Messages to the peer that were dropped before they were sent.");
@@ -36,9 +36,9 @@ impl Peer {
     }
 
     /// Registers the series of one peer. `local` and `remote` are member ids in hexadecimal.
-    pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> Peer {
+    pub(super) fn register(r: &Registrar, local: &str, remote: &str) -> PeerMetrics {
         let (to, both) = ([("To", remote)], [("Local", local), ("Remote", remote)]);
-        Peer {
+        PeerMetrics {
             sent_bytes: r.labelled_counter(SENT, to),
             sent_failures: r.labelled_counter(SENT_FAILURES, to),
             received_bytes: r.labelled_counter(RECEIVED, [("From", remote)]),
@@ -57,56 +57,56 @@ impl Peer {
 
 /// The direction of a Raft snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    ToMember,
-    FromMember,
+pub enum TransferDirection {
+    Outgoing,
+    Incoming,
 }
 
 /// Metrics of Raft snapshot transfers to or from one peer. The series appear with the first transfer.
-pub struct Transfers {
+pub struct TransferMetrics {
     successes: Counter,
     failures: Counter,
-    under_way: Gauge,
+    in_flight: Gauge,
     seconds: Histogram,
 }
 
-impl Transfers {
+impl TransferMetrics {
     /// Registers the series of one peer. `remote` is its id in hexadecimal.
-    pub(super) fn register(r: &Registrar, way: Way, remote: &str) -> Transfers {
-        let [successes, failures, under_way, seconds] = match way {
-            Way::ToMember => [
+    pub(super) fn register(r: &Registrar, direction: TransferDirection, remote: &str) -> TransferMetrics {
+        let [successes, failures, in_flight, seconds] = match direction {
+            TransferDirection::Outgoing => [
                 "etcd_network_snapshot_send_success",
                 "etcd_network_snapshot_send_failures",
                 "etcd_network_snapshot_send_inflights_total",
                 "etcd_network_snapshot_send_total_duration_seconds",
             ],
-            Way::FromMember => [
+            TransferDirection::Incoming => [
                 "etcd_network_snapshot_receive_success",
                 "etcd_network_snapshot_receive_failures",
                 "etcd_network_snapshot_receive_inflights_total",
                 "etcd_network_snapshot_receive_total_duration_seconds",
             ],
         };
-        let member = [(if way == Way::ToMember { "To" } else { "From" }, remote)];
+        let member = [(if direction == TransferDirection::Outgoing { "To" } else { "From" }, remote)];
         r.describe_counter(successes, "Raft snapshot transfers that completed.");
         r.describe_counter(failures, "Raft snapshot transfers that failed.");
-        Transfers {
+        TransferMetrics {
             successes: r.labelled_counter(successes, member),
             failures: r.labelled_counter(failures, member),
-            under_way: r.labelled_gauge(under_way, "Raft snapshot transfers in progress.", member),
+            in_flight: r.labelled_gauge(in_flight, "Raft snapshot transfers in progress.", member),
             seconds: r.labelled_histogram(seconds, "Duration of completed Raft snapshot transfers.", member),
         }
     }
 
     /// Runs a transfer and records its outcome and duration.
     pub fn count<T, E>(&self, transfer: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
-        let begun = Stopwatch::start();
-        self.under_way.increment(1.0);
+        let stopwatch = Stopwatch::start();
+        self.in_flight.increment(1.0);
         let outcome = transfer();
-        self.under_way.decrement(1.0);
+        self.in_flight.decrement(1.0);
         if outcome.is_ok() {
             self.successes.increment(1);
-            self.seconds.record(begun.elapsed().as_secs_f64());
+            self.seconds.record(stopwatch.elapsed().as_secs_f64());
         } else {
             self.failures.increment(1);
         }

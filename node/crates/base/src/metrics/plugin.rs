@@ -11,7 +11,7 @@ use super::registrar::Registrar;
 const CALLS: &str = "plugin_calls_total";
 const VERDICTS: &str = "plugin_verdicts_total";
 const SHADOW_DIFFERS: &str = "plugin_shadow_differs_total";
-const UNJUDGED: &str = "plugin_unjudged_requests_total";
+const UNCHECKED: &str = "plugin_unjudged_requests_total";
 const TRAPS: &str = "plugin_traps_total";
 const TIMEOUTS: &str = "plugin_timeouts_total";
 const FAILURES: &str = "plugin_failures_total";
@@ -27,35 +27,35 @@ const NAMES_MAX: usize = 256;
 /// The label that all further plugins share. It is not a valid plugin name.
 const OTHERS: &str = "(others)";
 /// The most custom metric names, over all plugins and the life of the process.
-const USER_NAMES_MAX: usize = 1024;
+const CUSTOM_NAMES_MAX: usize = 1024;
 /// The most custom series under these names.
-const USER_SERIES_MAX: usize = 8192;
+const CUSTOM_SERIES_MAX: usize = 8192;
 
 /// Metrics that cover all plugins.
-pub struct Policies {
+pub struct PolicyMetrics {
     /// The policy epoch of this member. Set by the scrape.
     pub epoch: Gauge,
     pub stale_epochs: Counter,
     pub stale_reads: Counter,
-    pub judged_in_vain: Counter,
+    pub rechecks_exhausted: Counter,
     pub over_limits: Counter,
     /// The alarm of the quota plugin: 0 for none, 1 for a warning, 2 for NOSPACE. Set by the scrape.
     pub quota_alarm: Gauge,
 }
 
-impl Policies {
-    pub(super) fn register(r: &Registrar) -> Policies {
-        const JUDGED_AGAIN: &str = "plugin_judged_again_total";
+impl PolicyMetrics {
+    pub(super) fn register(r: &Registrar) -> PolicyMetrics {
+        const RECHECKED: &str = "plugin_judged_again_total";
         r.describe_counter(
-            JUDGED_AGAIN,
+            RECHECKED,
             "Admission checks repeated because the policy epoch or the read set changed before apply.",
         );
-        let judged_again = |cause| r.labelled_counter(JUDGED_AGAIN, [("cause", cause)]);
-        Policies {
+        let rechecked = |cause| r.labelled_counter(RECHECKED, [("cause", cause)]);
+        PolicyMetrics {
             epoch: r.gauge("plugin_policy_epoch", "The policy epoch that is active on this member."),
-            stale_epochs: judged_again("policy-epoch"),
-            stale_reads: judged_again("read-set"),
-            judged_in_vain: r.counter(
+            stale_epochs: rechecked("policy-epoch"),
+            stale_reads: rechecked("read-set"),
+            rechecks_exhausted: r.counter(
                 "plugin_judged_in_vain_total",
                 "Writes refused because every admission check was stale by the time of apply.",
             ),
@@ -72,17 +72,17 @@ impl Policies {
 }
 
 /// Metrics of compaction planning. All revisions of a plugin share the series.
-pub struct Plans {
+pub struct PlanMetrics {
     /// Results of plans in enforce mode.
-    pub enforced: Outcomes,
+    pub enforced: PlanCounters,
     /// Results of plans in shadow mode.
-    pub shadow: Outcomes,
+    pub shadow: PlanCounters,
     pub defragmented: Counter,
     pub not_defragmented: Counter,
 }
 
 /// Counts of compaction plans by their result.
-pub struct Outcomes {
+pub struct PlanCounters {
     pub compacted: Counter,
     /// A safety limit shortened or stopped the plan.
     pub clamped: Counter,
@@ -91,11 +91,11 @@ pub struct Outcomes {
     pub failed: Counter,
 }
 
-impl Plans {
-    pub(super) fn register(r: &Registrar, plugin: &str) -> Plans {
+impl PlanMetrics {
+    pub(super) fn register(r: &Registrar, plugin: &str) -> PlanMetrics {
         let outcomes = |mode| {
             let of = |outcome| r.labelled_counter(PLANS, [("plugin", plugin), ("mode", mode), ("outcome", outcome)]);
-            Outcomes {
+            PlanCounters {
                 compacted: of("compacted"),
                 clamped: of("clamped"),
                 nothing: of("nothing"),
@@ -103,7 +103,7 @@ impl Plans {
             }
         };
         let defragments = |outcome| r.labelled_counter(DEFRAGMENTS, [("plugin", plugin), ("outcome", outcome)]);
-        Plans {
+        PlanMetrics {
             enforced: outcomes("enforce"),
             shadow: outcomes("shadow"),
             defragmented: defragments("done"),
@@ -114,24 +114,24 @@ impl Plans {
 
 /// Metrics of the calls to one plugin.
 #[derive(Clone)]
-pub struct Plugin {
+pub struct PluginMetrics {
     pub admissions: Counter,
     pub admission_seconds: Histogram,
-    pub compactions: Calls,
-    pub quotas: Calls,
+    pub compactions: CallMetrics,
+    pub quotas: CallMetrics,
     pub backup_calls: Counter,
     pub backup_schedules: Counter,
     pub backup_schedule_seconds: Histogram,
-    pub enforced: Verdicts,
-    pub shadow: Verdicts,
+    pub enforced: VerdictCounters,
+    pub shadow: VerdictCounters,
     /// Verdicts in shadow mode that differ from the real result of the request.
     pub shadow_differs: Counter,
     /// Requests that the plugin failed to check and that were admitted.
-    pub passed_unjudged: Counter,
+    pub passed_unchecked: Counter,
     /// Requests that the plugin failed to check and that were refused.
-    pub refused_unjudged: Counter,
+    pub refused_unchecked: Counter,
     /// Requests that skipped the plugin in shadow mode, because the member was busy.
-    pub shadow_spared: Counter,
+    pub shadow_skipped: Counter,
     pub traps: Counter,
     pub out_of_fuel: Counter,
     pub out_of_time: Counter,
@@ -144,25 +144,25 @@ pub struct Plugin {
 
 /// The number and the latency of one kind of plugin call.
 #[derive(Clone)]
-pub struct Calls {
+pub struct CallMetrics {
     pub count: Counter,
     pub seconds: Histogram,
 }
 
 /// Counts of verdicts by their kind.
 #[derive(Clone)]
-pub struct Verdicts {
+pub struct VerdictCounters {
     pub allow: Counter,
     pub warn: Counter,
     pub deny: Counter,
 }
 
-impl Plugin {
+impl PluginMetrics {
     pub(super) fn describe(r: &Registrar) {
         r.describe_counter(CALLS, "Calls to the plugin.");
         r.describe_counter(VERDICTS, "The plugin's verdicts on requests.");
         r.describe_counter(SHADOW_DIFFERS, "Verdicts in shadow mode that differ from the request's real outcome.");
-        r.describe_counter(UNJUDGED, "Requests that the plugin should have checked but did not.");
+        r.describe_counter(UNCHECKED, "Requests that the plugin should have checked but did not.");
         r.describe_counter(TRAPS, "Calls that trapped, including those that ran out of fuel or time.");
         r.describe_counter(TIMEOUTS, "Calls that ran out of fuel or time.");
         r.describe_counter(FAILURES, "Calls in which the plugin returned an error.");
@@ -173,21 +173,21 @@ impl Plugin {
         r.describe_counter(SERIES_REFUSED, "Refused updates of the plugin's custom metrics.");
     }
 
-    pub(super) fn register(r: &Registrar, plugin: &str) -> Plugin {
+    pub(super) fn register(r: &Registrar, plugin: &str) -> PluginMetrics {
         let with = |name, label, value| r.labelled_counter(name, [("plugin", plugin), (label, value)]);
         let seconds = |kind| {
             let help = "Latency of calls to the plugin.";
             r.labelled_histogram("plugin_call_duration_seconds", help, [("plugin", plugin), ("kind", kind)])
         };
-        let calls = |kind| Calls { count: with(CALLS, "kind", kind), seconds: seconds(kind) };
+        let calls = |kind| CallMetrics { count: with(CALLS, "kind", kind), seconds: seconds(kind) };
         let verdicts = |mode| {
             let of = |verdict| r.labelled_counter(VERDICTS, [("plugin", plugin), ("mode", mode), ("verdict", verdict)]);
-            Verdicts { allow: of("allow"), warn: of("warn"), deny: of("deny") }
+            VerdictCounters { allow: of("allow"), warn: of("warn"), deny: of("deny") }
         };
         let of = [("plugin", plugin)];
         let quarantined =
             r.labelled_gauge("plugin_quarantined", "1 while the plugin is quarantined for its failures, else 0.", of);
-        Plugin {
+        PluginMetrics {
             admissions: with(CALLS, "kind", "admission"),
             admission_seconds: seconds("admission"),
             compactions: calls("compaction"),
@@ -198,9 +198,9 @@ impl Plugin {
             enforced: verdicts("enforce"),
             shadow: verdicts("shadow"),
             shadow_differs: r.labelled_counter(SHADOW_DIFFERS, of),
-            passed_unjudged: with(UNJUDGED, "outcome", "passed"),
-            refused_unjudged: with(UNJUDGED, "outcome", "refused"),
-            shadow_spared: with(UNJUDGED, "outcome", "spared"),
+            passed_unchecked: with(UNCHECKED, "outcome", "passed"),
+            refused_unchecked: with(UNCHECKED, "outcome", "refused"),
+            shadow_skipped: with(UNCHECKED, "outcome", "spared"),
             traps: r.labelled_counter(TRAPS, of),
             out_of_fuel: with(TIMEOUTS, "budget", "fuel"),
             out_of_time: with(TIMEOUTS, "budget", "time"),
@@ -213,25 +213,25 @@ impl Plugin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UserKind {
+pub enum CustomMetricKind {
     Counter,
     Gauge,
     Histogram,
 }
 
 /// A custom series that a plugin defines.
-pub enum UserSeries {
+pub enum CustomSeries {
     Counter(Counter),
     Gauge(Gauge),
     Histogram(Histogram),
 }
 
-impl UserSeries {
-    pub fn kind(&self) -> UserKind {
+impl CustomSeries {
+    pub fn kind(&self) -> CustomMetricKind {
         match self {
-            UserSeries::Counter(_) => UserKind::Counter,
-            UserSeries::Gauge(_) => UserKind::Gauge,
-            UserSeries::Histogram(_) => UserKind::Histogram,
+            CustomSeries::Counter(_) => CustomMetricKind::Counter,
+            CustomSeries::Gauge(_) => CustomMetricKind::Gauge,
+            CustomSeries::Histogram(_) => CustomMetricKind::Histogram,
         }
     }
 }
@@ -239,9 +239,9 @@ impl UserSeries {
 /// The names of the plugins that have their own series.
 // A lock, because several threads prepare plugins. It is held only for a lookup.
 #[derive(Default)]
-pub(super) struct Names(Mutex<BTreeSet<String>>);
+pub(super) struct PluginLabels(Mutex<BTreeSet<String>>);
 
-impl Names {
+impl PluginLabels {
     /// The label of the plugin's series.
     pub(super) fn label<'a>(&self, plugin: &'a str) -> &'a str {
         let mut names = self.0.lock();
@@ -259,42 +259,42 @@ impl Names {
 /// The custom metric names that plugins have defined. One name can have only one type.
 // A lock, because any thread may call a plugin that defines a new series. It is held only for a lookup.
 #[derive(Default)]
-pub(super) struct UserNames(Mutex<User>);
+pub(super) struct CustomMetrics(Mutex<CustomMetricTable>);
 
 #[derive(Default)]
-struct User {
-    names: BTreeMap<String, UserKind>,
+struct CustomMetricTable {
+    names: BTreeMap<String, CustomMetricKind>,
     /// All series by name and labels. The series of a removed plugin stay, and it gets them back if it returns.
     series: BTreeSet<(String, Vec<(String, String)>)>,
 }
 
-impl UserNames {
+impl CustomMetrics {
     /// Registers a series. `None` if the name has another type already, or if there are too many names or series.
     pub(super) fn series(
         &self,
         r: &Registrar,
-        kind: UserKind,
+        kind: CustomMetricKind,
         name: &str,
         labels: Vec<(String, String)>,
-    ) -> Option<UserSeries> {
-        let mut user = self.0.lock();
-        match user.names.get(name) {
+    ) -> Option<CustomSeries> {
+        let mut table = self.0.lock();
+        match table.names.get(name) {
             Some(known) if *known != kind => return None,
-            None if user.names.len() >= USER_NAMES_MAX => return None,
+            None if table.names.len() >= CUSTOM_NAMES_MAX => return None,
             _ => {}
         }
         let series = (name.to_owned(), labels);
-        if user.series.len() >= USER_SERIES_MAX && !user.series.contains(&series) {
+        if table.series.len() >= CUSTOM_SERIES_MAX && !table.series.contains(&series) {
             return None;
         }
         let labels = series.1.clone();
-        user.series.insert(series);
-        user.names.insert(name.to_owned(), kind);
-        let shown = format!("plugin_user_{name}");
+        table.series.insert(series);
+        table.names.insert(name.to_owned(), kind);
+        let full_name = format!("plugin_user_{name}");
         Some(match kind {
-            UserKind::Counter => UserSeries::Counter(r.user_counter(shown, labels)),
-            UserKind::Gauge => UserSeries::Gauge(r.user_gauge(shown, labels)),
-            UserKind::Histogram => UserSeries::Histogram(r.user_histogram(shown, labels)),
+            CustomMetricKind::Counter => CustomSeries::Counter(r.user_counter(full_name, labels)),
+            CustomMetricKind::Gauge => CustomSeries::Gauge(r.user_gauge(full_name, labels)),
+            CustomMetricKind::Histogram => CustomSeries::Histogram(r.user_histogram(full_name, labels)),
         })
     }
 }
@@ -306,32 +306,32 @@ mod tests {
 
     #[test]
     fn a_name_keeps_its_kind_and_the_number_of_names_is_bounded() {
-        let (names, r) = (UserNames::default(), Registrar::new(registrar::recorder()));
+        let (names, r) = (CustomMetrics::default(), Registrar::new(registrar::recorder()));
         let series = |kind, name: &str| names.series(&r, kind, name, Vec::new());
-        assert!(series(UserKind::Counter, "a").is_some());
-        assert!(series(UserKind::Counter, "a").is_some());
-        assert!(series(UserKind::Gauge, "a").is_none());
-        for number in 1..USER_NAMES_MAX {
-            assert!(series(UserKind::Gauge, &format!("n{number}")).is_some());
+        assert!(series(CustomMetricKind::Counter, "a").is_some());
+        assert!(series(CustomMetricKind::Counter, "a").is_some());
+        assert!(series(CustomMetricKind::Gauge, "a").is_none());
+        for number in 1..CUSTOM_NAMES_MAX {
+            assert!(series(CustomMetricKind::Gauge, &format!("n{number}")).is_some());
         }
-        assert!(series(UserKind::Gauge, "one_more").is_none());
+        assert!(series(CustomMetricKind::Gauge, "one_more").is_none());
     }
 
     #[test]
-    fn the_number_of_series_is_bounded_and_those_that_are_there_stay() {
-        let (names, r) = (UserNames::default(), Registrar::new(registrar::recorder()));
+    fn the_number_of_series_is_bounded_and_existing_ones_stay() {
+        let (names, r) = (CustomMetrics::default(), Registrar::new(registrar::recorder()));
         let series = |number: usize| {
             let labels = vec![("number".to_owned(), number.to_string())];
-            names.series(&r, UserKind::Counter, "a", labels)
+            names.series(&r, CustomMetricKind::Counter, "a", labels)
         };
-        assert!((0..USER_SERIES_MAX).all(|number| series(number).is_some()));
-        assert!(series(USER_SERIES_MAX).is_none());
+        assert!((0..CUSTOM_SERIES_MAX).all(|number| series(number).is_some()));
+        assert!(series(CUSTOM_SERIES_MAX).is_none());
         assert!(series(0).is_some());
     }
 
     #[test]
-    fn plugins_beyond_the_most_share_their_series() {
-        let names = Names::default();
+    fn plugins_beyond_the_limit_share_their_series() {
+        let names = PluginLabels::default();
         for number in 0..NAMES_MAX {
             let name = format!("n{number}");
             assert_eq!(names.label(&name), name);

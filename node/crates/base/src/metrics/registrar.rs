@@ -3,7 +3,7 @@
 use ::metrics::{Counter, Gauge, Histogram, Key, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 
-use crate::trace::escaped;
+use crate::logging::escaped;
 
 /// The upper bounds of histogram buckets. The first is `first`, and each next one doubles it. All come from a running
 /// etcd 3.7.3.
@@ -149,7 +149,7 @@ impl Registrar {
     }
 
     /// Registers an info gauge: its value is always 1, and its label carries the information.
-    pub(super) fn fact(&self, name: &'static str, help: &'static str, [label, value]: [&str; 2]) {
+    pub(super) fn info_gauge(&self, name: &'static str, help: &'static str, [label, value]: [&str; 2]) {
         self.labelled_gauge(name, help, [(label, value)]).set(1.0);
     }
 }

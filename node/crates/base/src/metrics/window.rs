@@ -14,33 +14,33 @@ const STEPS_LOG2: u32 = STEPS.ilog2();
 const BUCKETS: usize = ((32 - STEPS_LOG2 + 1) * STEPS) as usize;
 
 /// A sliding window of latencies in microseconds. Recording one is a single atomic addition.
-pub struct Window {
-    /// A ring of slices. The index of the current one is `filled` modulo the length.
+pub struct LatencyWindow {
+    /// A ring of slices. The index of the current one is `current` modulo the length.
     slices: [[AtomicU32; BUCKETS]; SLICES + 1],
-    filled: AtomicUsize,
+    current: AtomicUsize,
 }
 
-impl Default for Window {
-    fn default() -> Window {
+impl Default for LatencyWindow {
+    fn default() -> LatencyWindow {
         let slices = std::array::from_fn(|_| std::array::from_fn(|_| AtomicU32::new(0)));
-        Window { slices, filled: AtomicUsize::new(0) }
+        LatencyWindow { slices, current: AtomicUsize::new(0) }
     }
 }
 
-impl Window {
+impl LatencyWindow {
     pub fn record(&self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        let filled = self.filled.load(Ordering::Relaxed) % self.slices.len();
-        self.slices[filled][bucket(micros)].fetch_add(1, Ordering::Relaxed);
+        let current = self.current.load(Ordering::Relaxed) % self.slices.len();
+        self.slices[current][bucket(micros)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Begins a new slice in place of the oldest. One thread must call this every [`SLICE`].
-    pub fn turn(&self) {
-        let next = (self.filled.load(Ordering::Relaxed) + 1) % self.slices.len();
+    pub fn advance(&self) {
+        let next = (self.current.load(Ordering::Relaxed) + 1) % self.slices.len();
         for bucket in &self.slices[next] {
             bucket.store(0, Ordering::Relaxed);
         }
-        self.filled.store(next, Ordering::Relaxed);
+        self.current.store(next, Ordering::Relaxed);
     }
 
     /// The 99th percentile in microseconds. 0 when nothing was recorded.
@@ -64,14 +64,14 @@ impl Window {
 /// The index of the bucket for a latency. The first buckets hold one number each, and then there are [`STEPS`] buckets
 /// for each power of two.
 fn bucket(micros: u32) -> usize {
-    let place = match micros.checked_ilog2() {
+    let index = match micros.checked_ilog2() {
         Some(power) if power >= STEPS_LOG2 => {
             let shift = power - STEPS_LOG2;
             (shift + 1) * STEPS + (micros >> shift) - STEPS
         }
         _ => micros,
     };
-    place as usize
+    index as usize
 }
 
 /// The largest number in a bucket.
@@ -108,8 +108,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_a_minute_is_forgotten() {
-        let window = Window::default();
+    fn samples_older_than_a_minute_are_dropped() {
+        let window = LatencyWindow::default();
         assert_eq!(window.p99_us(), 0);
         for _ in 0..99 {
             window.record(Duration::from_micros(10));
@@ -119,11 +119,11 @@ mod tests {
         window.record(Duration::from_micros(5_000));
         assert!(window.p99_us() >= 5_000);
         for _ in 0..SLICES {
-            window.turn();
+            window.advance();
             window.record(Duration::from_micros(3));
         }
         assert!(window.p99_us() >= 5_000, "the minute is not over");
-        window.turn();
+        window.advance();
         assert_eq!(window.p99_us(), 3);
     }
 }

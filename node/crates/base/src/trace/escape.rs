@@ -8,26 +8,26 @@ use std::fmt::Write as _;
 
 /// Escapes every character that a terminal would interpret or hide, including newlines and tabs.
 pub fn escaped(text: &str) -> Cow<'_, str> {
-    escaped_but(text, &[])
+    escaped_except(text, &[])
 }
 
 /// Like [`escaped`], but keeps newlines and tabs.
 pub fn escaped_lines(text: &str) -> Cow<'_, str> {
-    escaped_but(text, &['\n', '\t'])
+    escaped_except(text, &['\n', '\t'])
 }
 
-fn escaped_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
-    let is_escaped = |letter| is_unprintable(letter) && !kept.contains(&letter);
+fn escaped_except<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
+    let is_escaped = |character| is_unprintable(character) && !kept.contains(&character);
     if !text.contains(is_escaped) {
         return Cow::Borrowed(text);
     }
     let mut safe = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if !is_escaped(letter) {
-            safe.push(letter);
+    for character in text.chars() {
+        if !is_escaped(character) {
+            safe.push(character);
             continue;
         }
-        for unit in letter.encode_utf16(&mut [0; 2]) {
+        for unit in character.encode_utf16(&mut [0; 2]) {
             write!(safe, "\\u{unit:04x}").expect("a String takes any text");
         }
     }
@@ -35,10 +35,10 @@ fn escaped_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
 }
 
 /// C0, DEL and C1; the line and paragraph separators; and Unicode's format characters that have no glyph.
-fn is_unprintable(letter: char) -> bool {
-    letter.is_control()
+fn is_unprintable(character: char) -> bool {
+    character.is_control()
         || matches!(
-            letter,
+            character,
             '\u{ad}'
                 | '\u{61c}'
                 | '\u{180e}'
@@ -67,7 +67,7 @@ mod tests {
 
     #[test]
     fn json_keeps_its_meaning() {
-        let all: String = ('\0'..='\u{e0100}').flat_map(|letter| ['\\', letter]).collect();
+        let all: String = ('\0'..='\u{e0100}').flat_map(|character| ['\\', character]).collect();
         let line = serde_json::to_string(&all).unwrap();
         assert!(serde_json::from_str::<String>(&escaped(&line)).unwrap() == all);
     }

@@ -117,7 +117,7 @@ impl<T: fmt::Display> FieldValue for Shown<T> {
 }
 
 /// The content of a line.
-pub(super) struct Event<'a> {
+pub(super) struct LogEvent<'a> {
     pub(super) level: Level,
     pub(super) at: SystemTime,
     pub(super) caller: Caller,
@@ -126,7 +126,7 @@ pub(super) struct Event<'a> {
 }
 
 /// Appends the line and a newline.
-pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &Event<'_>) {
+pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &LogEvent<'_>) {
     match format {
         LogFormat::Json => build_json(out, event),
         LogFormat::Console => build_console(out, event),
@@ -134,7 +134,7 @@ pub(super) fn build(out: &mut Vec<u8>, format: LogFormat, event: &Event<'_>) {
     out.push(b'\n');
 }
 
-fn build_json(out: &mut Vec<u8>, event: &Event<'_>) {
+fn build_json(out: &mut Vec<u8>, event: &LogEvent<'_>) {
     out.extend_from_slice(b"{\"level\":\"");
     out.extend_from_slice(event.level.as_str().as_bytes());
     out.extend_from_slice(b"\",\"ts\":\"");
@@ -150,7 +150,7 @@ fn build_json(out: &mut Vec<u8>, event: &Event<'_>) {
     out.push(b'}');
 }
 
-fn build_console(out: &mut Vec<u8>, event: &Event<'_>) {
+fn build_console(out: &mut Vec<u8>, event: &LogEvent<'_>) {
     push_time(out, event.at);
     push_display(
         out,
@@ -208,14 +208,14 @@ fn push_display(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
 
 fn push_string(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
     out.push(b'"');
-    Escaped(out).write_fmt(text).expect("writing to a Vec does not fail");
+    JsonEscaper(out).write_fmt(text).expect("writing to a Vec does not fail");
     out.push(b'"');
 }
 
 /// Writes text with the escapes that JSON needs in a string, and those that terminals need.
-struct Escaped<'a>(&'a mut Vec<u8>);
+struct JsonEscaper<'a>(&'a mut Vec<u8>);
 
-impl fmt::Write for Escaped<'_> {
+impl fmt::Write for JsonEscaper<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         let mut rest = text;
         while let Some(at) = rest.find(['"', '\\', '\n', '\r', '\t']) {
@@ -257,7 +257,7 @@ mod tests {
         let at = UNIX_EPOCH + Duration::new(1_796_086_923, 456_789_999);
         let caller = Caller { file: "node/src/server/listen.rs", line: 120 };
         let mut out = Vec::new();
-        build(&mut out, format, &Event { level: Level::Info, at, caller, message, fields });
+        build(&mut out, format, &LogEvent { level: Level::Info, at, caller, message, fields });
         String::from_utf8(out).expect("UTF-8")
     }
 

@@ -13,22 +13,22 @@ use parking_lot::{Condvar, Mutex};
 use super::Level;
 
 /// How long a thread waits for its line to be written. Well below a heartbeat interval.
-const WAIT_MAX: Duration = Duration::from_millis(20);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long an exiting process waits for its last lines.
-const LAST_WAIT_MAX: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes in the queue. Beyond that the oldest lines are dropped.
-const WAITING_BYTES_MAX: usize = 4 << 20;
+const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
-pub(super) struct Outlet {
+pub(super) struct LogLineWriter {
     /// A lock, since any thread may log at any time. It is never held while a line is written.
-    queue: Mutex<Queue>,
+    queue: Mutex<LineQueue>,
     added: Condvar,
     written: Condvar,
 }
 
 #[derive(Default)]
-struct Queue {
+struct LineQueue {
     lines: VecDeque<(Level, Vec<u8>)>,
     bytes: usize,
     /// The number of lines added so far, and of those that were written or dropped.
@@ -36,26 +36,26 @@ struct Queue {
     done: u64,
     /// The number of lines dropped just before the first queued one.
     dropped: u64,
-    hangs: bool,
+    is_hanging: bool,
 }
 
-impl Outlet {
+impl LogLineWriter {
     /// Starts the thread. `write` gets the number of lines dropped before each line, its level and its text.
-    pub(super) fn start(mut write: impl FnMut(u64, Level, &[u8]) + Send + 'static) -> io::Result<Arc<Outlet>> {
-        let outlet = Arc::new(Outlet::default());
-        let own = Arc::clone(&outlet);
+    pub(super) fn start(mut write: impl FnMut(u64, Level, &[u8]) + Send + 'static) -> io::Result<Arc<LogLineWriter>> {
+        let writer = Arc::new(LogLineWriter::default());
+        let own = Arc::clone(&writer);
         std::thread::Builder::new().name("logging".into()).spawn(move || {
             loop {
                 own.write_next(&mut write);
             }
         })?;
-        Ok(outlet)
+        Ok(writer)
     }
 
     fn write_next(&self, write: &mut impl FnMut(u64, Level, &[u8])) {
         let mut queue = self.queue.lock();
         let Some((level, line)) = queue.lines.pop_front() else {
-            queue.hangs = false;
+            queue.is_hanging = false;
             return self.added.wait(&mut queue);
         };
         queue.bytes -= line.len();
@@ -68,7 +68,7 @@ impl Outlet {
 
     pub(super) fn add(&self, level: Level, line: Vec<u8>) {
         let mut queue = self.queue.lock();
-        while queue.bytes > WAITING_BYTES_MAX
+        while queue.bytes > QUEUED_BYTES_MAX
             && let Some((_, oldest)) = queue.lines.pop_front()
         {
             queue.bytes -= oldest.len();
@@ -79,15 +79,15 @@ impl Outlet {
         queue.added += 1;
         self.added.notify_one();
         let number = queue.added;
-        self.written.wait_while_for(&mut queue, |queue| !queue.hangs && queue.done < number, WAIT_MAX);
-        queue.hangs |= queue.done < number;
+        self.written.wait_while_for(&mut queue, |queue| !queue.is_hanging && queue.done < number, WRITE_TIMEOUT);
+        queue.is_hanging |= queue.done < number;
     }
 
-    /// Waits until the queued lines are written, for `LAST_WAIT_MAX` at most.
+    /// Waits until the queued lines are written, for `FLUSH_TIMEOUT` at most.
     pub(super) fn flush(&self) {
         let mut queue = self.queue.lock();
         let number = queue.added;
-        self.written.wait_while_for(&mut queue, |queue| queue.done < number, LAST_WAIT_MAX);
+        self.written.wait_while_for(&mut queue, |queue| queue.done < number, FLUSH_TIMEOUT);
     }
 }
 
@@ -96,11 +96,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_output_that_hangs_gets_the_newest_lines_and_the_number_of_the_others() {
+    fn a_hanging_output_gets_the_newest_lines_and_a_drop_count() {
         let (output, lines) = crossbeam_channel::bounded(0);
-        let outlet = Outlet::start(move |dropped, _, line| output.send((dropped, line[0])).unwrap()).unwrap();
+        let writer = LogLineWriter::start(move |dropped, _, line| output.send((dropped, line[0])).unwrap()).unwrap();
         for number in 0..20 {
-            outlet.add(Level::Info, vec![number; WAITING_BYTES_MAX / 4]);
+            writer.add(Level::Info, vec![number; QUEUED_BYTES_MAX / 4]);
         }
         let (mut next, mut written) = (0, 0);
         while next < 20 {

@@ -12,7 +12,7 @@ use crossbeam_channel::Sender;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::clock::{rest, unix_ms};
+use crate::clock::{throttle, unix_ms};
 
 /// The pattern of the timestamp in a file name. Each 0 stands for a digit.
 const STAMP: &str = "0000-00-00T00-00-00.000";
@@ -51,9 +51,9 @@ impl Rotated {
         let (rotated, rotations) = crossbeam_channel::bounded(1);
         let log = path.to_owned();
         std::thread::Builder::new().name("log-rotation".into()).spawn(move || {
-            rest::be_nice(rest::NICENESS);
+            throttle::lower_priority(throttle::NICENESS);
             for () in std::iter::once(()).chain(rotations) {
-                if let Err(error) = tidy(&log, rotation, unix_ms()) {
+                if let Err(error) = clean_up(&log, rotation, unix_ms()) {
                     crate::warn!("old log files can't be compressed or deleted", error = error.to_string());
                 }
             }
@@ -75,13 +75,13 @@ impl Rotated {
 
     fn rotate(&mut self) -> io::Result<()> {
         self.rotated_ms = unix_ms().max(self.rotated_ms + 1);
-        let (before, behind) = around_stamp(&self.path);
-        let full = self.path.with_file_name(format!("{before}{}{behind}", stamp(self.rotated_ms)));
+        let (before, after) = name_affixes(&self.path);
+        let full = self.path.with_file_name(format!("{before}{}{after}", stamp(self.rotated_ms)));
         match fs::rename(&self.path, full) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        let file = make_like(&self.file, &self.path)?;
+        let file = create_like(&self.file, &self.path)?;
         (self.file, self.bytes) = (file, 0);
         // If the queue is full, a cleanup is already pending.
         self.rotated.try_send(()).ok();
@@ -90,8 +90,8 @@ impl Rotated {
 }
 
 /// Deletes the rotated files that exceed the count or the age limit. Then compresses the others.
-fn tidy(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
-    let old = old_files(log)?;
+fn clean_up(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
+    let old = rotated_files(log)?;
     let oldest = stamp(rotation.age_ms_max.map_or(0, |age_ms| now_ms.saturating_sub(age_ms)));
     let mut kept = Vec::new();
     // An interrupted compression leaves two files with one timestamp.
@@ -103,23 +103,23 @@ fn tidy(log: &Path, rotation: Rotation, now_ms: u64) -> io::Result<()> {
             kept.push(first.as_path());
         }
     }
-    kept.retain(|path| rotation.compresses && path.extension().is_none_or(|ending| ending != COMPRESSED));
+    kept.retain(|path| rotation.compresses && path.extension().is_none_or(|extension| extension != COMPRESSED));
     kept.into_iter().try_for_each(compress)
 }
 
 /// The rotated files of a log with their timestamps, oldest first.
-fn old_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
-    let (before, behind) = around_stamp(log);
-    let endings = [format!("{behind}.{COMPRESSED}"), behind];
+fn rotated_files(log: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let (before, after) = name_affixes(log);
+    let extensions = [format!("{after}.{COMPRESSED}"), after];
     let fits = |(found, form): (u8, u8)| if form == b'0' { found.is_ascii_digit() } else { found == form };
     let mut old = Vec::new();
     for entry in fs::read_dir(dir_of(log))? {
         let entry = entry?;
         let name = entry.file_name();
         let parts = name.to_str().and_then(|name| name.strip_prefix(&before)?.split_at_checked(STAMP.len()));
-        if let Some((time, ending)) = parts
+        if let Some((time, extension)) = parts
             && time.bytes().zip(STAMP.bytes()).all(fits)
-            && endings.iter().any(|known| known == ending)
+            && extensions.iter().any(|known| known == extension)
             && entry.file_type()?.is_file()
         {
             old.push((time.to_owned(), entry.path()));
@@ -133,7 +133,7 @@ fn compress(path: &Path) -> io::Result<()> {
     let (mut plain, compressed) = (File::open(path)?, path.with_added_extension(COMPRESSED));
     // The target rarely exists. If it does, it may be a link to another user's file.
     fs::remove_file(&compressed).ok();
-    let mut out = GzEncoder::new(make_like(&plain, &compressed)?, Compression::default());
+    let mut out = GzEncoder::new(create_like(&plain, &compressed)?, Compression::default());
     let written = io::copy(&mut plain, &mut out).and_then(|_| out.finish()?.sync_all());
     fs::remove_file(if written.is_ok() { path } else { &compressed })?;
     written
@@ -145,7 +145,7 @@ fn private() -> OpenOptions {
 }
 
 /// Creates a file with the owner and the permissions of another.
-fn make_like(other: &File, path: &Path) -> io::Result<File> {
+fn create_like(other: &File, path: &Path) -> io::Result<File> {
     let (other, file) = (other.metadata()?, private().create_new(true).open(path)?);
     // Only root may change the owner, and some file systems have no permissions.
     fchown(&file, Some(other.uid()), Some(other.gid())).ok();
@@ -158,9 +158,9 @@ fn dir_of(log: &Path) -> &Path {
 }
 
 /// The parts of a rotated file's name before and after its timestamp.
-fn around_stamp(log: &Path) -> (String, String) {
-    let behind = log.extension().map_or_else(String::new, |ending| format!(".{}", ending.display()));
-    (format!("{}-", log.file_stem().unwrap_or_default().display()), behind)
+fn name_affixes(log: &Path) -> (String, String) {
+    let after = log.extension().map_or_else(String::new, |extension| format!(".{}", extension.display()));
+    (format!("{}-", log.file_stem().unwrap_or_default().display()), after)
 }
 
 fn stamp(unix_ms: u64) -> String {
@@ -183,23 +183,23 @@ mod tests {
         for line in ["longer than a file\n", "1234\n", "5678\n", "9\n"] {
             log.write(line.as_bytes()).unwrap();
         }
-        let files = old_files(&path).unwrap().into_iter().map(|(_, old)| old).chain([path]);
+        let files = rotated_files(&path).unwrap().into_iter().map(|(_, old)| old).chain([path]);
         let texts: Vec<String> = files.map(|path| fs::read_to_string(path).unwrap()).collect();
         assert_eq!(texts, ["longer than a file\n", "1234\n5678\n", "9\n"]);
     }
 
     #[test]
-    fn old_files_go_by_number_and_by_age_and_those_of_others_stay() {
+    fn rotated_files_are_deleted_by_count_and_age_and_others_stay() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("k.log");
-        let old = |second: u64, ending: &str| dir.path().join(format!("k-1970-01-01T00-00-0{second}.000.{ending}"));
+        let old = |second: u64, extension: &str| dir.path().join(format!("k-1970-01-01T00-00-0{second}.000.{extension}"));
         let others = [log.clone(), old(1, "txt"), dir.path().join("k-of-somebody-else-123456.log")];
         for path in [old(1, "log.gz"), old(2, "log"), old(3, "log"), old(3, "log.gz")].iter().chain(&others) {
             fs::write(path, "lines").unwrap();
         }
         let left = |rotation| -> Vec<PathBuf> {
-            tidy(&log, rotation, 4_000).unwrap();
-            old_files(&log).unwrap().into_iter().map(|(_, path)| path).collect()
+            clean_up(&log, rotation, 4_000).unwrap();
+            rotated_files(&log).unwrap().into_iter().map(|(_, path)| path).collect()
         };
         assert_eq!(left(KEEP_ALL).len(), 4);
         let two = Rotation { files_max: Some(2), compresses: true, ..KEEP_ALL };

@@ -1,7 +1,7 @@
 //! Generates `docs/reference/flags.md` from the tables that the parsers use.
 
-use crate::flags::{self, Flag, Tier};
-use crate::{FeatureGates, earlier, environment, file, gates};
+use crate::flags::{self, Flag, FlagEffect};
+use crate::{FeatureGates, legacy, environment, file, gates};
 
 const HEAD: &str = r#"# Server flags reference
 
@@ -43,10 +43,10 @@ fn flag_row(flag: &Flag) -> [String; 5] {
     let nested = file::SECTIONS.iter().find_map(|(section, keys)| {
         keys.iter().find(|(_, name)| *name == flag.name).map(|(key, _)| format!("`{section}.{key}`"))
     });
-    let key = if file::NOT_KEYS.contains(&flag.name) { "none".to_owned() } else { nested.unwrap_or_default() };
-    let meaning = match flag.tier {
-        Tier::Works => flag.about.to_owned(),
-        Tier::NoEffect(why) => format!("{} **No effect**: {why}.", flag.about),
+    let key = if file::FLAGS_WITHOUT_KEY.contains(&flag.name) { "none".to_owned() } else { nested.unwrap_or_default() };
+    let meaning = match flag.effect {
+        FlagEffect::Works => flag.about.to_owned(),
+        FlagEffect::NoEffect(why) => format!("{} **No effect**: {why}.", flag.about),
     };
     [format!("`--{}`", flag.name), variable, key, code(flag.default), meaning]
 }
@@ -58,7 +58,7 @@ fn page() -> String {
         page += &section(group.title, "", head, group.flags.iter().map(flag_row));
     }
     let rows = FeatureGates::default().list().zip(&gates::GATES).map(|((name, stage, is_on), gate)| {
-        let legacy = earlier::GATES.iter().find(|(_, gate)| *gate == name).map(|(flag, _)| format!("`--{flag}`"));
+        let legacy = legacy::GATES.iter().find(|(_, gate)| *gate == name).map(|(flag, _)| format!("`--{flag}`"));
         [code(name), stage.to_lowercase(), code(&is_on.to_string()), gate.about.to_owned(), legacy.unwrap_or_default()]
     });
     let intro = "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all gates of a stage, and a\n\
@@ -66,12 +66,12 @@ fn page() -> String {
     page += &section("Feature gates", intro, ["Gate", "Stage", "Default", "Meaning", "Legacy flag"], rows);
     let rows = REFUSED.iter().map(|argument| [code(argument), super::refused(&[argument], &[]).1]);
     page += &section("Refused", "The server does not start with these arguments.", ["Argument", "Error"], rows);
-    let removed = flags::HISTORIC.map(|name| format!("`--{name}`")).join(", ");
+    let removed = flags::REMOVED.map(|name| format!("`--{name}`")).join(", ");
     page + &format!(
         "\n## Legacy flags\n\nFor the flags of etcd 3.4 to 3.6, `--{}NAME` is an alias of `--NAME`, also as a variable and as a YAML key.\n\
          The legacy flags that became [feature gates](#feature-gates) set their gate.\n\n\
          Like etcd, Kuorum ignores these removed flags with a warning: {removed}.\n",
-        earlier::EXPERIMENTAL
+        legacy::EXPERIMENTAL
     )
 }
 

@@ -48,7 +48,7 @@ fn numbers_are_those_of_yaml_1_1() {
 }
 
 #[test]
-fn layouts_that_etcd_takes_are_taken() {
+fn layouts_that_etcd_accepts_are_accepted() {
     for yaml in [
         "\u{feff}name: n1\r\n",
         "%YAML 1.1\n---\nname: n1\n...\n",
@@ -79,9 +79,9 @@ fn a_key_without_effect_is_named_with_its_line() {
 }
 
 #[test]
-fn a_security_setting_without_effect_ends_the_start() {
+fn a_security_setting_without_effect_is_refused() {
     let section = format!("client-transport-security:\n{TLS}");
-    for (yaml, words) in [
+    for (yaml, expected) in [
         (
             format!("{section}  allowed-cns: [a]\n"),
             "line 6: client-transport-security has the unknown key \"allowed-cns\"",
@@ -102,7 +102,7 @@ fn a_security_setting_without_effect_ends_the_start() {
             "line 3: cert-file of this client-transport-security would have no effect",
         ),
     ] {
-        assert!(refusal(&yaml).contains(words), "{yaml} gave {}", refusal(&yaml));
+        assert!(refusal(&yaml).contains(expected), "{yaml} gave {}", refusal(&yaml));
     }
 }
 
@@ -121,7 +121,7 @@ fn durations_have_units() {
 #[test]
 fn what_is_not_yaml_is_refused_with_its_line() {
     let chain: String = (1..100).map(|number| format!("k{number}: &a{number} [*a{0}, *a{0}]\n", number - 1)).collect();
-    for (yaml, words) in [
+    for (yaml, expected) in [
         (
             "socket-options:\n\treuse-port: true\n",
             "line 2: this is not YAML: found character that cannot start any token; indent",
@@ -134,17 +134,17 @@ fn what_is_not_yaml_is_refused_with_its_line() {
         (&"[".repeat(1_000), "values nest more than 64 deep"),
         (&format!("k0: &a0 x\n{chain}"), "line 66: this is not YAML: values nest more than 64 deep"),
     ] {
-        assert!(refusal(yaml).contains(words), "{yaml:?} gave {}", refusal(yaml));
+        assert!(refusal(yaml).contains(expected), "{yaml:?} gave {}", refusal(yaml));
     }
 }
 
 #[test]
-fn no_slip_of_the_keyboard_makes_the_parser_panic() {
+fn no_typo_makes_the_parser_panic() {
     let yaml = "%TAG !e! tag:e%C3%A9:\n---\na: &a {b: [1, 'x', \"\\u00e9\\n\"]}\nc: !e!t |+2\n   text\n? d\n: *a\n";
     for at in 0..yaml.len() {
-        for slip in ["", " ", "\t", "\n", "%", "!", "\\", "\"", "|", "é", "{"] {
-            drop(crate::yaml::parse(&format!("{}{slip}{}", &yaml[..at], &yaml[at + 1..])));
-            drop(crate::yaml::parse(&format!("{}{slip}", &yaml[..at])));
+        for typo in ["", " ", "\t", "\n", "%", "!", "\\", "\"", "|", "é", "{"] {
+            drop(crate::yaml::parse(&format!("{}{typo}{}", &yaml[..at], &yaml[at + 1..])));
+            drop(crate::yaml::parse(&format!("{}{typo}", &yaml[..at])));
         }
     }
 }

@@ -16,7 +16,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 /// The size of an empty block, without its length and checksum.
-const HEAD_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 /// Length and checksum of a block or an entry.
 pub(super) const FRAME_BYTES: usize = 8;
 /// The revision of a block that ends within a run of entries read from the WAL. Only the run's last block has the real one.
@@ -38,7 +38,7 @@ pub(super) struct Block {
 impl Block {
     pub(super) fn encode(&self) -> Vec<u8> {
         let content: usize = self.entries.iter().map(|(_, data)| FRAME_BYTES + 8 + data.len()).sum();
-        let mut out = Vec::with_capacity(FRAME_BYTES + HEAD_BYTES + content);
+        let mut out = Vec::with_capacity(FRAME_BYTES + HEADER_BYTES + content);
         out.extend_from_slice(&[0; FRAME_BYTES]);
         for number in [self.after.get(), self.through.get(), self.revision.0.cast_unsigned(), self.at_ms] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -48,9 +48,9 @@ impl Block {
             out.extend_from_slice(&[0; FRAME_BYTES]);
             out.extend_from_slice(&index.get().to_le_bytes());
             out.extend_from_slice(data);
-            close(&mut out[start..]);
+            finish_frame(&mut out[start..]);
         }
-        close(&mut out);
+        finish_frame(&mut out);
         out
     }
 
@@ -70,14 +70,14 @@ impl Block {
         if from.take(rest).read_to_end(&mut bytes)? as u64 != rest {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if is_intact(&bytes) { Ok(Some(bytes)) } else { Err(damaged()) }
+        if is_intact(&bytes) { Ok(Some(bytes)) } else { Err(corrupt()) }
     }
 
     /// Decodes a block that [`Block::read_bytes`] returned.
     pub(super) fn decode(bytes: Vec<u8>) -> io::Result<Block> {
         let mut rest = Bytes::from(bytes);
-        if rest.len() < FRAME_BYTES + HEAD_BYTES {
-            return Err(damaged());
+        if rest.len() < FRAME_BYTES + HEADER_BYTES {
+            return Err(corrupt());
         }
         rest.advance(FRAME_BYTES);
         let (after, through, revision, at_ms) = (
@@ -89,16 +89,16 @@ impl Block {
         let (mut entries, mut last) = (Vec::new(), after);
         while let Some(length) = rest.first_chunk::<4>().map(|length| u32::from_le_bytes(*length) as usize) {
             if length < 8 || rest.len() < FRAME_BYTES + length {
-                return Err(damaged());
+                return Err(corrupt());
             }
             let mut entry = rest.split_to(FRAME_BYTES + length);
             if !is_intact(&entry) {
-                return Err(damaged());
+                return Err(corrupt());
             }
             entry.advance(FRAME_BYTES);
             let index = Index::new(entry.get_u64_le());
             if index <= last || index > through {
-                return Err(damaged());
+                return Err(corrupt());
             }
             last = index;
             entries.push((index, entry));
@@ -106,7 +106,7 @@ impl Block {
         if rest.is_empty() && after <= through {
             Ok(Block { after, through, revision, at_ms, entries })
         } else {
-            Err(damaged())
+            Err(corrupt())
         }
     }
 }
@@ -114,12 +114,12 @@ impl Block {
 /// Makes a frame of these parts.
 pub(super) fn frame(parts: &[&[u8]]) -> Vec<u8> {
     let mut frame = [&[0; FRAME_BYTES][..], &parts.concat()].concat();
-    close(&mut frame);
+    finish_frame(&mut frame);
     frame
 }
 
 /// Writes length and checksum into the first bytes of a frame.
-fn close(frame: &mut [u8]) {
+fn finish_frame(frame: &mut [u8]) {
     let length = u32::try_from(frame.len() - FRAME_BYTES).expect("a batch of the store has less than 4 GiB");
     frame[..4].copy_from_slice(&length.to_le_bytes());
     let crc = crc_of(frame);
@@ -134,7 +134,7 @@ fn crc_of(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..4]), &frame[FRAME_BYTES..])
 }
 
-pub(super) fn damaged() -> io::Error {
+pub(super) fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch: the data is corrupt")
 }
 
@@ -153,15 +153,15 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn blocks_come_back_and_every_flipped_bit_is_found() {
-        let known = block(4, 6, "some content");
-        let bytes = known.encode();
-        assert_eq!(read(&bytes).unwrap(), Some(known));
+    fn blocks_round_trip_and_every_flipped_bit_is_detected() {
+        let original = block(4, 6, "some content");
+        let bytes = original.encode();
+        assert_eq!(read(&bytes).unwrap(), Some(original));
         assert_eq!(read(&[0; 4]).unwrap(), None);
-        for place in 0..bytes.len() * 8 {
+        for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
-            flipped[place / 8] ^= 1 << (place % 8);
-            assert!(read(&flipped).is_err(), "bit {place}");
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&flipped).is_err(), "bit {bit}");
         }
         for length in 0..bytes.len() {
             assert_eq!(read(&bytes[..length]).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);

@@ -10,23 +10,23 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use kuorum_base::files::room;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
-use kuorum_state::admission::Gate;
-use kuorum_state::apply::tap::{Applied, Tap, is_command};
+use kuorum_state::admission::Admitter;
+use kuorum_state::apply::tap::{AppliedRun, BackupTap, is_command};
 use kuorum_wal::{Index, Position, Reader};
 use parking_lot::Mutex;
 
 use super::block::{Block, UNKNOWN_REVISION};
 use super::spool::Spool;
-use crate::maintenance::clock::DISK_RESERVE_BYTES;
+use crate::background::clock::DISK_RESERVE_BYTES;
 
 /// How often the thread polls the tap.
-const INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Polls between two syncs of the spool: one second.
-const LOOKS_PER_SYNC: u32 = 20;
+const POLLS_PER_SYNC: u32 = 20;
 /// Syncs for which the spool keeps its entries on a nearly full disk: one minute, in which a backup can save them.
-const SYNCS_WITHOUT_ROOM_MAX: u32 = 60;
+const LOW_DISK_SYNCS_MAX: u32 = 60;
 /// Free space that the spool leaves to the WAL and the store, in bytes.
 const DISK_FREE_BYTES_MIN: u64 = 2 * DISK_RESERVE_BYTES;
 /// The size at which a block of entries from the WAL ends.
@@ -35,9 +35,9 @@ const BLOCK_BYTES: usize = 4 << 20;
 /// Moves entries from the apply thread into the spool. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Collector {
-    pub(super) tap: Tap,
+    pub(super) tap: BackupTap,
     pub(super) wal: Reader,
-    pub(super) gate: Gate,
+    pub(super) admitter: Admitter,
     // A lock, since the backup thread reads what the collect thread writes. No data is copied under the lock: the backup thread
     // reads only closed segments.
     pub(super) spool: Arc<Mutex<Spool>>,
@@ -51,17 +51,17 @@ impl Collector {
     }
 
     fn run(&self, stop: &Receiver<()>) {
-        let (mut syncs_without_room, mut has_failed) = (0, false);
-        for look in (0..LOOKS_PER_SYNC).cycle() {
-            if stop.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+        let (mut low_disk_syncs, mut has_failed) = (0, false);
+        for poll in (0..POLLS_PER_SYNC).cycle() {
+            if stop.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             self.collect();
-            if look > 0 {
+            if poll > 0 {
                 continue;
             }
-            syncs_without_room = if self.has_room() { 0 } else { syncs_without_room + 1 };
-            let outcome = match syncs_without_room == SYNCS_WITHOUT_ROOM_MAX {
+            low_disk_syncs = if self.has_free_space() { 0 } else { low_disk_syncs + 1 };
+            let outcome = match low_disk_syncs == LOW_DISK_SYNCS_MAX {
                 true => self.spool.lock().clear(),
                 false => self.sync(),
             };
@@ -76,14 +76,14 @@ impl Collector {
     pub(super) fn collect(&self) {
         // Lock first, so that two collecting threads add their batches in order.
         let mut spool = self.spool.lock();
-        let pieces = if spool.is_loaded { self.tap.take() } else { Vec::new() };
-        let Some(last) = pieces.last().map(|last| last.through) else { return };
-        let outcome = match self.has_room() {
-            true => add(&mut spool, pieces, (&self.tap, &self.wal)),
+        let batches = if spool.is_loaded { self.tap.take() } else { Vec::new() };
+        let Some(last) = batches.last().map(|last| last.through) else { return };
+        let outcome = match self.has_free_space() {
+            true => add(&mut spool, batches, (&self.tap, &self.wal)),
             false => Err(io::Error::other("the disk of the data directory is nearly full")),
         };
         if let Err(error) = outcome {
-            if !spool.is_cut() {
+            if !spool.ends_in_gap() {
                 warn!("changes are not collected; the next backup will be a full one", error = error.to_string());
             }
             spool.skip_through(last);
@@ -98,22 +98,22 @@ impl Collector {
             return Ok(());
         }
         let synced = spool.sync();
-        self.wal.keep_behind(Some(through));
-        synced.and(self.tap.refused().forget_through(through))
+        self.wal.retain_after(Some(through));
+        synced.and(self.tap.refused().drop_through(through))
     }
 
     /// Collects nothing until the tap is opened again, and drops what was collected.
     pub(super) fn close(&self) -> io::Result<()> {
         let mut spool = self.spool.lock();
         self.tap.close();
-        self.wal.keep_behind(None);
+        self.wal.retain_after(None);
         spool.clear()
     }
 
-    fn has_room(&self) -> bool {
-        let free_bytes = self.gate.disk_free_bytes();
+    fn has_free_space(&self) -> bool {
+        let free_bytes = self.admitter.disk_free_bytes();
         // 0 until free space is first measured.
-        free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + room::kept_bytes())
+        free_bytes == 0 || free_bytes > DISK_FREE_BYTES_MIN.max(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
     }
 }
 
@@ -121,10 +121,10 @@ impl Collector {
 ///
 /// # Errors
 /// When the spool can't be written.
-fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> io::Result<()> {
-    let last = pieces.iter().rfind(|piece| piece.is_in_wal).map_or(Index::new(0), |piece| piece.through);
-    let mut source = Wal { tap, reader: wal, last, first: Index::new(0), positions: Vec::new() };
-    for Applied { after, through, revision, at_ms, entries, is_in_wal } in pieces {
+fn add(spool: &mut Spool, batches: Vec<AppliedRun>, (tap, wal): (&BackupTap, &Reader)) -> io::Result<()> {
+    let last = batches.iter().rfind(|batch| batch.is_in_wal).map_or(Index::new(0), |batch| batch.through);
+    let mut source = WalSource { tap, reader: wal, last, first: Index::new(0), positions: Vec::new() };
+    for AppliedRun { after, through, revision, at_ms, entries, is_in_wal } in batches {
         let (block, end) = (Block { after, through, revision, at_ms, entries }, spool.end().through);
         if after > end && end > Index::new(0) {
             let (after, before) = (end.get(), after.next().get());
@@ -141,8 +141,8 @@ fn add(spool: &mut Spool, pieces: Vec<Applied>, (tap, wal): (&Tap, &Reader)) -> 
 }
 
 /// The WAL as a source of entries.
-struct Wal<'a> {
-    tap: &'a Tap,
+struct WalSource<'a> {
+    tap: &'a BackupTap,
     reader: &'a Reader,
     /// The last entry that will be read. One scan of the WAL locates all entries up to it.
     last: Index,
@@ -151,12 +151,12 @@ struct Wal<'a> {
     positions: Vec<Position>,
 }
 
-impl Wal<'_> {
+impl WalSource<'_> {
     /// Fills an empty block from the WAL and adds it to the spool. The inner error says why the WAL can't supply the entries.
-    fn fill(&mut self, spool: &mut Spool, whole: Block) -> io::Result<Result<(), String>> {
-        let (after, through) = (whole.after.max(spool.end().through), whole.through);
+    fn fill(&mut self, spool: &mut Spool, template: Block) -> io::Result<Result<(), String>> {
+        let (after, through) = (template.after.max(spool.end().through), template.through);
         if after >= through {
-            return spool.add(whole).map(Ok);
+            return spool.add(template).map(Ok);
         }
         let Some(refused) = self.tap.refused().between(after, through) else {
             return Ok(Err("the list of refused entries does not cover them".to_owned()));
@@ -168,10 +168,10 @@ impl Wal<'_> {
                 Err(error) => return Ok(Err(error.to_string())),
             }
         }
-        let (mut block, mut bytes) = (Block { after, ..whole.clone() }, 0);
+        let (mut block, mut bytes) = (Block { after, ..template.clone() }, 0);
         for index in (after.get() + 1..=through.get()).map(Index::new) {
-            let place = usize::try_from(index.since(self.first)).ok().and_then(|place| self.positions.get(place));
-            let entry = match place.map(|place| self.reader.read(*place)) {
+            let position = usize::try_from(index.since(self.first)).ok().and_then(|position| self.positions.get(position));
+            let entry = match position.map(|position| self.reader.read(*position)) {
                 Some(Ok(entry)) => entry,
                 missing => {
                     self.positions.clear();
@@ -184,7 +184,7 @@ impl Wal<'_> {
                 block.entries.push((index, entry.data));
             }
             if bytes >= BLOCK_BYTES && index < through {
-                let part = std::mem::replace(&mut block, Block { after: index, ..whole.clone() });
+                let part = std::mem::replace(&mut block, Block { after: index, ..template.clone() });
                 spool.add(Block { through: index, revision: UNKNOWN_REVISION, ..part })?;
                 bytes = 0;
             }
@@ -214,20 +214,20 @@ mod tests {
         }
     }
 
-    fn in_wal(after: u64, through: u64) -> Applied {
+    fn in_wal(after: u64, through: u64) -> AppliedRun {
         let (after, through, revision) = (Index::new(after), Index::new(through), Revision(through.cast_signed()));
-        Applied { after, through, revision, is_in_wal: true, ..Applied::default() }
+        AppliedRun { after, through, revision, is_in_wal: true, ..AppliedRun::default() }
     }
 
     #[test]
     fn entries_come_from_the_wal_without_refused_and_replaced_ones() {
-        let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), Tap::default(), log());
+        let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), BackupTap::default(), log());
         let mut spool = opened(dir.path());
         append(&mut log, 1..=6, 1, BLOCK_BYTES / 2);
         append(&mut log, 4..=8, 2, BLOCK_BYTES / 2);
         tap.refused().add(Index::new(5));
         add(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], (&tap, &log.reader())).unwrap();
-        let run = spool.run_behind(Index::new(1)).unwrap();
+        let run = spool.run_after(Index::new(1)).unwrap();
         let mut found = Vec::new();
         run.visit(&mut |_, block| {
             found.extend(block.entries.iter().map(|(index, data)| (index.get(), data[0])));
@@ -240,11 +240,11 @@ mod tests {
     #[test]
     fn the_wal_keeps_what_the_spool_lacks_and_what_it_released_is_a_gap() {
         for (kept, expected) in [(Some(Index::new(2)), (2..=20).collect()), (None, vec![2])] {
-            let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), Tap::default(), log());
+            let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), BackupTap::default(), log());
             let mut spool = opened(dir.path());
             append(&mut log, 1..=20, 1, 2_000);
             add(&mut spool, vec![in_wal(1, 2)], (&tap, &log.reader())).unwrap();
-            log.reader().keep_behind(kept);
+            log.reader().retain_after(kept);
             let mark = SnapshotMark { index: Index::new(18), term: Term::new(1), ..SnapshotMark::default() };
             log.mark_snapshot(&mark).unwrap();
             log.release_to(mark.index).unwrap();

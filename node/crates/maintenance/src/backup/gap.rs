@@ -6,31 +6,31 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use kuorum_base::clock::date;
-use kuorum_state::policy::backup::Existing;
+use kuorum_state::policy::backup::ExistingBackup;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Gap {
+pub struct BackupGap {
     /// The last backup before the gap.
-    pub before: Existing,
+    pub before: ExistingBackup,
     /// The full backup after the gap.
-    pub after: Existing,
+    pub after: ExistingBackup,
 }
 
-impl fmt::Display for Gap {
+impl fmt::Display for BackupGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no moment between {} and {} can be restored", moment(&self.before), moment(&self.after))
+        write!(f, "no moment between {} and {} can be restored", describe_end(&self.before), describe_end(&self.after))
     }
 }
 
 /// The revision and time at which a backup ends, in the form that a restore accepts.
-pub(super) fn moment(backup: &Existing) -> String {
+pub(super) fn describe_end(backup: &ExistingBackup) -> String {
     format!("revision {} at {}", backup.revision, date::exact(backup.taken_ms))
 }
 
 /// Finds the gaps in each history, in their order. `backups` is sorted by id.
-pub(super) fn gaps(backups: &[Existing]) -> Vec<Gap> {
+pub(super) fn gaps(backups: &[ExistingBackup]) -> Vec<BackupGap> {
     // The first and the last backup of each chain, and the chain of each backup.
-    let (mut chains, mut chain_of) = (Vec::<(&Existing, &Existing)>::new(), BTreeMap::<&str, usize>::new());
+    let (mut chains, mut chain_of) = (Vec::<(&ExistingBackup, &ExistingBackup)>::new(), BTreeMap::<&str, usize>::new());
     for backup in backups {
         let number = match &backup.base {
             None => {
@@ -44,11 +44,11 @@ pub(super) fn gaps(backups: &[Existing]) -> Vec<Gap> {
         chains[number].1 = std::cmp::max_by_key(chains[number].1, backup, |backup| backup.order());
     }
     chains.sort_by_key(|(full, _)| (full.history, full.order()));
-    let (mut gaps, mut reached) = (Vec::new(), None::<&Existing>);
+    let (mut gaps, mut reached) = (Vec::new(), None::<&ExistingBackup>);
     for (full, last) in chains {
         let before = reached.filter(|reached| reached.history == full.history);
         if let Some(before) = before.filter(|before| before.revision < full.revision) {
-            gaps.push(Gap { before: before.clone(), after: full.clone() });
+            gaps.push(BackupGap { before: before.clone(), after: full.clone() });
         }
         reached = before.into_iter().chain([last]).max_by_key(|backup| backup.order());
     }

@@ -8,27 +8,27 @@ use std::path::Path;
 use kuorum_base::progress::Progress;
 use kuorum_base::{files, warn};
 use kuorum_config::RestoreMoment;
-use kuorum_state::policy::backup::{Existing, chain};
+use kuorum_state::policy::backup::{ExistingBackup, chain};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use super::block::{Block, UNKNOWN_REVISION};
-use super::directory::Directory;
-use super::increment::{Increment, Witness};
-use super::inventory::{Inventory, Item};
-use super::name::{Kind, Name};
+use super::directory::DirectoryTarget;
+use super::increment::{IncrementReader, MemberHash};
+use super::inventory::{Inventory, InventoryItem};
+use super::id::{BackupKind, BackupId};
 use super::origin;
-use super::sealed::PlaintextDownload;
-use super::stream::{Sink, Source};
-use super::taking::Failure;
-use super::target::{Download, Meta, Object, Target, TargetError};
-use crate::encryption::{Keys, Plaintext};
-use crate::snapshot::{Incoming, Replay, Unfit};
+use super::encrypted::PlaintextDownload;
+use super::stream::{UploadWriter, DownloadReader};
+use super::writer::BackupError;
+use super::target::{Download, ObjectMeta, ListedObject, Target, TargetError};
+use crate::encryption::{DecryptionKeys, Plaintext};
+use crate::snapshot::{RestoreSource, Replay, RestoreError};
 
 /// The point in a store's history to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Moment {
+pub enum RestorePoint {
     /// The end of the newest backup.
     Newest,
     Revision(Revision),
@@ -38,34 +38,34 @@ pub enum Moment {
 
 /// A restore point, and the cluster that it belongs to.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
-    pub moment: Moment,
+pub struct RestoreRequest {
+    pub point: RestorePoint,
     /// A cluster id or a history id. With `None`, the backups must leave no doubt.
     pub cluster: Option<u64>,
 }
 
-impl From<RestoreMoment> for Moment {
-    fn from(moment: RestoreMoment) -> Moment {
-        match moment {
-            RestoreMoment::Newest => Moment::Newest,
-            RestoreMoment::Revision(revision) => Moment::Revision(Revision(revision)),
-            RestoreMoment::Time(at_ms) => Moment::Time(at_ms),
+impl From<RestoreMoment> for RestorePoint {
+    fn from(point: RestoreMoment) -> RestorePoint {
+        match point {
+            RestoreMoment::Newest => RestorePoint::Newest,
+            RestoreMoment::Revision(revision) => RestorePoint::Revision(Revision(revision)),
+            RestoreMoment::Time(at_ms) => RestorePoint::Time(at_ms),
         }
     }
 }
 
 /// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one history.
-pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing> {
-    let proven: BTreeSet<&str> = proofs(objects).map(|(_, base)| base).collect();
-    let backup = |object: &Object| {
+pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -> Vec<ExistingBackup> {
+    let marked: BTreeSet<&str> = markers(objects).map(|(_, base)| base).collect();
+    let backup = |object: &ListedObject| {
         let meta = &object.meta;
-        let name = Name::parse(&meta.id)?;
+        let name = BackupId::parse(&meta.id)?;
         let is_backup = match name.kind {
-            Kind::Full => meta.base.is_none(),
-            Kind::Increment => meta.base.is_some(),
-            Kind::Proof => false,
+            BackupKind::Full => meta.base.is_none(),
+            BackupKind::Increment => meta.base.is_some(),
+            BackupKind::Marker => false,
         };
-        is_backup.then(|| Existing {
+        is_backup.then(|| ExistingBackup {
             id: meta.id.clone(),
             base: meta.base.clone(),
             revision: name.revision.0,
@@ -73,61 +73,61 @@ pub(crate) fn existing(objects: &[Object], cluster: Option<u64>) -> Vec<Existing
             history: 0,
             taken_ms: name.taken_ms,
             bytes: object.bytes,
-            is_verified: proven.contains(meta.id.as_str()),
+            is_verified: marked.contains(meta.id.as_str()),
         })
     };
-    let mut whole: Vec<&Object> = objects.iter().filter(|object| object.is_complete).collect();
-    whole.sort_by_key(|object| &object.meta.id);
-    let (mut all, metas): (Vec<Existing>, Vec<&Meta>) =
-        whole.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
+    let mut complete: Vec<&ListedObject> = objects.iter().filter(|object| object.is_complete).collect();
+    complete.sort_by_key(|object| &object.meta.id);
+    let (mut all, metas): (Vec<ExistingBackup>, Vec<&ObjectMeta>) =
+        complete.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
     origin::assign(&mut all, &metas);
     let is_named =
-        |(backup, meta): &(Existing, &Meta)| cluster.is_none_or(|id| id == meta.cluster || id == backup.history);
-    let mut existing: Vec<Existing> = all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
+        |(backup, meta): &(ExistingBackup, &ObjectMeta)| cluster.is_none_or(|id| id == meta.cluster || id == backup.history);
+    let mut complete_backups: Vec<ExistingBackup> = all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
     // Verifying a backup restores its whole chain, so its bases count as verified.
     let mut verified: BTreeSet<String> = BTreeSet::new();
-    for backup in existing.iter().rev().filter(|backup| backup.is_verified) {
+    for backup in complete_backups.iter().rev().filter(|backup| backup.is_verified) {
         if !verified.contains(&backup.id) {
-            let chain = chain(&existing, &backup.id).unwrap_or_default();
+            let chain = chain(&complete_backups, &backup.id).unwrap_or_default();
             verified.extend(chain.into_iter().map(|backup| backup.id.clone()));
         }
     }
-    existing.iter_mut().for_each(|backup| backup.is_verified = verified.contains(&backup.id));
-    existing
+    complete_backups.iter_mut().for_each(|backup| backup.is_verified = verified.contains(&backup.id));
+    complete_backups
 }
 
 /// The verification markers, each as its own id and the id of the verified backup.
-pub(super) fn proofs(objects: &[Object]) -> impl Iterator<Item = (&str, &str)> {
-    let whole = objects.iter().filter(|object| object.is_complete);
-    whole.filter_map(|object| {
-        let is_proof = Name::parse(&object.meta.id)?.kind == Kind::Proof;
-        Some((object.meta.id.as_str(), object.meta.base.as_deref()?)).filter(|_| is_proof)
+pub(super) fn markers(objects: &[ListedObject]) -> impl Iterator<Item = (&str, &str)> {
+    let complete = objects.iter().filter(|object| object.is_complete);
+    complete.filter_map(|object| {
+        let is_marker = BackupId::parse(&object.meta.id)?.kind == BackupKind::Marker;
+        Some((object.meta.id.as_str(), object.meta.base.as_deref()?)).filter(|_| is_marker)
     })
 }
 
 /// Copies these backups into a directory. Reads no more than the listed size, so that a faulty target can't fill the disk.
 pub(super) fn copy(
     target: &mut dyn Target,
-    objects: &[Object],
-    backups: &[&Existing],
+    objects: &[ListedObject],
+    backups: &[&ExistingBackup],
     dir: &Path,
-) -> Result<(), Failure> {
-    let mut copies = Directory::new(dir);
+) -> Result<(), BackupError> {
+    let mut copies = DirectoryTarget::new(dir);
     let progress = &RefCell::new(Progress::new("downloading", total_bytes(backups.iter().copied())));
     let mut copied_bytes = 0;
     for backup in backups {
         let object = objects.iter().find(|object| object.meta.id == backup.id);
-        let Object { meta, bytes, .. } = object.ok_or_else(|| Failure::new(format!("backup {} is gone", backup.id)))?;
-        let mut source = Source::new(target.open(&backup.id)?);
+        let ListedObject { meta, bytes, .. } = object.ok_or_else(|| BackupError::new(format!("backup {} is gone", backup.id)))?;
+        let mut source = DownloadReader::new(target.open(&backup.id)?);
         let show = move |bytes| {
             progress.borrow_mut().set(copied_bytes + bytes);
             true
         };
-        let mut sink = Sink::new(copies.begin(meta)?, &show);
+        let mut sink = UploadWriter::new(copies.begin(meta)?, &show);
         let copied = io::copy(&mut source.by_ref().take(*bytes), &mut sink)?;
         if copied != *bytes || source.read(&mut [0])? != 0 {
             sink.abort();
-            return Err(Failure::new(format!("backup {} does not have its listed size of {bytes} bytes", backup.id)));
+            return Err(BackupError::new(format!("backup {} does not have its listed size of {bytes} bytes", backup.id)));
         }
         sink.finish()?;
         copied_bytes += copied;
@@ -135,60 +135,60 @@ pub(super) fn copy(
     Ok(())
 }
 
-fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a Existing>) -> u64 {
+fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
     backups.into_iter().map(|backup| backup.bytes).fold(0, u64::saturating_add)
 }
 
 /// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
-pub fn listed(objects: &[Object], cluster: Option<u64>) -> Inventory {
+pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
     Inventory::new(objects, cluster, &|_| false)
 }
 
 /// Downloads the backups needed for a restore point into a directory. Returns their ids. The error is a message for the user.
-pub fn fetch(target: &mut dyn Target, wanted: Wanted, dir: &Path) -> Result<Vec<String>, String> {
+pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
     let objects = target.list().map_err(|error| error.to_string())?;
-    let inventory = listed(&objects, wanted.cluster);
-    let route = route_to(&inventory, wanted)?;
+    let inventory = inventory_of(&objects, request.cluster);
+    let route = chain_to(&inventory, request)?;
     copy(target, &objects, &route, dir).map_err(|failure| failure.to_string())?;
     Ok(route.iter().map(|backup| backup.id.clone()).collect())
 }
 
 /// The backups in a directory. `cluster` leaves out those of other clusters.
 pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
-    let mut directory = Directory::new(dir);
+    let mut directory = DirectoryTarget::new(dir);
     let mut objects = directory.list()?;
     let ids = objects.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.clone());
-    let damaged: BTreeSet<String> = ids.filter(|id| directory.was_whole(id)).collect();
-    if !damaged.is_empty() {
+    let corrupt: BTreeSet<String> = ids.filter(|id| directory.was_completed(id)).collect();
+    if !corrupt.is_empty() {
         // A member may have finished one of them since the first listing.
         objects = directory.list()?;
     }
-    Ok(Inventory::new(&objects, cluster, &|id| damaged.contains(id)))
+    Ok(Inventory::new(&objects, cluster, &|id| corrupt.contains(id)))
 }
 
 /// Opens the backups in a directory for a restore to the wanted point.
 ///
 /// # Errors
 /// Says which backup is unusable, or which restore points exist.
-pub fn open(dir: &Path, wanted: Wanted, keys: Keys) -> Result<Incoming, Unfit> {
-    let inventory = inventory(dir, wanted.cluster).map_err(unreadable)?;
-    let route = route_to(&inventory, wanted).map_err(Unfit::Backups)?;
+pub fn open(dir: &Path, request: RestoreRequest, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
+    let inventory = inventory(dir, request.cluster).map_err(unreadable)?;
+    let route = chain_to(&inventory, request).map_err(RestoreError::Backups)?;
     let last = route[route.len() - 1];
-    let is_partial = wanted.moment == Moment::Revision(Revision(last.revision)) && inventory.goes_on_behind(last);
-    open_route(Directory::new(dir), &route, (wanted.moment, is_partial), keys).map_err(|error| {
-        match error.is_damage() {
-            true => Unfit::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.before(route[0]))),
+    let is_partial = request.point == RestorePoint::Revision(Revision(last.revision)) && inventory.continues_after(last);
+    open_chain(DirectoryTarget::new(dir), &route, (request.point, is_partial), keys).map_err(|error| {
+        match error.is_corruption() {
+            true => RestoreError::Backups(format!("backup {}: {error}; {}", route[0].id, inventory.hint_before(route[0]))),
             false => error,
         }
     })
 }
 
 /// The chain to restore. Warns if it picks one of several clusters. The error is a message for the user.
-fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, String> {
-    if let Some(cluster) = wanted.cluster.filter(|_| inventory.items.is_empty()) {
+fn chain_to(inventory: &Inventory, request: RestoreRequest) -> Result<Vec<&ExistingBackup>, String> {
+    if let Some(cluster) = request.cluster.filter(|_| inventory.items.is_empty()) {
         return Err(format!("no backup is of cluster {cluster:x}: `kuorum backup list` shows the clusters"));
     }
-    let (route, mut names) = (inventory.route(wanted.moment)?, inventory.names());
+    let (route, mut names) = (inventory.chain_to(request.point)?, inventory.cluster_names());
     if let Some(chosen) = names.remove(&route[0].history).filter(|_| !names.is_empty()) {
         warn!(
             "there are backups of several clusters; name another one by --cluster if this is not the one that you mean",
@@ -203,60 +203,60 @@ fn route_to(inventory: &Inventory, wanted: Wanted) -> Result<Vec<&Existing>, Str
 ///
 /// # Errors
 /// When that backup or one of its bases is unusable.
-pub fn open_one(dir: &Path, id: &str, keys: Keys) -> Result<Incoming, Unfit> {
-    let directory = Directory::new(dir);
-    let existing = with_bases(&directory, id).map_err(unreadable)?;
-    let route = chain(&existing, id).ok_or_else(|| Unfit::Backups(format!("a part of backup {id} is missing")))?;
-    open_route(directory, &route, (Moment::Newest, false), keys)
+pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
+    let directory = DirectoryTarget::new(dir);
+    let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
+    let route = chain(&complete_backups, id).ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
+    open_chain(directory, &route, (RestorePoint::Newest, false), keys)
 }
 
 /// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
-fn with_bases(directory: &Directory, id: &str) -> Result<Vec<Existing>, TargetError> {
+fn with_bases(directory: &DirectoryTarget, id: &str) -> Result<Vec<ExistingBackup>, TargetError> {
     let (mut objects, mut next) = (Vec::new(), Some(id.to_owned()));
     while let Some(id) = next {
         let Some(object) = directory.object(&id)? else { break };
         next = object.meta.base.clone().filter(|base| *base < id);
         objects.push(object);
     }
-    Ok(existing(&objects, None))
+    Ok(complete_backups(&objects, None))
 }
 
-fn unreadable(error: impl ToString) -> Unfit {
-    Unfit::Backups(error.to_string())
+fn unreadable(error: impl ToString) -> RestoreError {
+    RestoreError::Backups(error.to_string())
 }
 
 /// `is_partial` is true if the chain ends at the wanted revision although the history continues.
-fn open_route(
-    directory: Directory,
-    route: &[&Existing],
-    (moment, is_partial): (Moment, bool),
-    keys: Keys,
-) -> Result<Incoming, Unfit> {
-    let incoming = Incoming::open(&directory.file(&route[0].id).map_err(unreadable)?, false, &keys)?;
-    let mut way = Way { moment, reached: incoming.index()?, last: None };
-    let route: Vec<Existing> = route.iter().copied().cloned().collect();
+fn open_chain(
+    directory: DirectoryTarget,
+    route: &[&ExistingBackup],
+    (point, is_partial): (RestorePoint, bool),
+    keys: DecryptionKeys,
+) -> Result<RestoreSource, RestoreError> {
+    let incoming = RestoreSource::open(&directory.file(&route[0].id).map_err(unreadable)?, false, &keys)?;
+    let mut cursor = ChainReplay { point, reached: incoming.index()?, last: None };
+    let route: Vec<ExistingBackup> = route.iter().copied().cloned().collect();
     let follow = move |replay: &mut Replay| {
         (replay.at_ms, replay.is_partial) = (Some(route[0].taken_ms), is_partial);
         let mut progress = Progress::new("replaying incremental backups", total_bytes(&route[1..]));
         for (base, backup) in route.iter().zip(&route[1..]) {
-            let wrong = |wrong| Unfit::Increment { id: backup.id.clone(), wrong };
-            match way.follow(backup, &|| opened(&directory, &backup.id, &keys), replay) {
+            let reason = |reason| RestoreError::Increment { id: backup.id.clone(), reason };
+            match cursor.replay_increment(backup, &|| open_download(&directory, &backup.id, &keys), replay) {
                 Ok(true) => replay.at_ms = Some(backup.taken_ms),
                 Ok(false) => break,
                 // The earlier backups reach the revision. Corruption in a later one must not prevent the restore.
-                Err(Stop::Unreadable(_)) if moment == Moment::Revision(Revision(base.revision)) => {
+                Err(ReplayError::Unreadable(_)) if point == RestorePoint::Revision(Revision(base.revision)) => {
                     replay.is_partial = true;
                     break;
                 }
-                Err(Stop::Unreadable(error)) => {
-                    return Err(wrong(format!("{error}; the nearest revision before it is {}", base.revision)));
+                Err(ReplayError::Unreadable(error)) => {
+                    return Err(reason(format!("{error}; the nearest revision before it is {}", base.revision)));
                 }
-                Err(Stop::Wrong(text)) => return Err(wrong(text)),
-                Err(Stop::Storage(error)) => return Err(error.into()),
+                Err(ReplayError::Mismatch(text)) => return Err(reason(text)),
+                Err(ReplayError::Storage(error)) => return Err(error.into()),
             }
             progress.add(backup.bytes);
         }
-        way.check_end(replay)
+        cursor.check_end(replay)
     };
     Ok(incoming.followed_by(Box::new(follow)))
 }
@@ -265,9 +265,9 @@ fn open_route(
 ///
 /// # Errors
 /// When the directory can't be read.
-pub fn check(dir: &Path, keys: &Keys) -> Result<(Inventory, Vec<String>), Unfit> {
-    let (directory, inventory) = (Directory::new(dir), inventory(dir, None).map_err(unreadable)?);
-    let fault = |Item { backup, fault, .. }: &Item| match fault {
+pub fn check(dir: &Path, keys: &DecryptionKeys) -> Result<(Inventory, Vec<String>), RestoreError> {
+    let (directory, inventory) = (DirectoryTarget::new(dir), inventory(dir, None).map_err(unreadable)?);
+    let fault = |InventoryItem { backup, fault, .. }: &InventoryItem| match fault {
         Some(fault) => Some(format!("backup {fault}")),
         None => Some(format!("backup {}: {}", backup.id, check_one(&directory, backup, keys).err()?)),
     };
@@ -275,25 +275,25 @@ pub fn check(dir: &Path, keys: &Keys) -> Result<(Inventory, Vec<String>), Unfit>
     Ok((inventory, faults))
 }
 
-fn check_one(directory: &Directory, backup: &Existing, keys: &Keys) -> Result<(), Unfit> {
+fn check_one(directory: &DirectoryTarget, backup: &ExistingBackup, keys: &DecryptionKeys) -> Result<(), RestoreError> {
     if backup.base.is_none() {
-        return Incoming::open(&directory.file(&backup.id).map_err(unreadable)?, false, keys).map(drop);
+        return RestoreSource::open(&directory.file(&backup.id).map_err(unreadable)?, false, keys).map(drop);
     }
     let mut increment =
-        Increment::open(opened(directory, &backup.id, keys).map_err(unreadable)?).map_err(unreadable)?;
+        IncrementReader::open(open_download(directory, &backup.id, keys).map_err(unreadable)?).map_err(unreadable)?;
     while increment.next_block().map_err(unreadable)?.is_some() {}
     Ok(())
 }
 
 /// Opens a complete backup, decrypting it if needed.
-fn opened(directory: &Directory, id: &str, keys: &Keys) -> io::Result<Box<dyn Download>> {
+fn open_download(directory: &DirectoryTarget, id: &str, keys: &DecryptionKeys) -> io::Result<Box<dyn Download>> {
     let file = files::named::open(&directory.file(id).map_err(io::Error::other)?)?;
     Ok(Box::new(PlaintextDownload { plaintext: Plaintext::open(file, keys)?, offset: 0 }))
 }
 
 /// The progress of a restore through a chain.
-struct Way {
-    moment: Moment,
+struct ChainReplay {
+    point: RestorePoint,
     /// The last entry that is in the store.
     reached: Index,
     /// The last entry before the wanted time, once it is known.
@@ -301,46 +301,46 @@ struct Way {
 }
 
 /// The reason why an increment was not replayed.
-enum Stop {
+enum ReplayError {
     /// The file is corrupt, or can't be opened.
     Unreadable(io::Error),
     /// The increment does not match the state before it.
-    Wrong(String),
+    Mismatch(String),
     /// The new store failed.
     Storage(StorageError),
 }
 
-impl From<io::Error> for Stop {
-    fn from(error: io::Error) -> Stop {
-        Stop::Unreadable(error)
+impl From<io::Error> for ReplayError {
+    fn from(error: io::Error) -> ReplayError {
+        ReplayError::Unreadable(error)
     }
 }
 
-impl From<StorageError> for Stop {
-    fn from(error: StorageError) -> Stop {
-        Stop::Storage(error)
+impl From<StorageError> for ReplayError {
+    fn from(error: StorageError) -> ReplayError {
+        ReplayError::Storage(error)
     }
 }
 
-impl Way {
+impl ChainReplay {
     /// Replays an increment up to the restore point. Returns true if it replayed all entries.
-    fn follow(
+    fn replay_increment(
         &mut self,
-        backup: &Existing,
+        backup: &ExistingBackup,
         open: &dyn Fn() -> io::Result<Box<dyn Download>>,
         replay: &mut Replay,
-    ) -> Result<bool, Stop> {
-        if let Moment::Time(at_ms) = self.moment
+    ) -> Result<bool, ReplayError> {
+        if let RestorePoint::Time(at_ms) = self.point
             && at_ms < backup.taken_ms
         {
-            self.last = Some(last_until(Increment::open(open()?)?, at_ms, backup.taken_ms)?);
+            self.last = Some(last_until(IncrementReader::open(open()?)?, at_ms, backup.taken_ms)?);
         }
-        let mut increment = Increment::open(open()?)?;
-        let mut witness = increment.head.witness;
-        Way::compare(&mut witness, replay)?;
+        let mut increment = IncrementReader::open(open()?)?;
+        let mut member_hash = increment.header.member_hash;
+        ChainReplay::compare_hash(&mut member_hash, replay)?;
         while self.last.is_none_or(|last| self.reached < last) {
             let Some(block) = increment.next_block()? else { return Ok(true) };
-            if !self.carry_out(block, &mut witness, replay)? {
+            if !self.replay_block(block, &mut member_hash, replay)? {
                 break;
             }
         }
@@ -348,46 +348,46 @@ impl Way {
     }
 
     /// Replays a block, stopping before the first write past the wanted revision. Returns true if it replayed all entries.
-    fn carry_out(&mut self, block: Block, witness: &mut Option<Witness>, replay: &mut Replay) -> Result<bool, Stop> {
+    fn replay_block(&mut self, block: Block, member_hash: &mut Option<MemberHash>, replay: &mut Replay) -> Result<bool, ReplayError> {
         let Block { after, through, revision, at_ms, entries } = block;
         if after > self.reached {
             let reached = self.reached;
-            return Err(Stop::Wrong(format!("it starts after entry {after}, but its base ends with entry {reached}")));
+            return Err(ReplayError::Mismatch(format!("it starts after entry {after}, but its base ends with entry {reached}")));
         }
         for (index, data) in entries.into_iter().filter(|(index, _)| *index > self.reached) {
-            if self.moment == Moment::Revision(replay.revision()) && replay.would_write(&data)? {
+            if self.point == RestorePoint::Revision(replay.revision()) && replay.would_write(&data)? {
                 return Ok(false);
             }
             if !replay.apply(index, data)? {
-                return Err(Stop::Wrong(format!("entry {index} was applied by the member, but is refused on replay")));
+                return Err(ReplayError::Mismatch(format!("entry {index} was applied by the member, but is refused on replay")));
             }
             replay.at_ms = Some(at_ms);
-            Way::compare(witness, replay)?;
+            ChainReplay::compare_hash(member_hash, replay)?;
         }
         if through >= self.reached && revision != UNKNOWN_REVISION && revision != replay.revision() {
             let here = replay.revision();
-            return Err(Stop::Wrong(format!("entry {through} led to revision {revision}, but to {here} on replay")));
+            return Err(ReplayError::Mismatch(format!("entry {through} led to revision {revision}, but to {here} on replay")));
         }
         self.reached = self.reached.max(through);
         Ok(true)
     }
 
     /// Compares the store's hash with the member's, if both are at the same revision and compacted revision.
-    fn compare(witness: &mut Option<Witness>, replay: &mut Replay) -> Result<(), Stop> {
+    fn compare_hash(member_hash: &mut Option<MemberHash>, replay: &mut Replay) -> Result<(), ReplayError> {
         let here = (replay.revision(), replay.compacted());
-        let Some(seen) = witness.take_if(|seen| (seen.revision, seen.compacted) == here) else { return Ok(()) };
-        let hash = replay.hash().map_err(|error| Stop::Wrong(error.to_string()))?;
-        if hash.hash != seen.hash {
-            return Err(Stop::Wrong(format!("at revision {} the member had a different hash", seen.revision)));
+        let Some(expected) = member_hash.take_if(|expected| (expected.revision, expected.compacted) == here) else { return Ok(()) };
+        let hash = replay.hash().map_err(|error| ReplayError::Mismatch(error.to_string()))?;
+        if hash.hash != expected.hash {
+            return Err(ReplayError::Mismatch(format!("at revision {} the member had a different hash", expected.revision)));
         }
-        replay.proven = seen.revision;
+        replay.verified_revision = expected.revision;
         Ok(())
     }
 
-    fn check_end(&self, replay: &Replay) -> Result<(), Unfit> {
-        match self.moment {
-            Moment::Revision(revision) if replay.revision() != revision => {
-                Err(Unfit::Backups(format!("the backups lead to revision {}, not to {revision}", replay.revision())))
+    fn check_end(&self, replay: &Replay) -> Result<(), RestoreError> {
+        match self.point {
+            RestorePoint::Revision(revision) if replay.revision() != revision => {
+                Err(RestoreError::Backups(format!("the backups lead to revision {}, not to {revision}", replay.revision())))
             }
             _ => Ok(()),
         }
@@ -396,7 +396,7 @@ impl Way {
 
 /// Finds the last entry of an increment that was applied by `at_ms`. A block dated later than its increment was applied while
 /// the clock was ahead, so it takes the time of the next block.
-fn last_until(mut increment: Increment<'_>, at_ms: u64, taken_ms: u64) -> io::Result<Index> {
+fn last_until(mut increment: IncrementReader<'_>, at_ms: u64, taken_ms: u64) -> io::Result<Index> {
     let mut last = Index::new(0);
     while let Some(block) = increment.next_block()? {
         if block.at_ms <= at_ms {
@@ -413,8 +413,8 @@ pub(super) mod tests {
     use super::super::target::Upload;
     use super::*;
 
-    pub(in crate::backup) fn object(id: &str, base: Option<&str>) -> Object {
-        let meta = Meta {
+    pub(in crate::backup) fn object(id: &str, base: Option<&str>) -> ListedObject {
+        let meta = ObjectMeta {
             id: id.to_owned(),
             base: base.map(str::to_owned),
             revision: 0,
@@ -423,35 +423,35 @@ pub(super) mod tests {
             size_hint_bytes: 0,
             format: String::new(),
         };
-        Object { meta, bytes: 1, is_complete: true }
+        ListedObject { meta, bytes: 1, is_complete: true }
     }
 
-    pub(in crate::backup) fn name(minute: u64, revision: i64, kind: Kind) -> String {
-        Name { taken_ms: minute * 60_000, revision: Revision(revision), kind }.to_string()
+    pub(in crate::backup) fn name(minute: u64, revision: i64, kind: BackupKind) -> String {
+        BackupId { taken_ms: minute * 60_000, revision: Revision(revision), kind }.to_string()
     }
 
     #[test]
-    fn what_a_verified_backup_goes_on_from_is_verified_too() {
-        let full = [name(10, 100, Kind::Full), name(30, 300, Kind::Full)];
-        let increment = [name(20, 200, Kind::Increment), name(31, 310, Kind::Increment)];
+    fn the_bases_of_a_verified_backup_are_verified_too() {
+        let full = [name(10, 100, BackupKind::Full), name(30, 300, BackupKind::Full)];
+        let increment = [name(20, 200, BackupKind::Increment), name(31, 310, BackupKind::Increment)];
         let objects = [
             object("notes", None),
             object(&full[0], None),
             object(&increment[0], Some(&full[0])),
             object(&full[1], None),
             object(&increment[1], Some(&increment[0])),
-            object(&name(40, 200, Kind::Proof), Some(&increment[0])),
+            object(&name(40, 200, BackupKind::Marker), Some(&increment[0])),
         ];
-        let backups = existing(&objects, Some(7));
+        let backups = complete_backups(&objects, Some(7));
         assert_eq!(backups.iter().map(|backup| backup.is_verified).collect::<Vec<_>>(), [true, true, false, false]);
-        assert_eq!(existing(&objects, Some(8)), []);
+        assert_eq!(complete_backups(&objects, Some(8)), []);
     }
 
     #[test]
-    fn a_backup_is_found_without_a_look_at_the_others() {
+    fn a_backup_is_found_without_listing_the_others() {
         let dir = tempfile::tempdir().unwrap();
-        let mut directory = Directory::new(dir.path());
-        let ids = [name(10, 100, Kind::Full), name(20, 200, Kind::Increment), name(30, 300, Kind::Full)];
+        let mut directory = DirectoryTarget::new(dir.path());
+        let ids = [name(10, 100, BackupKind::Full), name(20, 200, BackupKind::Increment), name(30, 300, BackupKind::Full)];
         for (id, base) in [(&ids[0], None), (&ids[1], Some(ids[0].as_str())), (&ids[2], None)] {
             directory.begin(&object(id, base).meta).unwrap().finish([0; 32]).unwrap();
         }
@@ -465,14 +465,14 @@ pub(super) mod tests {
     }
 
     /// A target that returns these bytes, whatever its listing says.
-    struct Liar(&'static [u8]);
+    struct LyingTarget(&'static [u8]);
 
-    impl Target for Liar {
-        fn begin(&mut self, _: &Meta) -> Result<Box<dyn Upload + '_>, TargetError> {
+    impl Target for LyingTarget {
+        fn begin(&mut self, _: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
             unreachable!("nothing is written there")
         }
 
-        fn list(&mut self) -> Result<Vec<Object>, TargetError> {
+        fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
             unreachable!("the list is known")
         }
 
@@ -487,14 +487,14 @@ pub(super) mod tests {
 
     #[test]
     fn no_more_is_copied_than_the_list_names() {
-        let id = name(10, 100, Kind::Full);
+        let id = name(10, 100, BackupKind::Full);
         let objects = [object(&id, None)];
-        let existing = existing(&objects, None);
+        let complete_backups = complete_backups(&objects, None);
         for (bytes, is_fine) in [(&b""[..], false), (b"1", true), (b"12", false), (&[7; 1 << 20], false)] {
             let dir = tempfile::tempdir().unwrap();
-            let copied = copy(&mut Liar(bytes), &objects, &[&existing[0]], dir.path());
+            let copied = copy(&mut LyingTarget(bytes), &objects, &[&complete_backups[0]], dir.path());
             assert_eq!(copied.is_ok(), is_fine, "{} bytes: {copied:?}", bytes.len());
-            assert_eq!(Directory::new(dir.path()).list().unwrap().len(), usize::from(is_fine));
+            assert_eq!(DirectoryTarget::new(dir.path()).list().unwrap().len(), usize::from(is_fine));
         }
     }
 }

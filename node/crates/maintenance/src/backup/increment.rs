@@ -22,25 +22,25 @@ use bytes::Buf as _;
 use kuorum_store::mvcc::revision::Revision;
 
 use super::block::{self, Block};
-use super::stream::{Sink, Source};
+use super::stream::{UploadWriter, DownloadReader};
 use super::target::Download;
 
 /// The beginning of `meta.format` for this file.
 pub(super) const FORMAT: &str = "kuorum-increment-1";
 const MAGIC: &[u8; 8] = b"KUORUMI1";
 /// The size of the header, without its length and checksum.
-const HEAD_BYTES: usize = 28;
+const HEADER_BYTES: usize = 28;
 
 /// The file's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Head {
+pub(super) struct IncrementHeader {
     pub(super) cluster: u64,
-    pub(super) witness: Option<Witness>,
+    pub(super) member_hash: Option<MemberHash>,
 }
 
 /// A member's HashKV response, which a restored store must reproduce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Witness {
+pub(super) struct MemberHash {
     pub(super) revision: Revision,
     /// The compacted revision at that time. -1 before the first compaction.
     pub(super) compacted: Revision,
@@ -48,30 +48,30 @@ pub(super) struct Witness {
 }
 
 /// Writes everything before the blocks.
-pub(super) fn begin(out: &mut Sink<'_>, head: Head) -> io::Result<()> {
-    let none = Witness { revision: Revision(0), compacted: Revision(-1), hash: 0 };
-    let Witness { revision, compacted, hash } = head.witness.unwrap_or(none);
+pub(super) fn write_header(out: &mut UploadWriter<'_>, header: IncrementHeader) -> io::Result<()> {
+    let none = MemberHash { revision: Revision(0), compacted: Revision(-1), hash: 0 };
+    let MemberHash { revision, compacted, hash } = header.member_hash.unwrap_or(none);
     let (revision, compacted) = (revision.0.to_le_bytes(), compacted.0.to_le_bytes());
     out.write_all(MAGIC)?;
-    out.write_all(&block::frame(&[&head.cluster.to_le_bytes(), &revision, &compacted, &hash.to_le_bytes()]))
+    out.write_all(&block::frame(&[&header.cluster.to_le_bytes(), &revision, &compacted, &hash.to_le_bytes()]))
 }
 
 /// Writes everything after the blocks.
-pub(super) fn end(out: &mut Sink<'_>) -> io::Result<()> {
+pub(super) fn write_trailer(out: &mut UploadWriter<'_>) -> io::Result<()> {
     out.write_all(&0_u32.to_le_bytes())?;
     let hash = out.hash();
     out.write_all(&hash)
 }
 
 /// An increment that is being read.
-pub(super) struct Increment<'a> {
-    source: Source<'a>,
-    pub(super) head: Head,
+pub(super) struct IncrementReader<'a> {
+    source: DownloadReader<'a>,
+    pub(super) header: IncrementHeader,
 }
 
-impl<'a> Increment<'a> {
-    pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<Increment<'a>> {
-        let mut source = Source::new(download);
+impl<'a> IncrementReader<'a> {
+    pub(super) fn open(download: Box<dyn Download + 'a>) -> io::Result<IncrementReader<'a>> {
+        let mut source = DownloadReader::new(download);
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {
@@ -79,11 +79,11 @@ impl<'a> Increment<'a> {
         }
         let frame = Block::read_bytes(&mut source)?.unwrap_or_default();
         let mut rest =
-            frame.get(block::FRAME_BYTES..).filter(|head| head.len() == HEAD_BYTES).ok_or_else(block::damaged)?;
+            frame.get(block::FRAME_BYTES..).filter(|header| header.len() == HEADER_BYTES).ok_or_else(block::corrupt)?;
         let cluster = rest.get_u64_le();
         let (revision, compacted, hash) = (Revision(rest.get_i64_le()), Revision(rest.get_i64_le()), rest.get_u32_le());
-        let witness = (revision.0 > 0).then_some(Witness { revision, compacted, hash });
-        Ok(Increment { source, head: Head { cluster, witness } })
+        let member_hash = (revision.0 > 0).then_some(MemberHash { revision, compacted, hash });
+        Ok(IncrementReader { source, header: IncrementHeader { cluster, member_hash } })
     }
 
     /// Returns the next block. `None` after the last one, once the file's SHA-256 is verified.
@@ -94,7 +94,7 @@ impl<'a> Increment<'a> {
         let expected = self.source.hash();
         let mut found = [0; 32];
         self.source.read_exact(&mut found)?;
-        if found == expected && self.source.read(&mut [0])? == 0 { Ok(None) } else { Err(block::damaged()) }
+        if found == expected && self.source.read(&mut [0])? == 0 { Ok(None) } else { Err(block::corrupt()) }
     }
 }
 
@@ -105,16 +105,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_increment_comes_back_and_every_flipped_bit_is_found() {
-        let witness = Witness { revision: Revision(6), compacted: Revision(-1), hash: 9 };
-        let head = Head { cluster: 7, witness: Some(witness) };
+    fn an_increment_round_trips_and_every_flipped_bit_is_detected() {
+        let member_hash = MemberHash { revision: Revision(6), compacted: Revision(-1), hash: 9 };
+        let header = IncrementHeader { cluster: 7, member_hash: Some(member_hash) };
         let blocks = [block(4, 5, "a"), block(5, 6, "b")];
-        let bytes = written(head, &blocks);
-        assert_eq!(read(&bytes).unwrap(), (head, blocks.to_vec()));
-        for place in 0..bytes.len() * 8 {
+        let bytes = written(header, &blocks);
+        assert_eq!(read(&bytes).unwrap(), (header, blocks.to_vec()));
+        for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
-            flipped[place / 8] ^= 1 << (place % 8);
-            assert!(read(&flipped).is_err(), "bit {place}");
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&flipped).is_err(), "bit {bit}");
         }
         for length in 0..bytes.len() {
             assert!(read(&bytes[..length]).is_err(), "{length} bytes");

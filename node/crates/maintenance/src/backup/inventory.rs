@@ -7,49 +7,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kuorum_base::clock::unix_ms;
-use kuorum_state::policy::backup::{Existing, chain, chain_from, count_until};
+use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, count_until};
 
-use super::gap::{self, Gap};
-use super::history::{Moment, existing, proofs};
-use super::name::{Kind, Name};
-use super::target::Object;
+use super::gap::{self, BackupGap};
+use super::restore::{RestorePoint, complete_backups, markers};
+use super::id::{BackupKind, BackupId};
+use super::target::ListedObject;
 
 const NO_FULL_BACKUP: &str = "there is no full backup";
 
 /// A backup that a target has, or should have.
 #[derive(Clone, Debug)]
-pub struct Item {
-    pub backup: Existing,
+pub struct InventoryItem {
+    pub backup: ExistingBackup,
     /// The cluster that took it. `None` where that is not known.
     pub cluster: Option<u64>,
     /// Its history. `None` for a backup that is lost.
     pub history: Option<u64>,
     /// Why the backup can't be restored: it is lost, or one of its bases is.
-    pub fault: Option<Fault>,
+    pub fault: Option<BackupFault>,
 }
 
 /// A backup that was completed, and is corrupt or missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Fault {
+pub struct BackupFault {
     id: String,
-    is_there: bool,
+    is_present: bool,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for BackupFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} is {}", self.id, if self.is_there { "damaged" } else { "missing" })
+        write!(f, "{} is {}", self.id, if self.is_present { "damaged" } else { "missing" })
     }
 }
 
-impl Item {
-    fn whole(cluster: Option<u64>, backup: Existing) -> Item {
-        Item { cluster, history: Some(backup.history), backup, fault: None }
+impl InventoryItem {
+    fn complete(cluster: Option<u64>, backup: ExistingBackup) -> InventoryItem {
+        InventoryItem { cluster, history: Some(backup.history), backup, fault: None }
     }
 
     /// Describes a lost backup by its id. `None` if the id is no backup's.
-    fn lost(id: &str, cluster: Option<u64>, object: Option<&Object>) -> Option<Item> {
-        let name = Name::parse(id).filter(|name| name.kind != Kind::Proof)?;
-        let backup = Existing {
+    fn lost(id: &str, cluster: Option<u64>, object: Option<&ListedObject>) -> Option<InventoryItem> {
+        let name = BackupId::parse(id).filter(|name| name.kind != BackupKind::Marker)?;
+        let backup = ExistingBackup {
             id: id.to_owned(),
             base: object.and_then(|object| object.meta.base.clone()),
             revision: name.revision.0,
@@ -59,69 +59,69 @@ impl Item {
             bytes: object.map_or(0, |object| object.bytes),
             is_verified: false,
         };
-        let fault = Some(Fault { id: id.to_owned(), is_there: object.is_some() });
-        Some(Item { backup, cluster, history: None, fault })
+        let fault = Some(BackupFault { id: id.to_owned(), is_present: object.is_some() });
+        Some(InventoryItem { backup, cluster, history: None, fault })
     }
 }
 
 /// All known backups.
 pub struct Inventory {
     /// The oldest first.
-    pub items: Vec<Item>,
+    pub items: Vec<InventoryItem>,
     /// The backups that can be restored.
-    restorable: Vec<Existing>,
+    restorable: Vec<ExistingBackup>,
 }
 
 impl Inventory {
-    /// Reads a target's listing. `cluster` selects one cluster. `was_whole` tells a corrupt backup from an unfinished one.
-    pub(super) fn new(objects: &[Object], cluster: Option<u64>, was_whole: &dyn Fn(&str) -> bool) -> Inventory {
-        let objects_by_id: BTreeMap<&str, &Object> =
+    /// Reads a target's listing. `cluster` selects one cluster. `was_completed` tells a corrupt backup from an unfinished one.
+    pub(super) fn new(objects: &[ListedObject], cluster: Option<u64>, was_completed: &dyn Fn(&str) -> bool) -> Inventory {
+        let objects_by_id: BTreeMap<&str, &ListedObject> =
             objects.iter().map(|object| (object.meta.id.as_str(), object)).collect();
         let cluster_of =
             |id: &str| objects_by_id.get(id).map(|object| object.meta.cluster).filter(|cluster| *cluster != 0);
-        let whole = existing(objects, cluster);
+        let whole = complete_backups(objects, cluster);
         // Incomplete backups name no history, so filter them by the cluster of the selected history.
         let cluster = whole.first().and_then(|first| cluster_of(&first.id)).filter(|_| cluster.is_some()).or(cluster);
         let is_wanted = |of: Option<u64>| cluster.is_none() || of.is_none() || of == cluster;
         let newest = whole.last().map_or("", |newest| newest.id.as_str()).to_owned();
-        let mut items: Vec<Item> =
-            whole.into_iter().map(|backup| Item::whole(cluster_of(&backup.id), backup)).collect();
+        let mut items: Vec<InventoryItem> =
+            whole.into_iter().map(|backup| InventoryItem::complete(cluster_of(&backup.id), backup)).collect();
         let bases: BTreeSet<String> = items.iter().filter_map(|item| item.backup.base.clone()).collect();
-        let damaged = objects.iter().filter(|object| {
+        let corrupt = objects.iter().filter(|object| {
             let id = object.meta.id.as_str();
-            !object.is_complete && (was_whole(id) || bases.contains(id)) && is_wanted(cluster_of(id))
+            !object.is_complete && (was_completed(id) || bases.contains(id)) && is_wanted(cluster_of(id))
         });
         items.extend(
-            damaged.filter_map(|object| Item::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
+            corrupt.filter_map(|object| InventoryItem::lost(&object.meta.id, cluster_of(&object.meta.id), Some(object))),
         );
         // A verification marker may be all that is left of the newest backup.
-        let gone = proofs(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
-        let gone = gone.filter(|(proof, _)| is_wanted(cluster_of(proof)));
-        items.extend(gone.filter_map(|(proof, base)| Item::lost(base, cluster_of(proof), None)));
+        let gone = markers(objects).filter(|(_, base)| *base > newest.as_str() && !objects_by_id.contains_key(base));
+        let gone = gone.filter(|(marker, _)| is_wanted(cluster_of(marker)));
+        items.extend(gone.filter_map(|(marker, base)| InventoryItem::lost(base, cluster_of(marker), None)));
         Inventory::of(items)
     }
 
     /// The inventory of the complete backups that a member knows of.
-    pub fn of_member(backups: Vec<Existing>) -> Inventory {
-        Inventory::of(backups.into_iter().map(|backup| Item::whole(None, backup)).collect())
+    pub fn of_member(backups: Vec<ExistingBackup>) -> Inventory {
+        Inventory::of(backups.into_iter().map(|backup| InventoryItem::complete(None, backup)).collect())
     }
 
     /// Adds the missing bases, and works out what can be restored.
-    fn of(mut items: Vec<Item>) -> Inventory {
+    fn of(mut items: Vec<InventoryItem>) -> Inventory {
         let known: BTreeSet<&str> = items.iter().map(|item| item.backup.id.as_str()).collect();
         let missing = items.iter().filter_map(|item| {
             let base = item.backup.base.as_deref().filter(|base| !known.contains(base))?;
-            Item::lost(base, item.cluster, None)
+            InventoryItem::lost(base, item.cluster, None)
         });
-        let missing: Vec<Item> = missing.collect();
+        let missing: Vec<InventoryItem> = missing.collect();
         items.extend(missing);
         items.sort_by(|one, other| one.backup.id.cmp(&other.backup.id));
         items.dedup_by(|one, other| one.backup.id == other.backup.id);
         // A base is older than its increments, so it is always visited first.
-        let mut faults: BTreeMap<String, Option<Fault>> = BTreeMap::new();
+        let mut faults: BTreeMap<String, Option<BackupFault>> = BTreeMap::new();
         for item in &mut items {
             if let (None, Some(base)) = (&item.fault, &item.backup.base) {
-                let missing = || Some(Fault { id: base.clone(), is_there: false });
+                let missing = || Some(BackupFault { id: base.clone(), is_present: false });
                 item.fault = faults.get(base).cloned().unwrap_or_else(missing);
             }
             faults.insert(item.backup.id.clone(), item.fault.clone());
@@ -131,7 +131,7 @@ impl Inventory {
     }
 
     /// The value of `--cluster` for each history: the id of its cluster, or its own where several have that id.
-    pub fn names(&self) -> BTreeMap<u64, u64> {
+    pub fn cluster_names(&self) -> BTreeMap<u64, u64> {
         let known = self.items.iter().filter_map(|item| item.history.zip(item.cluster));
         let clusters: BTreeMap<u64, u64> = known.collect();
         let is_shared = |cluster: u64| clusters.values().filter(|other| **other == cluster).count() > 1;
@@ -142,20 +142,20 @@ impl Inventory {
     }
 
     /// The revisions between backups that can't be restored.
-    pub fn gaps(&self) -> Vec<Gap> {
+    pub fn gaps(&self) -> Vec<BackupGap> {
         gap::gaps(&self.restorable)
     }
 
     /// Whether anything in the target shows that a history continued after this backup.
-    pub(super) fn goes_on_behind(&self, last: &Existing) -> bool {
-        self.items.iter().any(|Item { backup, history, .. }| match history {
+    pub(super) fn continues_after(&self, last: &ExistingBackup) -> bool {
+        self.items.iter().any(|InventoryItem { backup, history, .. }| match history {
             Some(history) => *history == last.history && (backup.revision, backup.index) > (last.revision, last.index),
             None => backup.revision >= last.revision && backup.id > last.id,
         })
     }
 
     /// The reason why a restore of the newest backup is refused, if something is lost.
-    pub fn trouble(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         self.items.iter().any(|item| item.fault.is_some()).then(|| self.newest().err()).flatten()
     }
 
@@ -163,32 +163,32 @@ impl Inventory {
     ///
     /// # Errors
     /// A message that says why there is no such chain, and what can be restored.
-    pub fn route(&self, moment: Moment) -> Result<Vec<&Existing>, String> {
-        let (place, wanted, route): (fn(&Existing) -> i64, i64, _) = match moment {
-            Moment::Newest => {
-                self.check_turns()?;
+    pub fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
+        let (position, wanted, route): (fn(&ExistingBackup) -> i64, i64, _) = match point {
+            RestorePoint::Newest => {
+                self.check_no_overlap()?;
                 let route = self.newest()?;
-                self.check_rise(route[route.len() - 1])?;
+                self.check_no_rollback(route[route.len() - 1])?;
                 return Ok(route);
             }
-            Moment::Revision(revision) => {
+            RestorePoint::Revision(revision) => {
                 self.check_timeline(revision.0)?;
-                (|backup| backup.revision, revision.0, self.route_to_revision(revision.0))
+                (|backup| backup.revision, revision.0, self.chain_to_revision(revision.0))
             }
-            Moment::Time(at_ms) => {
-                self.check_turns()?;
-                (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.route_to_time(at_ms))
+            RestorePoint::Time(at_ms) => {
+                self.check_no_overlap()?;
+                (|backup| backup.taken_ms.cast_signed(), at_ms.cast_signed(), self.chain_to_time(at_ms))
             }
         };
         route.ok_or_else(|| {
             let before =
-                self.restorable.iter().filter(|backup| place(backup) <= wanted).max_by_key(|backup| place(backup));
-            let after = self.fulls().into_iter().filter(|full| place(full) > wanted).min_by_key(|full| place(full));
-            let nearest: Vec<String> = before.into_iter().chain(after).map(gap::moment).collect();
+                self.restorable.iter().filter(|backup| position(backup) <= wanted).max_by_key(|backup| position(backup));
+            let after = self.fulls().into_iter().filter(|full| position(full) > wanted).min_by_key(|full| position(full));
+            let nearest: Vec<String> = before.into_iter().chain(after).map(gap::describe_end).collect();
             if nearest.is_empty() {
                 return NO_FULL_BACKUP.to_owned();
             }
-            let reaching = self.items.iter().find(|item| place(&item.backup) >= wanted);
+            let reaching = self.items.iter().find(|item| position(&item.backup) >= wanted);
             let reason = reaching.and_then(|item| Some(format!(", since {}", item.fault.as_ref()?)));
             format!(
                 "no backup reaches that moment{}: the nearest that can be restored is {}",
@@ -199,16 +199,16 @@ impl Inventory {
     }
 
     /// The restorable full backups, the most advanced first.
-    fn fulls(&self) -> Vec<&Existing> {
-        let mut fulls: Vec<&Existing> = self.restorable.iter().filter(|backup| backup.base.is_none()).collect();
+    fn fulls(&self) -> Vec<&ExistingBackup> {
+        let mut fulls: Vec<&ExistingBackup> = self.restorable.iter().filter(|backup| backup.base.is_none()).collect();
         fulls.sort_by_key(|full| std::cmp::Reverse(full.order()));
         fulls
     }
 
     /// Users, leases and alarms change without a new revision. So the chain ends with the first backup that has a later revision,
     /// or else with the most advanced backup at this revision.
-    fn route_to_revision(&self, revision: i64) -> Option<Vec<&Existing>> {
-        let mut furthest: Option<Vec<&Existing>> = None;
+    fn chain_to_revision(&self, revision: i64) -> Option<Vec<&ExistingBackup>> {
+        let mut furthest: Option<Vec<&ExistingBackup>> = None;
         for full in self.fulls().into_iter().filter(|full| full.revision <= revision) {
             let mut chain = chain_from(&self.restorable, full);
             if let Some(later) = chain.iter().position(|backup| backup.revision > revision) {
@@ -225,7 +225,7 @@ impl Inventory {
         furthest
     }
 
-    fn route_to_time(&self, at_ms: u64) -> Option<Vec<&Existing>> {
+    fn chain_to_time(&self, at_ms: u64) -> Option<Vec<&ExistingBackup>> {
         let dated = || self.restorable.iter().filter(|backup| backup.taken_ms <= at_ms);
         // Histories do not overlap in time, so the time belongs to the last one before it.
         let history = dated().next_back()?.history;
@@ -245,20 +245,20 @@ impl Inventory {
     ///
     /// # Errors
     /// A message if that backup can't be restored, or can't be determined.
-    pub fn newest(&self) -> Result<Vec<&Existing>, String> {
+    pub fn newest(&self) -> Result<Vec<&ExistingBackup>, String> {
         let fulls = self.fulls();
         // The last increment of a broken chain may be later than the full backup that replaces it.
-        let counts = |item: &&Item| {
-            let Item { backup: Existing { base: Some(base), revision, .. }, fault: Some(_), history, .. } = item else {
+        let counts = |item: &&InventoryItem| {
+            let InventoryItem { backup: ExistingBackup { base: Some(base), revision, .. }, fault: Some(_), history, .. } = item else {
                 return true;
             };
-            let is_same = |full: &Existing| history.is_none_or(|history| history == full.history);
+            let is_same = |full: &ExistingBackup| history.is_none_or(|history| history == full.history);
             !fulls.iter().any(|full| is_same(full) && *base < full.id && *revision <= full.revision)
         };
         // Skip a backup that is dated in the future if another one covers it.
         let now_ms = unix_ms();
-        let is_misdated = |late: &Item| {
-            let is_as_good = |other: &Existing| {
+        let is_misdated = |late: &InventoryItem| {
+            let is_as_good = |other: &ExistingBackup| {
                 late.history.is_none_or(|history| history == other.history)
                     && other.revision >= late.backup.revision
                     && check_time(other, now_ms).is_ok()
@@ -268,30 +268,30 @@ impl Inventory {
         let last = self.items.iter().rev().filter(|item| !is_misdated(item)).find(counts);
         let last = last.ok_or_else(|| NO_FULL_BACKUP.to_owned())?;
         let of_history = self.items.iter().filter(|item| last.history.is_some() && item.history == last.history);
-        let Item { backup, fault, .. } =
+        let InventoryItem { backup, fault, .. } =
             of_history.filter(counts).max_by_key(|item| item.backup.order()).unwrap_or(last);
         if let Some(fault) = fault {
-            return Err(format!("the newest backup can't be restored, since {fault}; {}", self.instead()));
+            return Err(format!("the newest backup can't be restored, since {fault}; {}", self.fallback_hint()));
         }
-        if self.names().len() > 1 {
+        if self.cluster_names().len() > 1 {
             check_time(&last.backup, now_ms)?;
         }
         chain(&self.restorable, &backup.id).ok_or_else(|| NO_FULL_BACKUP.to_owned())
     }
 
     /// Says how to get the newest state that can be restored.
-    fn instead(&self) -> String {
+    fn fallback_hint(&self) -> String {
         let history = self.restorable.last().map(|last| last.history);
         let of_history = self.restorable.iter().filter(|backup| Some(backup.history) == history);
         let Some(last) = of_history.max_by_key(|backup| backup.order()) else { return "nor can any other".to_owned() };
-        let names = self.names();
-        let cluster = names.get(&last.history).filter(|_| names.len() > 1);
+        let cluster_names = self.cluster_names();
+        let cluster = cluster_names.get(&last.history).filter(|_| cluster_names.len() > 1);
         let cluster = cluster.map(|cluster| format!(" --cluster {cluster:x}")).unwrap_or_default();
         format!("for the newest state before it, add --revision {}{cluster}", last.revision)
     }
 
     /// Says how to get the newest state that does not need this full backup.
-    pub(super) fn before(&self, full: &Existing) -> String {
+    pub(super) fn hint_before(&self, full: &ExistingBackup) -> String {
         let earlier =
             self.restorable.iter().filter(|other| other.history == full.history && other.revision < full.revision);
         match earlier.map(|other| other.revision).max() {
@@ -301,9 +301,9 @@ impl Inventory {
     }
 
     /// A hint to choose between two histories.
-    fn choice(&self, one: u64, other: u64) -> String {
-        let names = self.names();
-        let [one, other] = [one, other].map(|history| names.get(&history).copied().unwrap_or(history));
+    fn choice_hint(&self, one: u64, other: u64) -> String {
+        let cluster_names = self.cluster_names();
+        let [one, other] = [one, other].map(|history| cluster_names.get(&history).copied().unwrap_or(history));
         format!("name one by --cluster, such as {one:x} or {other:x}")
     }
 
@@ -316,13 +316,13 @@ impl Inventory {
         let Some(other) = reaching.find(|other| *other != one) else { return Ok(()) };
         Err(format!(
             "there are backups of several clusters that had a revision {revision}: {}",
-            self.choice(one, other)
+            self.choice_hint(one, other)
         ))
     }
 
     /// Refuses the newest backup if a cluster with the same id once had a higher revision. A cluster that lost all its data and
     /// was bootstrapped again has the same id.
-    fn check_rise(&self, newest: &Existing) -> Result<(), String> {
+    fn check_no_rollback(&self, newest: &ExistingBackup) -> Result<(), String> {
         let cluster = self.items.iter().find(|item| item.backup.id == newest.id).and_then(|item| item.cluster);
         let others = self.items.iter().filter(|item| item.cluster == cluster && item.fault.is_none());
         match others.map(|item| &item.backup).max_by_key(|backup| backup.revision) {
@@ -330,8 +330,8 @@ impl Inventory {
                 "the newest backup has revision {}, and a cluster with the same id had {}. It may have lost its data and begun \
                  anew: {}",
                 newest.revision,
-                gap::moment(before),
-                self.choice(before.history, newest.history)
+                gap::describe_end(before),
+                self.choice_hint(before.history, newest.history)
             )),
             _ => Ok(()),
         }
@@ -339,7 +339,7 @@ impl Inventory {
 
     /// Refuses histories whose backups interleave in time. A restored cluster takes its backups after those of the old one, so in
     /// that case each time belongs to one history.
-    fn check_turns(&self) -> Result<(), String> {
+    fn check_no_overlap(&self) -> Result<(), String> {
         let now_ms = unix_ms();
         let dated = self.items.iter().filter(|item| check_time(&item.backup, now_ms).is_ok());
         let histories: Vec<u64> = dated.filter_map(|item| item.history).collect();
@@ -347,7 +347,7 @@ impl Inventory {
         for pair in histories.windows(2).filter(|pair| pair[0] != pair[1]) {
             ended.insert(pair[0]);
             if ended.contains(&pair[1]) {
-                let choice = self.choice(pair[0], pair[1]);
+                let choice = self.choice_hint(pair[0], pair[1]);
                 return Err(format!("there are backups of several clusters, taken at the same time: {choice}"));
             }
         }
@@ -356,7 +356,7 @@ impl Inventory {
 }
 
 /// Refuses a newest backup that is dated in the future. A clock was wrong then or is wrong now, so others may be newer.
-fn check_time(newest: &Existing, now_ms: u64) -> Result<(), String> {
+fn check_time(newest: &ExistingBackup, now_ms: u64) -> Result<(), String> {
     if count_until(std::slice::from_ref(newest), now_ms) == 1 {
         return Ok(());
     }
@@ -371,50 +371,50 @@ fn check_time(newest: &Existing, now_ms: u64) -> Result<(), String> {
 mod tests {
     use kuorum_store::mvcc::revision::Revision;
 
-    use super::super::history::tests::{name, object};
+    use super::super::restore::tests::{name, object};
     use super::*;
 
-    fn inventory(objects: &[Object]) -> Inventory {
+    fn inventory(objects: &[ListedObject]) -> Inventory {
         Inventory::new(objects, None, &|_| true)
     }
 
-    fn revision(revision: i64) -> Moment {
-        Moment::Revision(Revision(revision))
+    fn revision(revision: i64) -> RestorePoint {
+        RestorePoint::Revision(Revision(revision))
     }
 
     /// The first revision of the chain, and its length.
-    fn way(inventory: &Inventory, moment: Moment) -> Result<(i64, usize), String> {
-        inventory.route(moment).map(|route| (route[0].revision, route.len()))
+    fn chain_shape(inventory: &Inventory, point: RestorePoint) -> Result<(i64, usize), String> {
+        inventory.chain_to(point).map(|route| (route[0].revision, route.len()))
     }
 
     /// A full backup, two increments, a second full backup, the first chain's last increment, and the second chain's first.
-    fn objects() -> Vec<Object> {
+    fn objects() -> Vec<ListedObject> {
         let ids = [
-            name(10, 100, Kind::Full),
-            name(20, 200, Kind::Increment),
-            name(25, 250, Kind::Increment),
-            name(30, 300, Kind::Full),
-            name(31, 300, Kind::Increment),
-            name(40, 400, Kind::Increment),
+            name(10, 100, BackupKind::Full),
+            name(20, 200, BackupKind::Increment),
+            name(25, 250, BackupKind::Increment),
+            name(30, 300, BackupKind::Full),
+            name(31, 300, BackupKind::Increment),
+            name(40, 400, BackupKind::Increment),
         ];
         let bases = [None, Some(0), Some(1), None, Some(2), Some(3)];
         ids.iter().zip(bases).map(|(id, base)| of(1, id, base.map(|base: usize| ids[base].as_str()))).collect()
     }
 
     /// A backup that names its history.
-    fn of(history: u64, id: &str, base: Option<&str>) -> Object {
+    fn of(history: u64, id: &str, base: Option<&str>) -> ListedObject {
         let mut object = object(id, base);
         object.meta.format = format!("a+h{history:x}");
         object
     }
 
     #[test]
-    fn a_gap_is_named_by_the_moments_around_it() {
+    fn a_gap_is_named_by_the_restore_points_around_it() {
         let mut objects = objects();
         assert_eq!(inventory(&objects).gaps(), []);
         objects.remove(4);
-        objects.push(of(2, &name(50, 500, Kind::Full), None));
-        let gaps: Vec<String> = inventory(&objects).gaps().iter().map(Gap::to_string).collect();
+        objects.push(of(2, &name(50, 500, BackupKind::Full), None));
+        let gaps: Vec<String> = inventory(&objects).gaps().iter().map(BackupGap::to_string).collect();
         let between = "revision 250 at 1970-01-01T00:25:00Z and revision 300 at 1970-01-01T00:30:00Z";
         assert_eq!(gaps, [format!("no moment between {between} can be restored")]);
     }
@@ -422,20 +422,20 @@ mod tests {
     #[test]
     fn a_clock_that_was_set_back_changes_no_order() {
         let mut objects = objects();
-        let ids = [name(21, 400, Kind::Full), name(22, 410, Kind::Increment)];
+        let ids = [name(21, 400, BackupKind::Full), name(22, 410, BackupKind::Increment)];
         objects.extend([of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0]))]);
         let inventory = inventory(&objects);
-        assert_eq!([Moment::Newest, revision(405)].map(|moment| way(&inventory, moment)), [Ok((400, 2)), Ok((400, 2))]);
-        assert!(way(&inventory, Moment::Time(24 * 60_000)).is_err(), "the backups that reach it are older ones");
+        assert_eq!([RestorePoint::Newest, revision(405)].map(|point| chain_shape(&inventory, point)), [Ok((400, 2)), Ok((400, 2))]);
+        assert!(chain_shape(&inventory, RestorePoint::Time(24 * 60_000)).is_err(), "the backups that reach it are older ones");
         assert_eq!(inventory.gaps(), []);
     }
 
     #[test]
-    fn a_moment_is_reached_by_the_newest_chain_that_has_it() {
+    fn a_restore_point_is_reached_by_the_newest_chain_that_has_it() {
         let inventory = inventory(&objects());
-        let minute = |minute: u64| Moment::Time(minute * 60_000);
-        for (moment, expected) in [
-            (Moment::Newest, (300, 2)),
+        let minute = |minute: u64| RestorePoint::Time(minute * 60_000);
+        for (point, expected) in [
+            (RestorePoint::Newest, (300, 2)),
             (revision(100), (100, 2)),
             (revision(101), (100, 2)),
             (revision(200), (100, 3)),
@@ -446,68 +446,68 @@ mod tests {
             (minute(25), (100, 3)),
             (minute(30), (300, 1)),
         ] {
-            assert_eq!(way(&inventory, moment), Ok(expected), "{moment:?}");
+            assert_eq!(chain_shape(&inventory, point), Ok(expected), "{point:?}");
         }
-        for (moment, nearest) in [
+        for (point, nearest) in [
             (revision(99), "is revision 100 at 1970-01-01T00:10:00Z"),
             (minute(9), "is revision 100 at 1970-01-01T00:10:00Z"),
             (revision(401), "is revision 400 at 1970-01-01T00:40:00Z"),
             (minute(41), "is revision 400 at 1970-01-01T00:40:00Z"),
         ] {
-            let said = way(&inventory, moment).unwrap_err();
-            assert!(said.ends_with(nearest) && !said.contains("since"), "{said}");
+            let message = chain_shape(&inventory, point).unwrap_err();
+            assert!(message.ends_with(nearest) && !message.contains("since"), "{message}");
         }
-        assert_eq!(inventory.trouble(), None);
+        assert_eq!(inventory.problem(), None);
     }
 
     #[test]
-    fn an_older_state_than_the_newest_is_never_chosen_in_silence() {
+    fn a_restore_never_falls_back_silently() {
         let whole = objects();
-        let id = |place: usize| whole[place].meta.id.as_str();
+        let id = |position: usize| whole[position].meta.id.as_str();
         // What is lost, and what can be restored instead.
         for (lost, instead) in [(5, Some(300)), (3, Some(300)), (4, None), (2, None), (0, None)] {
-            let mut damaged = whole.clone();
-            damaged[lost].is_complete = false;
-            damaged[lost].meta = object(id(lost), None).meta;
-            damaged[lost].meta.cluster = 0;
+            let mut corrupt = whole.clone();
+            corrupt[lost].is_complete = false;
+            corrupt[lost].meta = object(id(lost), None).meta;
+            corrupt[lost].meta.cluster = 0;
             let mut missing = whole.clone();
             missing.remove(lost);
-            missing.push(object(&name(41, 400, Kind::Proof), Some(id(5))));
-            for (objects, state) in [(damaged, "damaged"), (missing, "missing")] {
+            missing.push(object(&name(41, 400, BackupKind::Marker), Some(id(5))));
+            for (objects, state) in [(corrupt, "damaged"), (missing, "missing")] {
                 let inventory = inventory(&objects);
                 let fault = format!("{} is {state}", id(lost));
                 let marked = inventory.items.iter().find(|item| item.backup.id == id(lost));
                 // Nothing builds on the last increment of a chain, so its loss goes unnoticed.
                 let marked = marked.map(|item| item.fault.as_ref().unwrap().to_string());
                 assert_eq!(marked, (lost != 4 || state == "damaged").then(|| fault.clone()));
-                let newest = way(&inventory, Moment::Newest);
-                assert_eq!(newest.clone().err(), inventory.trouble());
+                let newest = chain_shape(&inventory, RestorePoint::Newest);
+                assert_eq!(newest.clone().err(), inventory.problem());
                 match instead {
                     Some(instead) => {
-                        let said = newest.unwrap_err();
-                        assert!(said.contains(&fault) && said.ends_with(&format!("--revision {instead}")), "{said}");
-                        assert!(way(&inventory, revision(instead)).is_ok());
+                        let message = newest.unwrap_err();
+                        assert!(message.contains(&fault) && message.ends_with(&format!("--revision {instead}")), "{message}");
+                        assert!(chain_shape(&inventory, revision(instead)).is_ok());
                     }
                     None => assert_eq!(newest, Ok((300, 2)), "{fault}"),
                 }
             }
         }
-        let unfinished = Object { is_complete: false, ..object(&name(50, 500, Kind::Increment), None) };
+        let unfinished = ListedObject { is_complete: false, ..object(&name(50, 500, BackupKind::Increment), None) };
         let objects = [&whole[..], &[unfinished]].concat();
-        assert_eq!(way(&Inventory::new(&objects, None, &|_| false), Moment::Newest), Ok((300, 2)));
+        assert_eq!(chain_shape(&Inventory::new(&objects, None, &|_| false), RestorePoint::Newest), Ok((300, 2)));
     }
 
     #[test]
-    fn a_cluster_that_began_anew_does_not_hide_what_it_had() {
+    fn a_cluster_bootstrapped_again_does_not_hide_its_old_backups() {
         let mut objects = objects();
-        objects.push(of(2, &name(50, 3, Kind::Full), None));
+        objects.push(of(2, &name(50, 3, BackupKind::Full), None));
         let inventory = inventory(&objects);
-        for moment in [Moment::Newest, revision(3)] {
-            let refused = way(&inventory, moment).unwrap_err();
+        for point in [RestorePoint::Newest, revision(3)] {
+            let refused = chain_shape(&inventory, point).unwrap_err();
             assert!(refused.ends_with("by --cluster, such as 1 or 2"), "{refused}");
         }
-        assert_eq!(way(&inventory, revision(400)), Ok((300, 2)));
-        assert_eq!(way(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
+        assert_eq!(chain_shape(&inventory, revision(400)), Ok((300, 2)));
+        assert_eq!(chain_shape(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
     }
 
     #[test]
@@ -515,54 +515,54 @@ mod tests {
         let mut objects = objects();
         // The newest is the last increment of the chain before.
         objects.truncate(5);
-        assert_eq!(way(&inventory(&objects), Moment::Newest), Ok((100, 4)));
+        assert_eq!(chain_shape(&inventory(&objects), RestorePoint::Newest), Ok((100, 4)));
         objects.remove(1);
-        assert_eq!(way(&inventory(&objects), Moment::Newest), Ok((300, 1)));
-        let said = way(&inventory(&objects), revision(150)).unwrap_err();
+        assert_eq!(chain_shape(&inventory(&objects), RestorePoint::Newest), Ok((300, 1)));
+        let message = chain_shape(&inventory(&objects), revision(150)).unwrap_err();
         let nearest = "r200-increment is missing: the nearest that can be restored is revision 100 at 1970-01-01T00:10:00Z, or \
                        revision 300 at 1970-01-01T00:30:00Z";
-        assert!(said.ends_with(nearest), "{said}");
+        assert!(message.ends_with(nearest), "{message}");
     }
 
     #[test]
     fn a_newest_backup_from_the_future_is_named() {
-        let id = name(10, 100, Kind::Full);
-        let existing = existing(&[object(&id, None)], None);
+        let id = name(10, 100, BackupKind::Full);
+        let existing = complete_backups(&[object(&id, None)], None);
         assert_eq!(check_time(&existing[0], 10 * 60_000), Ok(()));
         assert_eq!(check_time(&existing[0], 0), Ok(()), "clocks are never quite alike");
-        let old = Existing { taken_ms: 5 * 86_400_000, ..existing[0].clone() };
+        let old = ExistingBackup { taken_ms: 5 * 86_400_000, ..existing[0].clone() };
         let refused = check_time(&old, 86_400_000).unwrap_err();
         assert!(refused.contains(&id) && refused.contains("100 for this backup"), "{refused}");
     }
 
     #[test]
-    fn clusters_that_share_a_place_are_told_apart() {
+    fn clusters_that_share_a_target_are_told_apart() {
         let of = |cluster: u64, minute, revision| {
-            let mut object = object(&name(minute, revision, Kind::Full), None);
+            let mut object = object(&name(minute, revision, BackupKind::Full), None);
             object.meta.cluster = cluster;
             object
         };
-        let way = |objects: &[Object], cluster, moment| {
-            way(&Inventory::new(objects, cluster, &|_| true), moment).map(|(revision, _)| revision)
+        let chain_shape = |objects: &[ListedObject], cluster, point| {
+            chain_shape(&Inventory::new(objects, cluster, &|_| true), point).map(|(revision, _)| revision)
         };
-        let time = Moment::Time(120_000);
+        let time = RestorePoint::Time(120_000);
         // The second was restored from revision 5 of the first.
         let mut objects = vec![of(0xa, 1, 5), of(0xa, 2, 9), of(0xb, 3, 7), of(0xb, 4, 9), of(0xb, 5, 11)];
-        assert_eq!((way(&objects, None, Moment::Newest), way(&objects, None, time)), (Ok(11), Ok(9)));
-        assert_eq!(way(&objects, None, revision(11)), Ok(11));
+        assert_eq!((chain_shape(&objects, None, RestorePoint::Newest), chain_shape(&objects, None, time)), (Ok(11), Ok(9)));
+        assert_eq!(chain_shape(&objects, None, revision(11)), Ok(11));
         // The second had a revision 5 too, though no backup of it.
         for shared in [9, 5] {
-            let refused = way(&objects, None, revision(shared)).unwrap_err();
+            let refused = chain_shape(&objects, None, revision(shared)).unwrap_err();
             assert!(refused.ends_with("by --cluster, such as a or b"), "{refused}");
-            assert_eq!(way(&objects, Some(0xa), revision(shared)), Ok(shared));
+            assert_eq!(chain_shape(&objects, Some(0xa), revision(shared)), Ok(shared));
         }
         objects.push(of(0xa, 6, 10));
-        for moment in [Moment::Newest, time] {
-            let refused = way(&objects, None, moment).unwrap_err();
+        for point in [RestorePoint::Newest, time] {
+            let refused = chain_shape(&objects, None, point).unwrap_err();
             assert!(refused.ends_with("by --cluster, such as b or a"), "{refused}");
         }
         assert_eq!(
-            (way(&objects, Some(0xa), Moment::Newest), way(&objects, Some(0xb), Moment::Newest)),
+            (chain_shape(&objects, Some(0xa), RestorePoint::Newest), chain_shape(&objects, Some(0xb), RestorePoint::Newest)),
             (Ok(10), Ok(11))
         );
     }

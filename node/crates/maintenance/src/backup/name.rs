@@ -8,45 +8,45 @@ use kuorum_base::clock::date;
 use kuorum_store::mvcc::revision::Revision;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum BackupKind {
     /// A snapshot in etcd's format.
     Full,
     /// The changes since another backup.
     Increment,
     /// Not a backup, but a marker that its base was restored and verified.
-    Proof,
+    Marker,
 }
 
 /// An id such as `20261219T182000123Z-r4711-full`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Name {
+pub struct BackupId {
     /// The time at which the backup ends.
     pub taken_ms: u64,
     pub revision: Revision,
-    pub kind: Kind,
+    pub kind: BackupKind,
 }
 
-impl Kind {
+impl BackupKind {
     pub fn as_str(self) -> &'static str {
         match self {
-            Kind::Full => "full",
-            Kind::Increment => "increment",
-            Kind::Proof => "proof",
+            BackupKind::Full => "full",
+            BackupKind::Increment => "increment",
+            BackupKind::Marker => "proof",
         }
     }
 }
 
-impl Name {
+impl BackupId {
     /// Parses an id. `None` if it is no backup id.
-    pub fn parse(id: &str) -> Option<Name> {
+    pub fn parse(id: &str) -> Option<BackupId> {
         let [taken, revision, kind] = <[&str; 3]>::try_from(id.split('-').collect::<Vec<_>>()).ok()?;
-        let kind = [Kind::Full, Kind::Increment, Kind::Proof].into_iter().find(|known| known.as_str() == kind)?;
+        let kind = [BackupKind::Full, BackupKind::Increment, BackupKind::Marker].into_iter().find(|known| known.as_str() == kind)?;
         let revision = Revision(revision.strip_prefix('r')?.parse().ok().filter(|revision| *revision > 0)?);
-        Some(Name { taken_ms: date::parse_compact(taken)?, revision, kind })
+        Some(BackupId { taken_ms: date::parse_compact(taken)?, revision, kind })
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-r{}-{}", date::compact(self.taken_ms), self.revision.0, self.kind.as_str())
     }
@@ -57,12 +57,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_from_their_texts() {
-        let name = Name { taken_ms: 1_797_704_400_123, revision: Revision(4711), kind: Kind::Increment };
+    fn ids_round_trip() {
+        let name = BackupId { taken_ms: 1_797_704_400_123, revision: Revision(4711), kind: BackupKind::Increment };
         let id = "20261219T182000123Z-r4711-increment";
-        assert_eq!((name.to_string().as_str(), Name::parse(id)), (id, Some(name)));
+        assert_eq!((name.to_string().as_str(), BackupId::parse(id)), (id, Some(name)));
         for foreign in ["", "notes.txt", "20261219T182000123Z-r4711", "20261219T182000123Z-r0-full", "x-r1-full"] {
-            assert_eq!(Name::parse(foreign), None, "{foreign}");
+            assert_eq!(BackupId::parse(foreign), None, "{foreign}");
         }
     }
 }

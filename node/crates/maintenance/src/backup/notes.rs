@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-const NAME: &str = "notes.json";
-const HALF_WRITTEN: &str = "notes.json.part";
+const FILE_NAME: &str = "notes.json";
+const TEMP_FILE_NAME: &str = "notes.json.part";
 
 /// A backup that this member took.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Tip {
+pub(super) struct BackupRef {
     pub(super) id: String,
     /// The last Raft index in the backup.
     pub(super) raft_index: u64,
@@ -21,14 +21,14 @@ pub(super) struct Tip {
 
 /// Backups that the target has lost.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Loss {
+pub(super) struct LostBackups {
     /// The id of the newest lost backup.
     pub(super) id: String,
     /// The Unix time at which that backup would have expired, in milliseconds.
     pub(super) until_ms: u64,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LostBackups {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -40,11 +40,11 @@ impl fmt::Display for Loss {
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-struct Content {
+struct StateFile {
     /// The newest backup that this member took.
-    tip: Option<Tip>,
+    tip: Option<BackupRef>,
     /// The backup that is being written. A process that was killed leaves it behind.
-    unfinished: Option<Tip>,
+    unfinished: Option<BackupRef>,
     /// The retention clock when the last backup was begun, as Unix time in milliseconds.
     #[serde(default)]
     ageing_ms: u64,
@@ -68,27 +68,27 @@ struct Content {
     place: Option<String>,
     /// The newest backup in that target, whichever member took it.
     newest: Option<String>,
-    loss: Option<Loss>,
+    loss: Option<LostBackups>,
 }
 
 /// How many invalid backups are remembered. The target has been asked to remove them.
-const SPOILED_MAX: usize = 16;
+const INVALID_MAX: usize = 16;
 
-pub(super) struct Notes {
+pub(super) struct BackupState {
     path: PathBuf,
-    content: Content,
+    content: StateFile,
 }
 
-impl Notes {
+impl BackupState {
     /// Reads the state. An unreadable file counts as empty: the next backup is then a full one.
-    pub(super) fn read(dir: &Path) -> Notes {
-        let path = dir.join(NAME);
+    pub(super) fn read(dir: &Path) -> BackupState {
+        let path = dir.join(FILE_NAME);
         let content = fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        let mut content: Content = content.unwrap_or_default();
+        let mut content: StateFile = content.unwrap_or_default();
         if content.place.is_none() {
             content.newest = content.tip.as_ref().map(|tip| tip.id.clone());
         }
-        Notes { path, content }
+        BackupState { path, content }
     }
 
     pub(super) fn history(&self) -> Option<u64> {
@@ -96,7 +96,7 @@ impl Notes {
     }
 
     pub(super) fn set_history(&mut self, history: u64) -> io::Result<()> {
-        self.change(|content| {
+        self.update(|content| {
             if content.history.replace(history).is_some_and(|before| before != history) {
                 content.gaps_noticed = None;
             }
@@ -108,21 +108,21 @@ impl Notes {
     }
 
     /// Records `--force-new-cluster`: backups by other members may have entries that this member lacks.
-    pub(super) fn force(&mut self) -> io::Result<()> {
-        self.change(|content| content.is_forced = true)
+    pub(super) fn set_forced(&mut self) -> io::Result<()> {
+        self.update(|content| content.is_forced = true)
     }
 
-    pub(super) fn gaps_noticed(&self) -> Option<i64> {
+    pub(super) fn gaps_checked(&self) -> Option<i64> {
         self.content.gaps_noticed
     }
 
-    pub(super) fn set_gaps_noticed(&mut self, revision: i64) -> io::Result<()> {
-        self.change(|content| content.gaps_noticed = Some(revision))
+    pub(super) fn set_gaps_checked(&mut self, revision: i64) -> io::Result<()> {
+        self.update(|content| content.gaps_noticed = Some(revision))
     }
 
     /// Records the target. A new target is not expected to have the backups of the previous one.
-    pub(super) fn set_place(&mut self, place: &str) -> io::Result<()> {
-        self.change(|content| {
+    pub(super) fn set_target(&mut self, place: &str) -> io::Result<()> {
+        self.update(|content| {
             if content.place.replace(place.to_owned()).is_some_and(|before| before != place) {
                 (content.newest, content.loss) = (None, None);
             }
@@ -134,22 +134,22 @@ impl Notes {
     }
 
     pub(super) fn set_newest(&mut self, id: Option<&str>) -> io::Result<()> {
-        self.change(|content| content.newest = id.map(str::to_owned))
+        self.update(|content| content.newest = id.map(str::to_owned))
     }
 
-    pub(super) fn loss(&self) -> Option<&Loss> {
+    pub(super) fn loss(&self) -> Option<&LostBackups> {
         self.content.loss.as_ref()
     }
 
-    pub(super) fn set_loss(&mut self, loss: Option<Loss>) -> io::Result<()> {
-        self.change(|content| content.loss = loss)
+    pub(super) fn set_loss(&mut self, loss: Option<LostBackups>) -> io::Result<()> {
+        self.update(|content| content.loss = loss)
     }
 
-    pub(super) fn tip(&self) -> Option<&Tip> {
+    pub(super) fn last_taken(&self) -> Option<&BackupRef> {
         self.content.tip.as_ref()
     }
 
-    pub(super) fn unfinished(&self) -> Option<&Tip> {
+    pub(super) fn unfinished(&self) -> Option<&BackupRef> {
         self.content.unfinished.as_ref()
     }
 
@@ -161,13 +161,13 @@ impl Notes {
         self.content.needs_full
     }
 
-    pub(super) fn is_spoiled(&self, backup: &str) -> bool {
+    pub(super) fn is_invalid(&self, backup: &str) -> bool {
         self.content.spoiled.iter().any(|spoiled| spoiled == backup)
     }
 
     /// Records that a backup is invalid, whatever the target lists.
-    pub(super) fn spoil(&mut self, backup: &str) -> io::Result<()> {
-        self.content.spoiled.truncate(SPOILED_MAX - 1);
+    pub(super) fn mark_invalid(&mut self, backup: &str) -> io::Result<()> {
+        self.content.spoiled.truncate(INVALID_MAX - 1);
         self.content.spoiled.push_front(backup.to_owned());
         self.write()
     }
@@ -181,7 +181,7 @@ impl Notes {
     }
 
     /// Call it with the newest backup after each listing. Only the first call counts.
-    pub(super) fn find(&mut self, newest: Option<&str>) -> io::Result<()> {
+    pub(super) fn record_first_listing(&mut self, newest: Option<&str>) -> io::Result<()> {
         if self.content.found.is_some() {
             return Ok(());
         }
@@ -196,14 +196,14 @@ impl Notes {
     }
 
     /// Call it before a backup is written.
-    pub(super) fn begin(&mut self, backup: &Tip, ageing_ms: u64) -> io::Result<()> {
+    pub(super) fn begin(&mut self, backup: &BackupRef, ageing_ms: u64) -> io::Result<()> {
         self.content.unfinished = Some(backup.clone());
         self.content.ageing_ms = ageing_ms;
         self.write()
     }
 
     /// Call it once a backup is complete.
-    pub(super) fn finish(&mut self, backup: Tip, is_full: bool) -> io::Result<()> {
+    pub(super) fn finish(&mut self, backup: BackupRef, is_full: bool) -> io::Result<()> {
         (self.content.tip, self.content.unfinished) = (Some(backup), None);
         self.content.needs_full &= !is_full;
         self.content.is_forced = false;
@@ -217,18 +217,18 @@ impl Notes {
     }
 
     /// Changes the state, and writes it if it differs.
-    fn change(&mut self, change: impl FnOnce(&mut Content)) -> io::Result<()> {
+    fn update(&mut self, change: impl FnOnce(&mut StateFile)) -> io::Result<()> {
         let before = self.content.clone();
         change(&mut self.content);
         if self.content == before { Ok(()) } else { self.write() }
     }
 
     fn write(&self) -> io::Result<()> {
-        let half_written = self.path.with_file_name(HALF_WRITTEN);
-        let mut file = File::create(&half_written)?;
+        let temp_path = self.path.with_file_name(TEMP_FILE_NAME);
+        let mut file = File::create(&temp_path)?;
         file.write_all(&serde_json::to_vec(&self.content).expect("numbers and strings always serialize"))?;
         file.sync_all()?;
-        fs::rename(half_written, &self.path)
+        fs::rename(temp_path, &self.path)
     }
 }
 
@@ -237,24 +237,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_outlive_the_process() {
+    fn the_state_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let tip = |id: &str| Tip { id: id.to_owned(), raft_index: 7 };
-        let mut notes = Notes::read(dir.path());
-        assert!(!notes.shares_log_with("b"));
-        notes.find(Some("a")).unwrap();
-        notes.find(Some("c")).unwrap();
-        notes.finish(tip("a"), false).unwrap();
-        notes.require_full().unwrap();
-        notes.begin(&tip("b"), 9).unwrap();
-        let mut notes = Notes::read(dir.path());
-        assert_eq!((notes.tip(), notes.unfinished(), notes.needs_full()), (Some(&tip("a")), Some(&tip("b")), true));
-        notes.finish(tip("b"), true).unwrap();
-        assert!(!notes.needs_full() && notes.shares_log_with("b") && !notes.shares_log_with("a"));
-        fs::write(dir.path().join(HALF_WRITTEN), "{").unwrap();
-        let notes = Notes::read(dir.path());
-        assert_eq!((notes.tip(), notes.unfinished(), notes.ageing_ms()), (Some(&tip("b")), None, 9));
-        fs::write(dir.path().join(NAME), "{").unwrap();
-        assert_eq!(Notes::read(dir.path()).tip(), None);
+        let tip = |id: &str| BackupRef { id: id.to_owned(), raft_index: 7 };
+        let mut state = BackupState::read(dir.path());
+        assert!(!state.shares_log_with("b"));
+        state.record_first_listing(Some("a")).unwrap();
+        state.record_first_listing(Some("c")).unwrap();
+        state.finish(tip("a"), false).unwrap();
+        state.require_full().unwrap();
+        state.begin(&tip("b"), 9).unwrap();
+        let mut state = BackupState::read(dir.path());
+        assert_eq!((state.last_taken(), state.unfinished(), state.needs_full()), (Some(&tip("a")), Some(&tip("b")), true));
+        state.finish(tip("b"), true).unwrap();
+        assert!(!state.needs_full() && state.shares_log_with("b") && !state.shares_log_with("a"));
+        fs::write(dir.path().join(TEMP_FILE_NAME), "{").unwrap();
+        let state = BackupState::read(dir.path());
+        assert_eq!((state.last_taken(), state.unfinished(), state.ageing_ms()), (Some(&tip("b")), None, 9));
+        fs::write(dir.path().join(FILE_NAME), "{").unwrap();
+        assert_eq!(BackupState::read(dir.path()).last_taken(), None);
     }
 }

@@ -14,36 +14,36 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use kuorum_state::policy::backup::Existing;
+use kuorum_state::policy::backup::ExistingBackup;
 
-use super::sealed;
-use super::target::Meta;
+use super::encrypted;
+use super::target::ObjectMeta;
 
 /// The most members that an origin names. A format has at most 256 characters.
 const MEMBERS_MAX: usize = 9;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Origin {
+pub(super) struct BackupOrigin {
     /// The history's id: a random number that all members of the cluster converge on.
     pub(super) history: u64,
-    /// The checksum of the last change in the backup, see [`super::spool::End::tail`].
+    /// The checksum of the last change in the backup, see [`super::spool::SpoolEnd::tail`].
     pub(super) tail: Option<u32>,
     /// The lower 32 bits of the random ids of the members' data directories.
     pub(super) members: Vec<u32>,
 }
 
-impl Origin {
+impl BackupOrigin {
     /// Reads the origin of a backup, if it has one.
-    pub(super) fn of(meta: &Meta) -> Option<Origin> {
-        let format = meta.format.strip_suffix(sealed::SUFFIX).unwrap_or(&meta.format);
-        let values = |letter: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(letter));
-        let numbers = |letter: char| values(letter).filter_map(|value| u32::from_str_radix(value, 16).ok());
+    pub(super) fn of(meta: &ObjectMeta) -> Option<BackupOrigin> {
+        let format = meta.format.strip_suffix(encrypted::SUFFIX).unwrap_or(&meta.format);
+        let values = |prefix: char| format.split('+').skip(1).filter_map(move |part| part.strip_prefix(prefix));
+        let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
         let history = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        Some(Origin { history, tail: numbers('t').next(), members: numbers('m').collect() })
+        Some(BackupOrigin { history, tail: numbers('t').next(), members: numbers('m').collect() })
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for BackupOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "+h{:x}", self.history)?;
         self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
@@ -52,7 +52,7 @@ impl fmt::Display for Origin {
 }
 
 /// A chain of backups, by the indexes of its ends in the listing.
-struct Chain {
+struct ChainSpan {
     cluster: u64,
     first: usize,
     last: usize,
@@ -60,16 +60,16 @@ struct Chain {
 }
 
 /// Gives each backup its history. `metas` has the metadata of each, and both lists are sorted by id.
-pub(super) fn assign(backups: &mut [Existing], metas: &[&Meta]) {
-    let (mut chains, mut chain_of) = (Vec::<Chain>::new(), Vec::<usize>::with_capacity(metas.len()));
-    for (place, meta) in metas.iter().enumerate() {
-        let base = meta.base.as_ref().and_then(|base| metas[..place].binary_search_by(|meta| meta.id.cmp(base)).ok());
+pub(super) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
+    let (mut chains, mut chain_of) = (Vec::<ChainSpan>::new(), Vec::<usize>::with_capacity(metas.len()));
+    for (index, meta) in metas.iter().enumerate() {
+        let base = meta.base.as_ref().and_then(|base| metas[..index].binary_search_by(|meta| meta.id.cmp(base)).ok());
         let number = base.map_or(chains.len(), |base| chain_of[base]);
         if number == chains.len() {
-            chains.push(Chain { cluster: meta.cluster, first: place, last: place, named: None });
+            chains.push(ChainSpan { cluster: meta.cluster, first: index, last: index, named: None });
         }
         let chain = &mut chains[number];
-        (chain.last, chain.named) = (place, chain.named.or_else(|| Some(Origin::of(meta)?.history)));
+        (chain.last, chain.named) = (index, chain.named.or_else(|| Some(BackupOrigin::of(meta)?.history)));
         chain_of.push(number);
     }
     let histories = histories(&chains, backups);
@@ -77,7 +77,7 @@ pub(super) fn assign(backups: &mut [Existing], metas: &[&Meta]) {
 }
 
 /// The history of each chain.
-fn histories(chains: &[Chain], backups: &[Existing]) -> Vec<u64> {
+fn histories(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
     // Each history, and whether a backup names it. Each chain points to one of them.
     let (mut found, mut of_chain) = (Vec::<(u64, bool)>::new(), Vec::<usize>::new());
     let mut last_of_cluster = BTreeMap::new();
@@ -89,34 +89,34 @@ fn histories(chains: &[Chain], backups: &[Existing]) -> Vec<u64> {
             let rises = start.revision <= first.revision && start.index <= first.index;
             first.base.is_some() || (rises && (start.index < first.index || end.revision <= first.revision))
         });
-        let place = match (before.map(|before| of_chain[before]), chain.named) {
-            (Some(place), None) => place,
-            (Some(place), Some(named)) if !found[place].1 => {
-                found[place] = (named, true);
-                place
+        let index = match (before.map(|before| of_chain[before]), chain.named) {
+            (Some(index), None) => index,
+            (Some(index), Some(named)) if !found[index].1 => {
+                found[index] = (named, true);
+                index
             }
             (Some(_) | None, named) => {
-                let made_up = chain.cluster ^ u64::from(crc32c::crc32c(first.id.as_bytes()));
-                found.push((named.unwrap_or(made_up), named.is_some()));
+                let derived = chain.cluster ^ u64::from(crc32c::crc32c(first.id.as_bytes()));
+                found.push((named.unwrap_or(derived), named.is_some()));
                 found.len() - 1
             }
         };
-        of_chain.push(place);
+        of_chain.push(index);
     }
-    of_chain.into_iter().map(|place| found[place].0).collect()
+    of_chain.into_iter().map(|index| found[index].0).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::history::existing;
-    use super::super::history::tests::{name, object};
-    use super::super::name::Kind;
+    use super::super::restore::complete_backups;
+    use super::super::restore::tests::{name, object};
+    use super::super::id::BackupKind;
     use super::*;
 
     #[test]
-    fn an_origin_comes_back_from_a_format() {
-        let origin = Origin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe] };
-        let of = |format: String| Origin::of(&Meta { format, ..object("a", None).meta });
+    fn an_origin_round_trips_through_a_format() {
+        let origin = BackupOrigin { history: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe] };
+        let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
         assert_eq!(of("etcd-snapshot.age".to_owned()), None);
@@ -127,12 +127,12 @@ mod tests {
         // Each is a revision, and the history that it names.
         let groups = |fulls: &[(u32, &str)]| {
             let full = |(minute, (revision, origin)): (u64, &(u32, &str))| {
-                let mut object = object(&name(minute, (*revision).into(), Kind::Full), None);
+                let mut object = object(&name(minute, (*revision).into(), BackupKind::Full), None);
                 (object.meta.raft_index, object.meta.format) = ((*revision).into(), format!("a{origin}"));
                 object
             };
-            let backups = existing(&(1..).zip(fulls).map(full).collect::<Vec<_>>(), None);
-            let first_alike = |one: &Existing| backups.iter().position(|other| other.history == one.history).unwrap();
+            let backups = complete_backups(&(1..).zip(fulls).map(full).collect::<Vec<_>>(), None);
+            let first_alike = |one: &ExistingBackup| backups.iter().position(|other| other.history == one.history).unwrap();
             backups.iter().map(first_alike).collect::<Vec<_>>()
         };
         assert_eq!(groups(&[(5, ""), (6, ""), (7, "+h1"), (8, ""), (9, "+h1")]), [0; 5]);

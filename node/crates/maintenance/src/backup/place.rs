@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
-use kuorum_plugin_host::Kind;
+use kuorum_plugin_host::PolicyKind;
 
-use super::directory::Directory;
+use super::directory::DirectoryTarget;
 use super::plugin_target::PluginTarget;
 use super::target::Target;
-use crate::roster::{Readiness, Roster};
+use crate::loaded_plugins::{Readiness, LoadedPlugins};
 
 /// The chosen target.
-pub(super) struct Place {
+pub(super) struct ChosenTarget {
     pub(super) target: Box<dyn Target>,
     /// The directory, if the backups are local files. Backups in any other target are downloaded before they are restored.
     pub(super) dir: Option<PathBuf>,
@@ -19,40 +19,40 @@ pub(super) struct Place {
 }
 
 /// The targets that this member can use.
-pub struct Places {
+pub struct BackupTargets {
     /// The value of `--backup-dir`.
     pub dir: Option<PathBuf>,
     /// Has the active `backup-target` plugin, if any. That plugin takes precedence over the directory.
-    pub roster: Roster,
+    pub plugins: LoadedPlugins,
 }
 
-impl Places {
+impl BackupTargets {
     /// Whether this member takes backups, now or once its plugin is ready.
-    pub(super) fn are_there(&self) -> bool {
-        self.dir.is_some() || self.roster.table().decider(Kind::BackupTarget).is_some()
+    pub(super) fn is_configured(&self) -> bool {
+        self.dir.is_some() || self.plugins.table().decider(PolicyKind::BackupTarget).is_some()
     }
 
     /// Why this member can't call the target plugin. `None` while the plugin is being prepared, too.
-    pub(super) fn trouble(&self) -> Option<String> {
-        let table = self.roster.table();
-        let asked = table.decider(Kind::BackupTarget)?;
-        match asked.readiness() {
-            Readiness::Failed(reason) | Readiness::Hindered(reason) => {
-                Some(format!("this member can't call the backup-target plugin {}: {reason}", asked.name))
+    pub(super) fn problem(&self) -> Option<String> {
+        let table = self.plugins.table();
+        let plugin = table.decider(PolicyKind::BackupTarget)?;
+        match plugin.readiness() {
+            Readiness::Failed(reason) | Readiness::Retrying(reason) => {
+                Some(format!("this member can't call the backup-target plugin {}: {reason}", plugin.name))
             }
             Readiness::Ready(_) | Readiness::Preparing => None,
         }
     }
 
     /// Chooses the target for the next step. `None` while there is none.
-    pub(super) fn choose(&self) -> Option<Place> {
-        if let Some(asked) = self.roster.table().decider(Kind::BackupTarget) {
+    pub(super) fn choose(&self) -> Option<ChosenTarget> {
+        if let Some(plugin) = self.plugins.table().decider(PolicyKind::BackupTarget) {
             // While this member can't call the plugin, it leaves backups to the other members.
-            let Readiness::Ready(prepared) = asked.readiness() else { return None };
-            let name = format!("plugin {}, revision {}", asked.name, asked.revision);
-            return Some(Place { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
+            let Readiness::Ready(prepared) = plugin.readiness() else { return None };
+            let name = format!("plugin {}, revision {}", plugin.name, plugin.revision);
+            return Some(ChosenTarget { target: Box::new(PluginTarget::new(prepared.clone())), dir: None, name });
         }
         let dir = self.dir.as_ref()?;
-        Some(Place { target: Box::new(Directory::new(dir)), dir: Some(dir.clone()), name: dir.display().to_string() })
+        Some(ChosenTarget { target: Box::new(DirectoryTarget::new(dir)), dir: Some(dir.clone()), name: dir.display().to_string() })
     }
 }

@@ -3,61 +3,61 @@
 //! A plugin is untrusted, so its answers are checked where possible. Its receipt must match what was uploaded, and invalid ids
 //! are dropped from its listing. The content is checked only when the backup is read.
 
-use kuorum_plugin_host::{BackupMeta, Failure, KeptBackup, PluginDownload, PluginUpload, Prepared};
+use kuorum_plugin_host::{BackupMeta, PluginFailure, ListedBackup, PluginDownload, PluginUpload, PreparedPlugin};
 
-use super::target::{Download, LISTED_MAX, Meta, Object, Stored, Target, TargetError, Upload, check_id};
+use super::target::{Download, LISTED_MAX, ObjectMeta, ListedObject, UploadReceipt, Target, TargetError, Upload, check_id};
 
 /// The longest format string accepted from a plugin.
 const TEXT_CHARS_MAX: usize = 256;
 
 /// A plugin that stores backups.
-pub struct PluginTarget(Prepared);
+pub struct PluginTarget(PreparedPlugin);
 
-struct Writing {
-    plugin: Named,
+struct CountedUpload {
+    plugin: PluginLabel,
     bytes: u64,
     upload: PluginUpload,
 }
 
-struct Reading {
-    plugin: Named,
+struct NamedDownload {
+    plugin: PluginLabel,
     download: PluginDownload,
 }
 
 /// A plugin's name, which prefixes all its errors.
 #[derive(Clone)]
-struct Named(String);
+struct PluginLabel(String);
 
-impl Named {
+impl PluginLabel {
     fn permanent(&self, text: impl std::fmt::Display) -> TargetError {
         TargetError::Permanent(format!("{}: {text}", self.0))
     }
 
-    fn error(&self, failure: &Failure) -> TargetError {
+    fn error(&self, failure: &PluginFailure) -> TargetError {
         let transient =
             |text: String, retry_ms| TargetError::Transient { text: format!("{}: {text}", self.0), retry_ms };
         match failure {
-            Failure::Transient { text, retry_ms } => transient(text.clone(), *retry_ms),
-            Failure::Permanent(text) => self.permanent(text),
+            PluginFailure::Transient { text, retry_ms } => transient(text.clone(), *retry_ms),
+            PluginFailure::Permanent(text) => self.permanent(text),
             other => transient(other.to_string(), 0),
         }
     }
 }
 
 impl PluginTarget {
-    pub fn new(prepared: Prepared) -> PluginTarget {
+    pub fn new(prepared: PreparedPlugin) -> PluginTarget {
         PluginTarget(prepared)
     }
 
-    fn named(&self) -> Named {
-        Named(self.0.manifest().name.clone())
+    fn label(&self) -> PluginLabel {
+        PluginLabel(self.0.manifest().name.clone())
     }
 }
 
 impl Target for PluginTarget {
-    fn begin(&mut self, meta: &Meta) -> Result<Box<dyn Upload + '_>, TargetError> {
+    fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
         check_id(&meta.id)?;
-        let plugin = self.named();
+        let plugin = self.label();
         let upload = self.0.begin_backup(BackupMeta {
             id: &meta.id,
             base: meta.base.as_deref(),
@@ -68,20 +68,20 @@ impl Target for PluginTarget {
             format: &meta.format,
         });
         let upload = upload.map_err(|failure| plugin.error(&failure))?;
-        Ok(Box::new(Writing { plugin, bytes: 0, upload }))
+        Ok(Box::new(CountedUpload { plugin, bytes: 0, upload }))
     }
 
-    fn list(&mut self) -> Result<Vec<Object>, TargetError> {
-        let plugin = self.named();
-        let kept = self.0.list_backups().map_err(|failure| plugin.error(&failure))?;
-        let mut objects: Vec<Object> = kept.into_iter().filter_map(object).collect();
+    fn list(&mut self) -> Result<Vec<ListedObject>, TargetError> {
+        let plugin = self.label();
+        let listed = self.0.list_backups().map_err(|failure| plugin.error(&failure))?;
+        let mut objects: Vec<ListedObject> = listed.into_iter().filter_map(object).collect();
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         // A server may repeat a part of its listing. If two entries with one id differ, a download could return either, so the
         // backup counts as unfinished.
         objects.dedup_by(|later, earlier| {
-            let is_twice = later.meta.id == earlier.meta.id;
-            earlier.is_complete &= !is_twice || later == earlier;
-            is_twice
+            let is_duplicate = later.meta.id == earlier.meta.id;
+            earlier.is_complete &= !is_duplicate || later == earlier;
+            is_duplicate
         });
         objects.drain(..objects.len().saturating_sub(LISTED_MAX));
         Ok(objects)
@@ -89,25 +89,25 @@ impl Target for PluginTarget {
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError> {
         check_id(id)?;
-        let plugin = self.named();
+        let plugin = self.label();
         let download = self.0.open_backup(id).map_err(|failure| plugin.error(&failure))?;
-        Ok(Box::new(Reading { plugin, download }))
+        Ok(Box::new(NamedDownload { plugin, download }))
     }
 
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {
         check_id(id)?;
-        self.0.remove_backup(id).map_err(|failure| self.named().error(&failure))
+        self.0.remove_backup(id).map_err(|failure| self.label().error(&failure))
     }
 }
 
 /// Converts an entry of a plugin's listing. `None` if it can't be one of our backups.
-fn object(kept: KeptBackup) -> Option<Object> {
-    let KeptBackup { meta, bytes, complete } = kept;
-    let fits = check_id(&meta.id).is_ok()
+fn object(listed: ListedBackup) -> Option<ListedObject> {
+    let ListedBackup { meta, bytes, complete } = listed;
+    let is_valid = check_id(&meta.id).is_ok()
         && meta.base.as_ref().is_none_or(|base| check_id(base).is_ok())
         && meta.format.len() <= TEXT_CHARS_MAX;
-    fits.then_some(Object {
-        meta: Meta {
+    is_valid.then_some(ListedObject {
+        meta: ObjectMeta {
             id: meta.id,
             base: meta.base,
             revision: meta.revision,
@@ -121,17 +121,17 @@ fn object(kept: KeptBackup) -> Option<Object> {
     })
 }
 
-impl Upload for Writing {
+impl Upload for CountedUpload {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
         self.upload.write(chunk).map_err(|failure| self.plugin.error(&failure))?;
         self.bytes += chunk.len() as u64;
         Ok(())
     }
 
-    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<Stored, TargetError> {
-        let Writing { plugin, bytes, upload } = *self;
+    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        let CountedUpload { plugin, bytes, upload } = *self;
         let location = upload.finish(&sha256).map_err(|failure| plugin.error(&failure))?;
-        Ok(Stored { bytes, location: format!("{}: {location}", plugin.0) })
+        Ok(UploadReceipt { bytes, location: format!("{}: {location}", plugin.0) })
     }
 
     fn abort(self: Box<Self>) {
@@ -139,7 +139,7 @@ impl Upload for Writing {
     }
 }
 
-impl Download for Reading {
+impl Download for NamedDownload {
     fn read(&mut self, max: usize) -> Result<Vec<u8>, TargetError> {
         self.download.read(max).map_err(|failure| self.plugin.error(&failure))
     }

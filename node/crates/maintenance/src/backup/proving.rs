@@ -8,26 +8,26 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use kuorum_base::clock::rest;
-use kuorum_base::files::{removal, room};
-use kuorum_state::policy::backup::Schedule;
+use kuorum_base::clock::throttle;
+use kuorum_base::files::{removal, disk_reserve};
+use kuorum_state::policy::backup::BuiltinBackupSchedule;
 use rustix::process::Signal;
 use serde::Deserialize;
 
-use super::increment::Witness;
-use super::taking::Failure;
-use crate::maintenance::clock::DISK_RESERVE_BYTES;
+use super::increment::MemberHash;
+use super::writer::BackupError;
+use crate::background::clock::DISK_RESERVE_BYTES;
 
 /// The path of the running binary. It works even after the file is replaced.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+const OWN_BINARY: &str = "/proc/self/exe";
 /// The nice value of the child, added to that of this thread.
-const NICER_BY: i32 = 15;
+const NICE_INCREMENT: i32 = 15;
 /// The hidden flag that marks the child process. Its value is the backup to restore.
 pub const CHILD_FLAG: &str = "--for-member";
 
 /// The output of `kuorum backup verify`, as far as it is needed.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
-pub(super) struct Restored {
+pub(super) struct VerifyOutput {
     /// The last backup that was restored.
     pub(super) id: String,
     pub(super) revision: i64,
@@ -41,15 +41,15 @@ pub(super) struct Restored {
 
 /// Whether backups of these sizes fit on the disk three times: as a store, as a download, and as the MVCC history while it is
 /// sorted. The sizes come from a target and are untrusted.
-pub(super) fn has_room(sizes: impl Iterator<Item = u64>, free_bytes: u64) -> bool {
+pub(super) fn has_free_space(sizes: impl Iterator<Item = u64>, free_bytes: u64) -> bool {
     let bytes = sizes.fold(0, u64::saturating_add);
     // 0 if free space is not measured yet, or the file system does not report it.
-    free_bytes == 0 || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + room::kept_bytes())
+    free_bytes == 0 || free_bytes > bytes.saturating_mul(3).saturating_add(DISK_RESERVE_BYTES + disk_reserve::reserved_bytes())
 }
 
 /// Restores backup `id` from `dir` into `work_dir`. `keys` has the file keys of encrypted backups, one per line.
-pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<Restored, Failure> {
-    let mut command = Command::new(OWN_PROGRAM);
+pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Result<VerifyOutput, BackupError> {
+    let mut command = Command::new(OWN_BINARY);
     command
         .arg0("kuorum")
         .args(["backup", "verify", "--output=json", CHILD_FLAG, id, "--work-dir"])
@@ -61,41 +61,41 @@ pub(super) fn restore(dir: &Path, id: &str, work_dir: &Path, keys: &str) -> Resu
     child.stdin.take().expect("stdin is piped").write_all(keys.as_bytes()).ok();
     let output = child.wait_with_output()?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said = said.trim().strip_prefix("kuorum backup verify: ").unwrap_or(&said).trim();
-        let said = if said.is_empty() { output.status.to_string() } else { said.to_owned() };
-        return Err(Failure::new(format!("the newest backup can't be restored: {said}")));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stderr = stderr.trim().strip_prefix("kuorum backup verify: ").unwrap_or(&stderr).trim();
+        let stderr = if stderr.is_empty() { output.status.to_string() } else { stderr.to_owned() };
+        return Err(BackupError::new(format!("the newest backup can't be restored: {stderr}")));
     }
-    serde_json::from_slice(&output.stdout).map_err(|error| Failure::new(error.to_string()))
+    serde_json::from_slice(&output.stdout).map_err(|error| BackupError::new(error.to_string()))
 }
 
 /// Lowers the child process's priority and makes it die with the member. Call it on the thread that does the work.
 pub fn prepare_child() -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    rustix::process::nice(NICER_BY)?;
-    rest::begin();
+    rustix::process::nice(NICE_INCREMENT)?;
+    throttle::enable_sleeping();
     Ok(())
 }
 
 /// The backoff between full backups after this many failed verifications. Each failure triggers a full backup, and the cause may
 /// be in this member. Without exponential backoff those backups would fill any target.
-pub(super) fn distrust_ms(schedule: &Schedule, proofs: u32) -> u64 {
-    schedule.increment_interval_ms.saturating_mul(1 << (proofs - 1).min(16)).min(schedule.full_interval_ms)
+pub(super) fn verify_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
+    schedule.increment_interval_ms.saturating_mul(1 << (failures - 1).min(16)).min(schedule.full_interval_ms)
 }
 
 /// Whether a restored backup is known to match the member's data. False if a compaction prevented the comparison.
-pub(super) fn is_equal(restored: &Restored, seen: Witness) -> Result<bool, Failure> {
-    let is_there = (seen.revision.0, seen.compacted.0) == (restored.revision, restored.compacted);
-    if is_there && seen.hash != restored.hash {
-        return Err(Failure::new(format!("backup {} differs from this member's data", restored.id)));
+pub(super) fn is_equal(restored: &VerifyOutput, expected: MemberHash) -> Result<bool, BackupError> {
+    let is_comparable = (expected.revision.0, expected.compacted.0) == (restored.revision, restored.compacted);
+    if is_comparable && expected.hash != restored.hash {
+        return Err(BackupError::new(format!("backup {} differs from this member's data", restored.id)));
     }
-    Ok(is_there || restored.proven > 0)
+    Ok(is_comparable || restored.proven > 0)
 }
 
 /// The directory for the restore, below this member's backup state directory.
-pub(super) const WORK: &str = "work";
+pub(super) const WORK_DIR: &str = "work";
 
-pub(super) fn clear(work_dir: &Path) -> std::io::Result<()> {
+pub(super) fn remove_work_dir(work_dir: &Path) -> std::io::Result<()> {
     match removal::remove_dir_all(work_dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         Ok(()) | Err(_) => Ok(()),
@@ -107,17 +107,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failed_proofs_fill_no_disk() {
-        let schedule = Schedule { full_interval_ms: 1_000, increment_interval_ms: 10, keep_ms: 0 };
-        assert_eq!([1, 2, 3, 8, 99].map(|proofs| distrust_ms(&schedule, proofs)), [10, 20, 40, 1_000, 1_000]);
+    fn failed_verifications_back_off() {
+        let schedule = BuiltinBackupSchedule { full_interval_ms: 1_000, increment_interval_ms: 10, keep_ms: 0 };
+        assert_eq!([1, 2, 3, 8, 99].map(|failures| verify_backoff_ms(&schedule, failures)), [10, 20, 40, 1_000, 1_000]);
     }
 
     #[test]
-    fn no_list_of_sizes_makes_room() {
-        let has_room = |sizes: &[u64], free_bytes| has_room(sizes.iter().copied(), free_bytes);
-        assert!(has_room(&[100, 200], 901 + DISK_RESERVE_BYTES) && !has_room(&[100, 200], DISK_RESERVE_BYTES));
+    fn listed_sizes_cannot_overflow() {
+        let has_free_space = |sizes: &[u64], free_bytes| has_free_space(sizes.iter().copied(), free_bytes);
+        assert!(has_free_space(&[100, 200], 901 + DISK_RESERVE_BYTES) && !has_free_space(&[100, 200], DISK_RESERVE_BYTES));
         for sizes in [&[u64::MAX][..], &[1 << 63], &[u64::MAX, 2]] {
-            assert!(!has_room(sizes, 1 << 40), "{sizes:?}");
+            assert!(!has_free_space(sizes, 1 << 40), "{sizes:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use kuorum_config::age::Recipient;
 use sha2::{Digest as _, Sha256};
 
-use super::target::{Download, Stored, TargetError, Upload};
+use super::target::{Download, UploadReceipt, TargetError, Upload};
 use crate::encryption::{Encryptor, FileKey, Plaintext};
 
 /// Ends the format of an encrypted backup.
@@ -32,7 +32,7 @@ impl Upload for EncryptedUpload<'_> {
         if ciphertext.is_empty() { Ok(()) } else { self.upload.write(&ciphertext) }
     }
 
-    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<Stored, TargetError> {
+    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
         let EncryptedUpload { mut upload, encryptor, mut hash } = *self;
         let last = encryptor.finish();
         hash.update(&last);

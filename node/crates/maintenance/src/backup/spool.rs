@@ -18,7 +18,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kuorum_base::files::unsynced::Unsynced;
+use kuorum_base::files::unsynced::UnsyncedBytes;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
@@ -30,15 +30,15 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 pub(super) const SPOOL_BYTES_MAX: u64 = 1 << 30;
 const SUFFIX: &str = "spool";
 /// The file of [`kuorum_wal::Refused`]. A release that does not maintain it takes it for a torn segment, and removes it.
-pub(super) const REFUSED: &str = "refused.spool";
+pub(super) const REFUSED_FILE: &str = "refused.spool";
 
 pub(super) struct Spool {
     dir: PathBuf,
     bytes_max: u64,
     /// Oldest first. All but the last are complete.
-    segments: VecDeque<Segment>,
+    segments: VecDeque<SpoolSegment>,
     /// The last segment. `None` until the next block.
-    file: Option<(File, Unsynced)>,
+    file: Option<(File, UnsyncedBytes)>,
     /// The number in the name of the last segment. Names sort as the segments do.
     number: u64,
     /// False until [`Spool::load`] has run. Nothing is added before.
@@ -51,7 +51,7 @@ pub(super) struct Spool {
 
 /// The point up to which entries were collected.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct End {
+pub(super) struct SpoolEnd {
     /// The last entry that is covered. 0 where there is none yet.
     pub(super) through: Index,
     pub(super) revision: Revision,
@@ -62,21 +62,21 @@ pub(super) struct End {
     pub(super) tail: Option<u32>,
 }
 
-struct Segment {
+struct SpoolSegment {
     path: PathBuf,
     /// The point before the first block.
-    start: End,
-    end: End,
+    start: SpoolEnd,
+    end: SpoolEnd,
     bytes: u64,
     is_synced: bool,
 }
 
 /// Entries without a gap, in closed segments.
-pub(super) struct Run {
+pub(super) struct SpoolRun {
     /// Each file, with the length of its complete blocks.
     files: Vec<(PathBuf, u64)>,
     after: Index,
-    pub(super) end: End,
+    pub(super) end: SpoolEnd,
 }
 
 impl Spool {
@@ -100,14 +100,14 @@ impl Spool {
             }
         }
         paths.sort();
-        paths.into_iter().try_for_each(|path| self.take_up(path))
+        paths.into_iter().try_for_each(|path| self.load_segment(path))
     }
 
     /// Adds a segment found on disk, truncating it at the first corrupt block.
-    fn take_up(&mut self, path: PathBuf) -> io::Result<()> {
+    fn load_segment(&mut self, path: PathBuf) -> io::Result<()> {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let mut reader = BufReader::new(&file);
-        let mut segment: Option<Segment> = None;
+        let mut segment: Option<SpoolSegment> = None;
         while let Ok(Some(encoded)) = Block::read_bytes(&mut reader) {
             let length = encoded.len() as u64;
             let Ok(block) = Block::decode(encoded) else { break };
@@ -118,7 +118,7 @@ impl Spool {
             if !follows {
                 break;
             }
-            segment.get_or_insert_with(|| self.segment_behind(block.after, path.clone())).add(&block, length);
+            segment.get_or_insert_with(|| self.segment_after(block.after, path.clone())).add(&block, length);
         }
         let Some(segment) = segment else { return fs::remove_file(path) };
         file.set_len(segment.bytes)?;
@@ -126,14 +126,14 @@ impl Spool {
         Ok(())
     }
 
-    fn segment_behind(&self, after: Index, path: PathBuf) -> Segment {
+    fn segment_after(&self, after: Index, path: PathBuf) -> SpoolSegment {
         let end = self.end();
-        let start = if end.through == after { end } else { End { through: after, changed: after, tail: None, ..end } };
-        Segment { path, start, end: start, bytes: 0, is_synced: false }
+        let start = if end.through == after { end } else { SpoolEnd { through: after, changed: after, tail: None, ..end } };
+        SpoolSegment { path, start, end: start, bytes: 0, is_synced: false }
     }
 
-    pub(super) fn end(&self) -> End {
-        self.segments.back().map_or_else(End::default, |last| last.end)
+    pub(super) fn end(&self) -> SpoolEnd {
+        self.segments.back().map_or_else(SpoolEnd::default, |last| last.end)
     }
 
     /// The last entry that was added or skipped.
@@ -142,7 +142,7 @@ impl Spool {
     }
 
     /// Whether entries were skipped since the last one that was added.
-    pub(super) fn is_cut(&self) -> bool {
+    pub(super) fn ends_in_gap(&self) -> bool {
         self.skipped > self.end().through
     }
 
@@ -152,13 +152,13 @@ impl Spool {
     }
 
     /// The size of the segments with entries after this index.
-    pub(super) fn bytes_behind(&self, index: Index) -> u64 {
+    pub(super) fn bytes_after(&self, index: Index) -> u64 {
         self.segments.iter().filter(|segment| segment.end.through > index).map(|segment| segment.bytes).sum()
     }
 
     /// The segments from the one that reaches this entry up to the next gap.
-    fn segments_from(&self, index: Index) -> impl Iterator<Item = &Segment> {
-        let reaches = |segment: &Segment| (segment.start.through..=segment.end.through).contains(&index);
+    fn segments_from(&self, index: Index) -> impl Iterator<Item = &SpoolSegment> {
+        let reaches = |segment: &SpoolSegment| (segment.start.through..=segment.end.through).contains(&index);
         let first = self.segments.iter().position(reaches).unwrap_or(self.segments.len());
         let mut through = None;
         self.segments.range(first..).take_while(move |segment| {
@@ -167,16 +167,16 @@ impl Spool {
     }
 
     /// The end of the run that continues from this index. `None` if there is none.
-    pub(super) fn end_behind(&self, index: Index) -> Option<End> {
+    pub(super) fn end_after(&self, index: Index) -> Option<SpoolEnd> {
         self.segments_from(index).last().map(|last| last.end)
     }
 
     /// Whether the spool has all entries after this index.
-    pub(super) fn has_all_behind(&self, index: Index) -> bool {
-        self.end_behind(index).is_some_and(|end| end.through == self.seen_through())
+    pub(super) fn has_all_after(&self, index: Index) -> bool {
+        self.end_after(index).is_some_and(|end| end.through == self.seen_through())
     }
 
-    /// The checksum of the last change up to this entry, see [`End::tail`].
+    /// The checksum of the last change up to this entry, see [`SpoolEnd::tail`].
     pub(super) fn tail_at(&self, index: Index) -> Option<u32> {
         let segment = self.segments_from(index).next()?;
         if segment.end.changed <= index {
@@ -205,7 +205,7 @@ impl Spool {
         if block.after > end {
             self.file = None;
         }
-        self.make_room()?;
+        self.enforce_limit()?;
         self.write(&block).inspect_err(|_| {
             self.file = None;
             if let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) {
@@ -217,14 +217,14 @@ impl Spool {
 
     /// Enforces the size bound. Segments that are backed up go first. Then a gap is cut after three quarters of the bound: the
     /// entries before it continue the last backup, and the newest ones will continue the next.
-    fn make_room(&mut self) -> io::Result<()> {
-        while self.segments.len() > 1 && self.bytes_behind(Index::new(0)) > self.bytes_max {
+    fn enforce_limit(&mut self) -> io::Result<()> {
+        while self.segments.len() > 1 && self.bytes_after(Index::new(0)) > self.bytes_max {
             let mut bytes = 0;
-            let goes = self.segments.iter().position(|segment| {
+            let victim = self.segments.iter().position(|segment| {
                 bytes += segment.bytes;
                 segment.end.through <= self.backed_up || bytes > self.bytes_max / 4 * 3
             });
-            self.remove(goes.unwrap_or(0).min(self.segments.len() - 2))?;
+            self.remove(victim.unwrap_or(0).min(self.segments.len() - 2))?;
         }
         Ok(())
     }
@@ -234,8 +234,8 @@ impl Spool {
             self.number = block.after.get().max(self.number + 1);
             let path = self.dir.join(format!("{:020}.{SUFFIX}", self.number));
             let new = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
-            self.segments.push_back(self.segment_behind(block.after, path));
-            self.file = Some((new, Unsynced::default()));
+            self.segments.push_back(self.segment_after(block.after, path));
+            self.file = Some((new, UnsyncedBytes::default()));
         }
         let ((file, unsynced), segment) =
             self.file.as_mut().zip(self.segments.back_mut()).expect("the last segment is open");
@@ -261,11 +261,11 @@ impl Spool {
     }
 
     /// The run that continues from this index. Closes the last segment, so that it can be read without the lock.
-    pub(super) fn run_behind(&mut self, after: Index) -> Option<Run> {
+    pub(super) fn run_after(&mut self, after: Index) -> Option<SpoolRun> {
         self.file = None;
         let behind = self.segments_from(after).filter(|segment| segment.end.through > after);
         let files = behind.map(|segment| (segment.path.clone(), segment.bytes)).collect();
-        Some(Run { files, after, end: self.end_behind(after)? })
+        Some(SpoolRun { files, after, end: self.end_after(after)? })
     }
 
     /// Removes the segments without an entry after `index`. The last one stays, since it says where the spool ends. `backed_up`
@@ -278,12 +278,12 @@ impl Spool {
         Ok(())
     }
 
-    fn remove(&mut self, place: usize) -> io::Result<()> {
-        match fs::remove_file(&self.segments[place].path) {
+    fn remove(&mut self, position: usize) -> io::Result<()> {
+        match fs::remove_file(&self.segments[position].path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
         }
-        self.segments.remove(place);
+        self.segments.remove(position);
         Ok(())
     }
 
@@ -294,16 +294,16 @@ impl Spool {
     }
 }
 
-impl Segment {
+impl SpoolSegment {
     fn add(&mut self, block: &Block, bytes: u64) {
         (self.end, self.bytes, self.is_synced) = (self.end.with(block), self.bytes + bytes, false);
     }
 }
 
-impl End {
-    fn with(self, block: &Block) -> End {
+impl SpoolEnd {
+    fn with(self, block: &Block) -> SpoolEnd {
         let last = block.entries.last();
-        End {
+        SpoolEnd {
             through: block.through,
             revision: self.revision.max(block.revision),
             at_ms: block.at_ms,
@@ -318,15 +318,15 @@ fn checksum((index, data): &(Index, Bytes)) -> u32 {
 }
 
 /// Receives each block, both encoded and decoded.
-type Visitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
+type BlockVisitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
 
-impl Run {
+impl SpoolRun {
     pub(super) fn bytes(&self) -> u64 {
         self.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Calls the visitor for each block of the run.
-    pub(super) fn visit(&self, visitor: Visitor<'_>) -> io::Result<()> {
+    pub(super) fn visit(&self, visitor: BlockVisitor<'_>) -> io::Result<()> {
         let mut within = |bytes: &[u8], block: &Block| {
             let is_within = block.through > self.after && block.through <= self.end.through;
             if is_within { visitor(bytes, block) } else { Ok(()) }
@@ -335,8 +335,8 @@ impl Run {
     }
 
     /// Ends the run with the first block that reaches this entry.
-    pub(super) fn until(self, index: Index) -> io::Result<Run> {
-        let mut end = End::default();
+    pub(super) fn until(self, index: Index) -> io::Result<SpoolRun> {
+        let mut end = SpoolEnd::default();
         let mut is_reached = false;
         self.visit(&mut |_, block| {
             if !is_reached {
@@ -345,15 +345,15 @@ impl Run {
             }
             Ok(())
         })?;
-        Ok(if is_reached { Run { end, ..self } } else { self })
+        Ok(if is_reached { SpoolRun { end, ..self } } else { self })
     }
 }
 
 /// Calls the visitor for each block in the first `length` bytes of a file.
-fn visit(path: &Path, length: u64, visitor: Visitor<'_>) -> io::Result<()> {
+fn visit(path: &Path, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> {
     let (mut reader, mut read) = (BufReader::new(File::open(path)?), 0);
     while read < length {
-        let bytes = Block::read_bytes(&mut reader)?.ok_or_else(block::damaged)?;
+        let bytes = Block::read_bytes(&mut reader)?.ok_or_else(block::corrupt)?;
         read += bytes.len() as u64;
         let block = Block::decode(bytes.clone())?;
         visitor(&bytes, &block)?;
@@ -375,7 +375,7 @@ pub(super) mod tests {
     /// The indexes in the run that continues from `after`.
     pub(in crate::backup) fn indexes(spool: &mut Spool, after: u64) -> Vec<u64> {
         let mut indexes = Vec::new();
-        let read = spool.run_behind(Index::new(after)).unwrap().visit(&mut |_, block| {
+        let read = spool.run_after(Index::new(after)).unwrap().visit(&mut |_, block| {
             indexes.extend(block.entries.iter().map(|(index, _)| index.get()));
             Ok(())
         });
@@ -384,7 +384,7 @@ pub(super) mod tests {
     }
 
     fn has_all<const N: usize>(spool: &Spool, indexes: [u64; N]) -> [bool; N] {
-        indexes.map(|index| spool.has_all_behind(Index::new(index)))
+        indexes.map(|index| spool.has_all_after(Index::new(index)))
     }
 
     #[test]
@@ -396,7 +396,7 @@ pub(super) mod tests {
         spool.add(block(5, 7, "a")).unwrap();
         assert_eq!(has_all(&spool, [2, 3, 7, 8]), [false, true, true, false]);
         assert_eq!(indexes(&mut spool, 4), [4, 5, 6, 7]);
-        let until = spool.run_behind(Index::new(3)).unwrap().until(Index::new(4)).unwrap().end;
+        let until = spool.run_after(Index::new(3)).unwrap().until(Index::new(4)).unwrap().end;
         assert_eq!((until.through.get(), until.revision.0, until.at_ms), (5, 5, 5_000));
         spool.add(block(7, 9, "a")).unwrap();
         assert_eq!(indexes(&mut spool, 7), [8, 9]);
@@ -407,7 +407,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_restart_goes_on_and_what_came_before_a_gap_stays() {
+    fn a_restart_resumes_and_keeps_the_run_before_a_gap() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = opened(dir.path());
         spool.add(block(3, 5, "a")).unwrap();
@@ -431,13 +431,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn too_much_leaves_a_gap_between_the_oldest_and_the_newest() {
+    fn overflow_leaves_a_gap_between_the_oldest_and_the_newest() {
         let dir = tempfile::tempdir().unwrap();
         let mut spool = Spool { bytes_max: 8 * block(1, 2, "a").encode().len() as u64, ..opened(dir.path()) };
         spool.release(Index::new(0), Index::new(3)).unwrap();
         for after in 1..20 {
             spool.add(block(after, after + 1, "a")).unwrap();
-            spool.run_behind(Index::new(after));
+            spool.run_after(Index::new(after));
         }
         assert_eq!((indexes(&mut spool, 3), indexes(&mut spool, 17)), (vec![4, 5, 6, 7, 8, 9], vec![18, 19, 20]));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 9);

@@ -2,10 +2,10 @@
 
 use std::io::{self, Read, Write};
 
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 use sha2::{Digest as _, Sha256};
 
-use super::target::{Download, Stored, TargetError, Upload};
+use super::target::{Download, UploadReceipt, TargetError, Upload};
 
 /// Bytes written to a target per call.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -13,19 +13,19 @@ const CHUNK_BYTES: usize = 256 << 10;
 const READ_BYTES: usize = 1 << 20;
 
 /// A backup that is being written to a target.
-pub(super) struct Sink<'a> {
+pub(super) struct UploadWriter<'a> {
     upload: Box<dyn Upload + 'a>,
     chunk: Vec<u8>,
     hash: Sha256,
     /// Called before each chunk. Returns false to cancel the backup.
-    goes_on: &'a dyn Fn(u64) -> bool,
+    on_progress: &'a dyn Fn(u64) -> bool,
     bytes: u64,
 }
 
-impl<'a> Sink<'a> {
-    /// `goes_on` gets the number of bytes written so far, and stops the backup by returning false.
-    pub(super) fn new(upload: Box<dyn Upload + 'a>, goes_on: &'a dyn Fn(u64) -> bool) -> Sink<'a> {
-        Sink { upload, chunk: Vec::with_capacity(CHUNK_BYTES), hash: Sha256::new(), goes_on, bytes: 0 }
+impl<'a> UploadWriter<'a> {
+    /// `on_progress` gets the number of bytes written so far, and stops the backup by returning false.
+    pub(super) fn new(upload: Box<dyn Upload + 'a>, on_progress: &'a dyn Fn(u64) -> bool) -> UploadWriter<'a> {
+        UploadWriter { upload, chunk: Vec::with_capacity(CHUNK_BYTES), hash: Sha256::new(), on_progress, bytes: 0 }
     }
 
     /// The hash of all that was written.
@@ -33,7 +33,7 @@ impl<'a> Sink<'a> {
         self.hash.clone().finalize().into()
     }
 
-    pub(super) fn finish(mut self) -> io::Result<Stored> {
+    pub(super) fn finish(mut self) -> io::Result<UploadReceipt> {
         if let Err(error) = self.flush() {
             self.upload.abort();
             return Err(error);
@@ -48,7 +48,7 @@ impl<'a> Sink<'a> {
     }
 }
 
-impl Write for Sink<'_> {
+impl Write for UploadWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
         self.chunk.extend_from_slice(&bytes[..taken]);
@@ -63,29 +63,29 @@ impl Write for Sink<'_> {
         if self.chunk.is_empty() {
             return Ok(());
         }
-        if !(self.goes_on)(self.bytes) {
+        if !(self.on_progress)(self.bytes) {
             return Err(io::Error::other("the member is stopping"));
         }
         self.upload.write(&self.chunk).map_err(io::Error::other)?;
         self.bytes += self.chunk.len() as u64;
         self.chunk.clear();
-        rest::if_due();
+        throttle::pause_if_due();
         Ok(())
     }
 }
 
 /// A backup that is being read from a target.
-pub(super) struct Source<'a> {
+pub(super) struct DownloadReader<'a> {
     download: Box<dyn Download + 'a>,
     chunk: Vec<u8>,
     /// The next byte of the chunk.
-    at: usize,
+    offset: usize,
     hash: Sha256,
 }
 
-impl<'a> Source<'a> {
-    pub(super) fn new(download: Box<dyn Download + 'a>) -> Source<'a> {
-        Source { download, chunk: Vec::new(), at: 0, hash: Sha256::new() }
+impl<'a> DownloadReader<'a> {
+    pub(super) fn new(download: Box<dyn Download + 'a>) -> DownloadReader<'a> {
+        DownloadReader { download, chunk: Vec::new(), offset: 0, hash: Sha256::new() }
     }
 
     /// The hash of all that was read.
@@ -94,17 +94,17 @@ impl<'a> Source<'a> {
     }
 }
 
-impl Read for Source<'_> {
+impl Read for DownloadReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.at == self.chunk.len() {
+        if self.offset == self.chunk.len() {
             self.chunk = self.download.read(READ_BYTES).map_err(io::Error::other)?;
-            self.at = 0;
+            self.offset = 0;
         }
-        let taken = out.len().min(self.chunk.len() - self.at);
-        let bytes = &self.chunk[self.at..self.at + taken];
+        let taken = out.len().min(self.chunk.len() - self.offset);
+        let bytes = &self.chunk[self.offset..self.offset + taken];
         out[..taken].copy_from_slice(bytes);
         self.hash.update(bytes);
-        self.at += taken;
+        self.offset += taken;
         Ok(taken)
     }
 }

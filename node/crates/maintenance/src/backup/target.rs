@@ -15,10 +15,10 @@ pub(super) const LISTED_MAX: usize = 250_000;
 /// Storage for backups.
 pub trait Target: Send {
     /// Begins a backup. It counts as complete only after [`Upload::finish`].
-    fn begin(&mut self, meta: &Meta) -> Result<Box<dyn Upload + '_>, TargetError>;
+    fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError>;
 
     /// Lists the backups, also those that were never finished. See [`LISTED_MAX`].
-    fn list(&mut self) -> Result<Vec<Object>, TargetError>;
+    fn list(&mut self) -> Result<Vec<ListedObject>, TargetError>;
 
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError>;
 
@@ -31,7 +31,7 @@ pub trait Upload {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError>;
 
     /// Completes the backup. It is durable when this returns. `sha256` is the hash of all that was written.
-    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<Stored, TargetError>;
+    fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError>;
 
     /// Removes the part that was written, as far as that is possible.
     fn abort(self: Box<Self>);
@@ -45,7 +45,7 @@ pub trait Download {
 
 /// The metadata that a target stores with a backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Meta {
+pub struct ObjectMeta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
     pub id: String,
     /// The backup that this one builds on. `None` for a full one.
@@ -61,25 +61,25 @@ pub struct Meta {
 
 /// An entry in a target's listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Object {
+pub struct ListedObject {
     /// Only the id is reliable for an unfinished backup.
-    pub meta: Meta,
+    pub meta: ObjectMeta,
     pub bytes: u64,
     pub(crate) is_complete: bool,
 }
 
 /// A backup that was finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stored {
+pub struct UploadReceipt {
     pub bytes: u64,
     /// A path or a URL, for people.
     pub location: String,
 }
 
 /// Finds a backup in a list that is sorted by id.
-pub(super) fn find<'a>(objects: &'a [Object], id: &str) -> Option<&'a Object> {
-    let place = objects.binary_search_by(|object| object.meta.id.as_str().cmp(id)).ok()?;
-    Some(&objects[place])
+pub(super) fn find<'a>(objects: &'a [ListedObject], id: &str) -> Option<&'a ListedObject> {
+    let index = objects.binary_search_by(|object| object.meta.id.as_str().cmp(id)).ok()?;
+    Some(&objects[index])
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -105,8 +105,8 @@ impl std::error::Error for TargetError {}
 
 /// Checks an id. A valid id can't name a path outside its target.
 pub(crate) fn check_id(id: &str) -> Result<(), TargetError> {
-    let is_fit = |letter: u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_' | b'.');
-    if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with('.') || !id.bytes().all(is_fit) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+    if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with('.') || !id.bytes().all(is_allowed) {
         return Err(TargetError::Permanent(format!("{id:?} can't be the id of a backup")));
     }
     Ok(())

@@ -19,18 +19,18 @@ use kuorum_state::cluster::MemberId;
 /// The time that a member gets before the next one takes over, in addition to the backup's duration.
 const TURN_MS: u64 = 30_000;
 
-/// Returns how long this member waits. `None` if it is no voter. `taking_ms` is how long a backup may take.
-pub(super) fn patience_ms(
+/// Returns how long this member waits. `None` if it is no voter. `duration_ms` is how long a backup may take.
+pub(super) fn delay_ms(
     voters: &[MemberId],
     leader: MemberId,
     own: MemberId,
     owns_newest: bool,
-    taking_ms: u64,
+    duration_ms: u64,
 ) -> Option<u64> {
     let mut order = voters.to_vec();
     order.sort_by_key(|member| (*member == leader, *member));
-    let place = order.iter().position(|member| *member == own)? as u64;
-    Some(if owns_newest || order.len() == 1 { 0 } else { (place + 1) * (TURN_MS + taking_ms) })
+    let rank = order.iter().position(|member| *member == own)? as u64;
+    Some(if owns_newest || order.len() == 1 { 0 } else { (rank + 1) * (TURN_MS + duration_ms) })
 }
 
 #[cfg(test)]
@@ -39,14 +39,14 @@ mod tests {
 
     #[test]
     fn followers_come_first_and_one_at_a_time() {
-        let patience = |voters: &[u64], own, owns_newest| {
+        let delay = |voters: &[u64], own, owns_newest| {
             let voters: Vec<MemberId> = voters.iter().copied().map(MemberId).collect();
-            patience_ms(&voters, MemberId(2), MemberId(own), owns_newest, 7)
+            delay_ms(&voters, MemberId(2), MemberId(own), owns_newest, 7)
         };
-        let each = [1, 2, 3].map(|own| patience(&[3, 2, 1], own, false));
+        let each = [1, 2, 3].map(|own| delay(&[3, 2, 1], own, false));
         assert_eq!(each, [Some(TURN_MS + 7), Some(3 * TURN_MS + 21), Some(2 * TURN_MS + 14)]);
-        assert_eq!(patience(&[1, 2, 3], 2, true), Some(0));
-        assert_eq!(patience(&[2], 2, false), Some(0));
-        assert_eq!(patience(&[1, 2], 4, true), None);
+        assert_eq!(delay(&[1, 2, 3], 2, true), Some(0));
+        assert_eq!(delay(&[2], 2, false), Some(0));
+        assert_eq!(delay(&[1, 2], 4, true), None);
     }
 }

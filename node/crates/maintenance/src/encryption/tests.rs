@@ -9,8 +9,8 @@ const OTHER_PUBLIC_KEY: &str = "age1pyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyys
 const CHUNK_BYTES: usize = 64 << 10;
 const TAG_BYTES: usize = 16;
 
-fn keys() -> Keys {
-    Keys::parse(SECRET_KEY).unwrap()
+fn keys() -> DecryptionKeys {
+    DecryptionKeys::parse(SECRET_KEY).unwrap()
 }
 
 fn encrypt(plaintext: &[u8]) -> (Vec<u8>, FileKey) {
@@ -21,13 +21,13 @@ fn encrypt(plaintext: &[u8]) -> (Vec<u8>, FileKey) {
     (file, key)
 }
 
-fn open(file: &[u8], keys: &Keys) -> io::Result<Plaintext> {
+fn open(file: &[u8], keys: &DecryptionKeys) -> io::Result<Plaintext> {
     let mut on_disk = tempfile::tempfile().unwrap();
     on_disk.write_all(file).unwrap();
     Plaintext::open(on_disk, keys)
 }
 
-fn read(file: &[u8], keys: &Keys) -> io::Result<Vec<u8>> {
+fn read(file: &[u8], keys: &DecryptionKeys) -> io::Result<Vec<u8>> {
     let plaintext = open(file, keys)?;
     let mut all = vec![0; usize::try_from(plaintext.bytes()?).unwrap()];
     plaintext.read_exact_at(&mut all, 0)?;
@@ -43,10 +43,10 @@ fn released_backups_open_with_a_key_file_from_any_editor() {
     let key_file = tempfile::NamedTempFile::new().unwrap();
     for key in [SECRET_KEY, &SECRET_KEY.to_lowercase()] {
         std::fs::write(&key_file, format!("\u{feff}# public key: {PUBLIC_KEY}\r\n\r\n {key} \r\n")).unwrap();
-        let (inventory, faults) = crate::backup::check(&backups, &Keys::read(Some(key_file.path())).unwrap()).unwrap();
+        let (inventory, faults) = crate::backup::check(&backups, &DecryptionKeys::read(Some(key_file.path())).unwrap()).unwrap();
         assert_eq!((inventory.items.len(), faults), (2, Vec::new()));
     }
-    let (_, faults) = crate::backup::check(&backups, &Keys::default()).unwrap();
+    let (_, faults) = crate::backup::check(&backups, &DecryptionKeys::default()).unwrap();
     assert!(faults.len() == 2 && faults.iter().all(|fault| fault.contains("by --identity")), "{faults:?}");
 }
 
@@ -58,7 +58,7 @@ fn bad_key_files_are_refused() {
         (format!("\n{}", &SECRET_KEY[..70]).as_str(), "line 2 is no secret key"),
         ("age-encryption.org/v1\n", "encrypted itself"),
     ] {
-        let error = Keys::parse(text).err().unwrap();
+        let error = DecryptionKeys::parse(text).err().unwrap();
         assert!(error.contains(part) && !error.contains("AGE-SECRET"), "{error}");
     }
 }
@@ -66,7 +66,7 @@ fn bad_key_files_are_refused() {
 #[test]
 fn unencrypted_files_need_no_key() {
     for file in [&b""[..], b"plain"] {
-        assert_eq!(read(file, &Keys::default()).unwrap(), file);
+        assert_eq!(read(file, &DecryptionKeys::default()).unwrap(), file);
     }
 }
 
@@ -76,7 +76,7 @@ fn any_length_is_read_at_any_offset_with_the_identity_or_the_file_key() {
         let expected: Vec<u8> = (0..length).map(|at| (at % 251).to_le_bytes()[0]).collect();
         let (file, key) = encrypt(&expected);
         assert_eq!(read(&file, &keys()).unwrap(), expected, "{length}");
-        let file_keys = Keys::parse(&format!("{}\n{key}\n", encrypt(b"another file").1)).unwrap();
+        let file_keys = DecryptionKeys::parse(&format!("{}\n{key}\n", encrypt(b"another file").1)).unwrap();
         let plaintext = open(&file, &file_keys).unwrap();
         for first in [length.saturating_sub(1), 0, length.saturating_sub(CHUNK_BYTES / 2), length / 3] {
             let mut piece = vec![0; (length - first).min(70_000)];
@@ -95,18 +95,18 @@ fn any_length_is_read_at_any_offset_with_the_identity_or_the_file_key() {
 fn corruption_truncation_and_wrong_keys_are_refused() {
     let (file, key) = encrypt(&[7; 2 * CHUNK_BYTES]);
     let payload = file.len() - 2 * (CHUNK_BYTES + TAG_BYTES);
-    let file_key = Keys::parse(&key.to_string()).unwrap();
+    let file_key = DecryptionKeys::parse(&key.to_string()).unwrap();
     for at in (FIRST_LINE.len()..payload + 3).chain([file.len() / 2, file.len() - 1]) {
         let mut flipped = file.clone();
         flipped[at] ^= 1;
         assert!(read(&flipped, &file_key).is_err(), "byte {at}");
     }
-    let error = |file: &[u8], keys: &Keys| open(file, keys).err().unwrap().to_string();
+    let error = |file: &[u8], keys: &DecryptionKeys| open(file, keys).err().unwrap().to_string();
     for length in [30, payload - 1, payload, payload + 5, payload + CHUNK_BYTES + TAG_BYTES, file.len() - 1] {
         assert_eq!(error(&file[..length], &keys()), corrupt().to_string(), "{length} bytes");
     }
     assert_eq!(error(&[&file[..], b"x"].concat(), &keys()), corrupt().to_string());
-    assert!(error(&file, &Keys::default()).contains("--identity"));
+    assert!(error(&file, &DecryptionKeys::default()).contains("--identity"));
     assert!(error(&encrypt(b"another file").0, &file_key).contains("none of the keys opens it"));
 }
 
@@ -115,6 +115,6 @@ fn an_oversized_header_is_refused_without_parsing_it() {
     let (file, _) = encrypt(b"");
     for stanzas in ["-> a\n\n".repeat(10_000), format!("-> {}\n\n", "a".repeat(1 << 20))] {
         let file = [FIRST_LINE, stanzas.as_bytes(), &file[FIRST_LINE.len()..]].concat();
-        assert_eq!(open(&file, &Keys::default()).err().unwrap().to_string(), corrupt().to_string());
+        assert_eq!(open(&file, &DecryptionKeys::default()).err().unwrap().to_string(), corrupt().to_string());
     }
 }

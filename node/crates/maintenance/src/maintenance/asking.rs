@@ -10,29 +10,29 @@
 //!   it is being prepared -----------------> nothing happens for now
 //! ```
 //!
-//! A [`Subject`] holds what differs between the kinds: the input, and what is done with the answer.
+//! A [`PeriodicPolicy`] holds what differs between the kinds: the input, and what is done with the answer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::warn;
-use kuorum_plugin_host::{Ctx, Failure, Kind, Prepared, with_cpu_ms};
+use kuorum_plugin_host::{Ctx, PluginFailure, PolicyKind, PreparedPlugin, with_cpu_ms};
 use kuorum_raft::consensus::handle::RaftStatus;
-use kuorum_state::policy::plan::{self, StandIn};
+use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
 use super::scheduler::{JobContext, blocking};
-use crate::roster::{self, Asked, Readiness, Weight};
+use crate::loaded_plugins::{self, ActivePlugin, Readiness, Enforcement};
 
 /// How often a job checks which plugins are due. It equals the shortest interval that a plugin may choose.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time before an unchanged condition is logged again.
-const SAY_AGAIN_MS: u64 = 600_000;
+const LOG_REPEAT_MS: u64 = 600_000;
 
 /// One kind of periodic plugin: its input, and what is done with its answers.
-pub(super) trait Subject: 'static {
-    const KIND: Kind;
+pub(super) trait PeriodicPolicy: 'static {
+    const KIND: PolicyKind;
     /// The part of the input that all plugins of one poll share.
     type Stats: Send + Sync + 'static;
     type Answer: Send + 'static;
@@ -44,176 +44,176 @@ pub(super) trait Subject: 'static {
     async fn collect_stats(&self) -> Self::Stats;
 
     /// Calls a plugin. Runs on a blocking thread, since a plugin may compute or read the store for seconds.
-    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Self::Answer, Failure>;
+    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Self::Answer, PluginFailure>;
 
     /// Counts and logs an answer, and executes it if the plugin is enforced. Returns the delay that the plugin requests
     /// before its next call, in milliseconds.
     async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer) -> u32;
 
     /// Counts a call that gave no answer.
-    fn count_failed(asked: &Asked);
+    fn count_failed(active: &ActivePlugin);
 }
 
 /// One call to a plugin.
 pub(super) struct PeriodicCall<S> {
-    pub(super) asked: Arc<Asked>,
-    pub(super) prepared: Prepared,
+    pub(super) active: Arc<ActivePlugin>,
+    pub(super) prepared: PreparedPlugin,
     pub(super) ctx: Ctx,
     pub(super) stats: Arc<S>,
 }
 
-/// Polls the plugins of one kind until the future is dropped. Records in `stand_in` whether the native default applies.
-pub(super) async fn run(context: Arc<JobContext>, stand_in: StandIn, subject: impl Subject) {
-    let (term, due_ms, said) = (Term::new(0), BTreeMap::new(), Said::default());
-    let mut asking = Asking { context, stand_in, subject, term, due_ms, epoch: 0, said };
+/// Polls the plugins of one kind until the future is dropped. Records in `fallback` whether the native default applies.
+pub(super) async fn run(context: Arc<JobContext>, fallback: ScheduleFallback, policy: impl PeriodicPolicy) {
+    let (term, due_ms, logged) = (Term::new(0), BTreeMap::new(), LogDeduplicator::default());
+    let mut poller = PluginPoller { context, fallback, policy, term, due_ms, epoch: 0, logged };
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        asking.look().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.poll().await;
     }
 }
 
-struct Asking<S> {
+struct PluginPoller<S> {
     context: Arc<JobContext>,
-    stand_in: StandIn,
-    subject: S,
+    fallback: ScheduleFallback,
+    policy: S,
     /// The last term in which this member led.
     term: Term,
     /// When to call each plugin again; absent before its first call. A plugin whose mode changed counts as a new one.
-    due_ms: BTreeMap<Key, u64>,
+    due_ms: BTreeMap<ScheduleKey, u64>,
     /// The policy epoch at the last poll. A plugin may have been switched off and on again since.
     epoch: u64,
     /// For each plugin that should decide but does not, the reason that was logged last.
-    said: Said,
+    logged: LogDeduplicator,
 }
 
 /// A plugin's name, its revision, and whether it is enforced.
-type Key = (String, u64, bool);
+type ScheduleKey = (String, u64, bool);
 
-impl<S: Subject> Asking<S> {
-    async fn look(&mut self) {
+impl<S: PeriodicPolicy> PluginPoller<S> {
+    async fn poll(&mut self) {
         let status = self.context.consensus.status();
         if !status.is_settled {
-            self.stand_in.end();
+            self.fallback.end();
             return;
         }
         let is_new_term = status.term != self.term;
         if is_new_term {
             self.term = status.term;
             self.due_ms.clear();
-            self.said = Said::default();
+            self.logged = LogDeduplicator::default();
         }
         let epoch = self.context.registry.epoch().get();
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.due_ms.clear();
         }
-        self.subject.begin(is_new_term);
-        let table = self.context.roster.table();
-        let of_weight = |weight| table.of(S::KIND).iter().filter(move |asked| asked.weight == weight);
-        let mut enforced = of_weight(Weight::Enforced);
+        self.policy.begin(is_new_term);
+        let table = self.context.loaded_plugins.table();
+        let with_enforcement = |weight| table.of(S::KIND).iter().filter(move |active| active.enforcement == weight);
+        let mut enforced = with_enforcement(Enforcement::Enforced);
         let decider = enforced.next();
         if decider.is_none() {
-            self.stand_in.end();
+            self.fallback.end();
         }
         for other in enforced {
-            let why = format!("another plugin of {} comes before it and decides alone", S::KIND.as_str());
-            self.log_reason(&other.name, &why);
+            let reason = format!("another plugin of {} comes before it and decides alone", S::KIND.as_str());
+            self.log_reason(&other.name, &reason);
         }
         // Executing an answer may take minutes, so plugins in shadow mode are called first.
-        let now: Vec<&Arc<Asked>> = of_weight(Weight::Shadow).chain(decider).collect();
-        self.due_ms.retain(|key, _| now.iter().any(|asked| key_of(asked) == *key));
+        let candidates: Vec<&Arc<ActivePlugin>> = with_enforcement(Enforcement::Shadow).chain(decider).collect();
+        self.due_ms.retain(|key, _| candidates.iter().any(|active| schedule_key(active) == *key));
         let mut stats = None;
-        for asked in now {
-            self.attend(asked, &status, &mut stats).await;
+        for active in candidates {
+            self.call_if_due(active, &status, &mut stats).await;
         }
     }
 
     /// Calls a plugin if it is due, and handles its answer.
-    async fn attend(&mut self, asked: &Arc<Asked>, status: &RaftStatus, stats: &mut Option<Arc<S::Stats>>) {
-        let prepared = match asked.readiness() {
+    async fn call_if_due(&mut self, active: &Arc<ActivePlugin>, status: &RaftStatus, stats: &mut Option<Arc<S::Stats>>) {
+        let prepared = match active.readiness() {
             Readiness::Ready(prepared) => prepared.clone(),
-            Readiness::Failed(failure) | Readiness::Hindered(failure) => {
-                if self.fall_back(asked, failure) {
-                    S::count_failed(asked);
+            Readiness::Failed(failure) | Readiness::Retrying(failure) => {
+                if self.fall_back(active, failure) {
+                    S::count_failed(active);
                 }
                 return;
             }
             // The plugin will soon be ready or fail. Until then nothing is decided, and the fallback is off.
             Readiness::Preparing => {
-                if asked.weight == Weight::Enforced {
-                    self.stand_in.end();
+                if active.enforcement == Enforcement::Enforced {
+                    self.fallback.end();
                 }
                 return;
             }
         };
-        let key = key_of(asked);
+        let key = schedule_key(active);
         if self.due_ms.get(&key).is_some_and(|due_ms| self.context.now_ms() < *due_ms) {
             return;
         }
         let context = Arc::clone(&self.context);
-        let ctx = roster::context(&context.store.get(), status, context.member, &context.registry, rand::random());
+        let ctx = loaded_plugins::call_context(&context.store.get(), status, context.member, &context.registry, rand::random());
         let stats = match stats {
             Some(stats) => stats,
-            none => none.insert(Arc::new(self.subject.collect_stats().await)),
+            none => none.insert(Arc::new(self.policy.collect_stats().await)),
         };
-        let call = PeriodicCall { asked: Arc::clone(asked), prepared, ctx, stats: Arc::clone(stats) };
-        let ((outcome, worked_ms), call) = blocking(move || (with_cpu_ms(|| S::call(&context, &call)), call)).await;
+        let call = PeriodicCall { active: Arc::clone(active), prepared, ctx, stats: Arc::clone(stats) };
+        let ((outcome, cpu_ms), call) = blocking(move || (with_cpu_ms(|| S::call(&context, &call)), call)).await;
         let next_ms = match outcome {
             Ok(answer) => {
-                self.said.forget(&asked.name);
-                if asked.weight == Weight::Enforced {
-                    self.stand_in.end();
+                self.logged.forget(&active.name);
+                if active.enforcement == Enforcement::Enforced {
+                    self.fallback.end();
                 }
-                plan::next_call_ms(self.subject.execute(&call, answer).await)
+                plan::next_call_ms(self.policy.execute(&call, answer).await)
             }
             Err(failure) => {
-                let why = failure.to_string();
-                self.context.roster.broadcaster().send_plan(S::KIND, asked, Err(&why));
-                self.fall_back(asked, &why);
-                S::count_failed(asked);
+                let reason = failure.to_string();
+                self.context.loaded_plugins.broadcaster().send_plan(S::KIND, active, Err(&reason));
+                self.fall_back(active, &reason);
+                S::count_failed(active);
                 match failure {
-                    Failure::Transient { retry_ms, .. } => plan::next_call_ms(retry_ms),
+                    PluginFailure::Transient { retry_ms, .. } => plan::next_call_ms(retry_ms),
                     // Calls to other plugins release memory soon.
-                    Failure::OutOfMemory { .. } => plan::next_call_ms(0),
+                    PluginFailure::OutOfMemory { .. } => plan::next_call_ms(0),
                     _ => plan::RETRY_MS,
                 }
             }
         };
-        self.due_ms.insert(key, self.context.now_ms() + next_ms.max(plan::rest_ms(worked_ms)));
+        self.due_ms.insert(key, self.context.now_ms() + next_ms.max(plan::throttle_ms(cpu_ms)));
     }
 
     /// Records that a plugin gave no answer. If it is enforced, the native default applies. Returns whether the reason is new.
-    fn fall_back(&mut self, asked: &Asked, why: &str) -> bool {
-        if asked.weight == Weight::Enforced {
-            self.stand_in.begin(self.term);
+    fn fall_back(&mut self, active: &ActivePlugin, reason: &str) -> bool {
+        if active.enforcement == Enforcement::Enforced {
+            self.fallback.begin(self.term);
         }
-        self.log_reason(&asked.name, why)
+        self.log_reason(&active.name, reason)
     }
 
     /// Logs why a plugin does not decide, unless that is a repetition. Returns whether it logged.
-    fn log_reason(&mut self, plugin: &str, why: &str) -> bool {
-        let is_news = self.said.is_news(self.context.now_ms(), plugin, why);
-        if is_news {
-            warn!("a plugin does not decide", kind = S::KIND.as_str(), plugin = plugin, reason = why);
+    fn log_reason(&mut self, plugin: &str, reason: &str) -> bool {
+        let is_new = self.logged.is_new(self.context.now_ms(), plugin, reason);
+        if is_new {
+            warn!("a plugin does not decide", kind = S::KIND.as_str(), plugin = plugin, reason = reason);
         }
-        is_news
+        is_new
     }
 }
 
-fn key_of(asked: &Asked) -> Key {
-    (asked.name.clone(), asked.revision, asked.weight == Weight::Enforced)
+fn schedule_key(active: &ActivePlugin) -> ScheduleKey {
+    (active.name.clone(), active.revision, active.enforcement == Enforcement::Enforced)
 }
 
 /// The last message logged about each plugin, so that it is not repeated at every poll. Cleared in each new term.
 #[derive(Default)]
-pub(super) struct Said(BTreeMap<String, (String, u64)>);
+pub(super) struct LogDeduplicator(BTreeMap<String, (String, u64)>);
 
-impl Said {
-    pub(super) fn is_news(&mut self, now_ms: u64, plugin: &str, what: &str) -> bool {
-        let is_known = |(said, at_ms): &(String, u64)| said == what && now_ms < at_ms + SAY_AGAIN_MS;
-        if self.0.get(plugin).is_some_and(is_known) {
+impl LogDeduplicator {
+    pub(super) fn is_new(&mut self, now_ms: u64, plugin: &str, message: &str) -> bool {
+        let is_repeated = |(said, at_ms): &(String, u64)| said == message && now_ms < at_ms + LOG_REPEAT_MS;
+        if self.0.get(plugin).is_some_and(is_repeated) {
             return false;
         }
-        self.0.insert(plugin.to_owned(), (what.to_owned(), now_ms));
+        self.0.insert(plugin.to_owned(), (message.to_owned(), now_ms));
         true
     }
 
@@ -227,14 +227,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_holds_on_is_said_once() {
-        let mut said = Said::default();
-        assert!(said.is_news(0, "p", "quarantined"));
-        assert!(!said.is_news(1_000, "p", "quarantined"));
-        assert!(said.is_news(2_000, "q", "quarantined"));
-        assert!(said.is_news(2_000, "p", "it trapped"));
-        assert!(said.is_news(2_000 + SAY_AGAIN_MS, "p", "it trapped"));
+    fn a_repeated_message_is_logged_once() {
+        let mut said = LogDeduplicator::default();
+        assert!(said.is_new(0, "p", "quarantined"));
+        assert!(!said.is_new(1_000, "p", "quarantined"));
+        assert!(said.is_new(2_000, "q", "quarantined"));
+        assert!(said.is_new(2_000, "p", "it trapped"));
+        assert!(said.is_new(2_000 + LOG_REPEAT_MS, "p", "it trapped"));
         said.forget("p");
-        assert!(said.is_news(2_001 + SAY_AGAIN_MS, "p", "it trapped"));
+        assert!(said.is_new(2_001 + LOG_REPEAT_MS, "p", "it trapped"));
     }
 }

@@ -8,32 +8,32 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::clock::{now_ms, unix_ms};
-use kuorum_base::files::room;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::{error, fatal, info, metrics, warn};
-use kuorum_plugin_host::Kind;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::etcdserverpb::{CompactionRequest, LeaseRevokeRequest};
-use kuorum_raft::consensus::Handle;
-use kuorum_state::admission::Gate;
-use kuorum_state::admission::space::{Room, Sizes};
+use kuorum_raft::consensus::RaftHandle;
+use kuorum_state::admission::Admitter;
+use kuorum_state::admission::space::{FreeSpace, DiskUsage};
 use kuorum_state::auth::Author;
-use kuorum_state::auth::token::Tokens;
+use kuorum_state::auth::token::SimpleTokens;
 use kuorum_state::cluster::{Members, VersionChange};
 use kuorum_state::lease::Leases;
-use kuorum_state::policy::compaction::Schedule;
-use kuorum_state::policy::plan::{Pace, StandIn};
-use kuorum_state::policy::plugins::Registry;
-use kuorum_state::policy::timeline::{Marker, Timeline};
+use kuorum_state::policy::compaction::CompactionSchedule;
+use kuorum_state::policy::plan::{ChangeRate, ScheduleFallback};
+use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_wal::Index;
 
-use crate::roster::Roster;
+use crate::loaded_plugins::LoadedPlugins;
 
 /// The tick interval. A lease expires at most this late, which is a twentieth of the shortest TTL.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A longer gap between two ticks means that the process or the machine was suspended. Load alone does not delay a tick that
 /// much.
-const STOOD_STILL_MS: u64 = 1_000;
+const SUSPENDED_MS: u64 = 1_000;
 /// The free disk space below which writes are refused. Requests that are already admitted need it for the next WAL segment and
 /// for flushing memtables.
 pub(crate) const DISK_RESERVE_BYTES: u64 = 192 << 20;
@@ -49,38 +49,38 @@ const STUCK_COMMIT_MS: u64 = 10_000;
 /// The limit is twice the time after which a flush counts as hung.
 const STUCK_COMMIT_STOP_MS: u64 = 120_000;
 /// The probe file that is written to test whether the disk responds.
-const DISK_TEST_NAME: &str = "disk-test";
+const DISK_PROBE_NAME: &str = "disk-test";
 
 /// The most by which leases are extended while apply lags.
 const EXTENDED_MS_MAX: u64 = 300_000;
 /// How long a proposed compaction may take to be applied.
-const COMPACTION_PATIENCE_MS: u64 = 10_000;
+const COMPACTION_TIMEOUT_MS: u64 = 10_000;
 /// How often the leader checks whether the cluster version has to change (etcd: monitorVersionInterval).
-const VERSION_LOOK_MS: u64 = 4_000;
+const VERSION_CHECK_MS: u64 = 4_000;
 /// How often the write rate is sampled. It is part of the plugins' input.
-const PACE_LOOK_MS: u64 = 1_000;
+const RATE_SAMPLE_MS: u64 = 1_000;
 #[expect(clippy::cast_possible_truncation, reason = "ten seconds")]
 const SLICE_MS: u64 = metrics::SLICE.as_millis() as u64;
 
 /// Everything the clock thread works with.
-pub struct Parts {
+pub struct ClockParts {
     pub store: CurrentStore,
-    pub consensus: Handle,
-    pub gate: Gate,
+    pub consensus: RaftHandle,
+    pub admitter: Admitter,
     pub leases: Leases,
     /// The tokens of logged-in users. `None` if members keep no tokens.
-    pub tokens: Option<Tokens>,
-    pub sizes: Sizes,
-    pub schedule: Schedule,
-    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `stand_in` signals.
-    pub roster: Roster,
-    pub stand_in: StandIn,
-    pub registry: Registry,
+    pub tokens: Option<SimpleTokens>,
+    pub sizes: DiskUsage,
+    pub schedule: CompactionSchedule,
+    /// Shows whether a compaction plugin is enforced. If so, `schedule` applies only as the fallback that `fallback` signals.
+    pub loaded_plugins: LoadedPlugins,
+    pub fallback: ScheduleFallback,
+    pub registry: PluginRegistry,
     pub members: Members,
     /// The directories of the store and of the WAL, which may be on different disks.
     pub dirs: [PathBuf; 2],
     /// Receives the free disk space.
-    pub room: Room,
+    pub free_space: FreeSpace,
     /// The origin of monotonic time in this process.
     pub started: Instant,
     /// Closed when the node stops.
@@ -88,43 +88,43 @@ pub struct Parts {
 }
 
 /// Starts the thread. It ends when the stop channel closes.
-pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
+pub fn start(parts: ClockParts) -> std::io::Result<JoinHandle<()>> {
     // Before the first request: the disk may be full already.
-    parts.watch_disk();
+    parts.check_free_space();
     std::thread::Builder::new().name("clock".into()).spawn(move || {
-        let (commit, marker, notes) = (Commit::default(), Marker::default(), Notes::new());
-        let (disk_answers, looked_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
+        let (commit, marker, rates) = (CommitWatchdog::default(), MarkScheduler::default(), RateSampler::new());
+        let (disk_responds, last_tick_ms) = (Arc::new(AtomicBool::new(true)), now_ms(parts.started));
         ClockThread {
             parts,
             commit,
-            disk_answers,
+            disk_responds,
             marker,
-            notes,
+            rates,
             compacting: None,
-            looked_ms,
-            applying: Applying { since_ms: looked_ms, ..Applying::default() },
+            last_tick_ms,
+            apply_lag: ApplyLag { since_ms: last_tick_ms, ..ApplyLag::default() },
         }
         .run();
     })
 }
 
 struct ClockThread {
-    parts: Parts,
-    commit: Commit,
+    parts: ClockParts,
+    commit: CommitWatchdog,
     /// False after a commit was found stuck, until a probe write to the disk has returned.
-    disk_answers: Arc<AtomicBool>,
-    marker: Marker,
-    notes: Notes,
+    disk_responds: Arc<AtomicBool>,
+    marker: MarkScheduler,
+    rates: RateSampler,
     /// The revision of the last proposed compaction, and its deadline.
     compacting: Option<(Revision, u64)>,
     /// The time of the last tick.
-    looked_ms: u64,
-    applying: Applying,
+    last_tick_ms: u64,
+    apply_lag: ApplyLag,
 }
 
 /// Tracks apply lag through one committed entry that may not be applied yet. Lease renewals wait for that entry.
 #[derive(Default)]
-struct Applying {
+struct ApplyLag {
     index: Index,
     /// When the wait began, excluding the time by which leases were extended.
     since_ms: u64,
@@ -135,17 +135,17 @@ struct Applying {
 }
 
 /// The rates that plugins receive, and the due times of the slower periodic tasks.
-struct Notes {
-    writes: Pace,
-    growth: Pace,
-    pace_due_ms: u64,
+struct RateSampler {
+    writes: ChangeRate,
+    growth: ChangeRate,
+    sample_due_ms: u64,
     slice_due_ms: u64,
     version_due_ms: u64,
 }
 
 /// The store's running commit, as last seen.
 #[derive(Default)]
-struct Commit {
+struct CommitWatchdog {
     sequence: u64,
     since_ms: u64,
     reported: bool,
@@ -153,7 +153,7 @@ struct Commit {
 
 /// The progress of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Progress {
+enum CommitProgress {
     Good,
     /// The commit takes long. Reported once for each commit.
     Stuck,
@@ -163,43 +163,43 @@ enum Progress {
 
 impl ClockThread {
     fn run(mut self) {
-        while self.waits() {
+        while self.wait_for_tick() {
             let now_ms = now_ms(self.parts.started);
-            if self.hears_renewals(now_ms) {
-                expire_leases(&self.parts.consensus, &self.parts.leases, &self.parts.gate, now_ms);
+            if self.renewals_get_through(now_ms) {
+                expire_leases(&self.parts.consensus, &self.parts.leases, &self.parts.admitter, now_ms);
             }
             checkpoint_leases(&self.parts.consensus, &self.parts.leases, now_ms);
             if let Some(tokens) = &self.parts.tokens {
-                tokens.look(now_ms);
+                tokens.sweep(now_ms);
             }
             self.compact(now_ms);
-            self.keep_version(now_ms);
+            self.update_cluster_version(now_ms);
             let current = self.parts.store.get().revision();
-            mark_time(
+            mark_timeline(
                 &self.parts.consensus,
                 self.parts.registry.timeline(),
                 &mut self.marker,
                 current,
                 (now_ms, unix_ms),
             );
-            self.notes.take(now_ms, &self.parts.store.get());
-            self.parts.watch_disk();
-            self.watch_commit(now_ms);
+            self.rates.sample(now_ms, &self.parts.store.get());
+            self.parts.check_free_space();
+            self.check_commit(now_ms);
             self.parts.store.get().free_memtables();
         }
     }
 
     /// Waits for the next tick. Returns false when the node stops.
-    fn waits(&mut self) -> bool {
-        if self.parts.stop.recv_timeout(LOOK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+    fn wait_for_tick(&mut self) -> bool {
+        if self.parts.stop.recv_timeout(TICK_INTERVAL) != Err(RecvTimeoutError::Timeout) {
             return false;
         }
         let now_ms = now_ms(self.parts.started);
-        let waited_ms = now_ms - std::mem::replace(&mut self.looked_ms, now_ms);
-        if waited_ms > STOOD_STILL_MS {
+        let waited_ms = now_ms - std::mem::replace(&mut self.last_tick_ms, now_ms);
+        if waited_ms > SUSPENDED_MS {
             warn!("this process was suspended; leases are extended by that time", "for-ms" = waited_ms);
             self.parts.leases.extend(waited_ms);
-            self.applying.since_ms = now_ms;
+            self.apply_lag.since_ms = now_ms;
             self.commit.since_ms = (self.commit.since_ms + waited_ms).min(now_ms);
         }
         true
@@ -207,14 +207,14 @@ impl ClockThread {
 
     /// Whether lease renewals get through. They wait until all earlier entries are applied, and one large deletion may take
     /// longer than a TTL.
-    fn hears_renewals(&mut self, now_ms: u64) -> bool {
+    fn renewals_get_through(&mut self, now_ms: u64) -> bool {
         let status = self.parts.consensus.status();
-        let (extend_ms, hears) = self.applying.look((status.applied, status.committed), now_ms);
+        let (extend_ms, gets_through) = self.apply_lag.update((status.applied, status.committed), now_ms);
         if extend_ms > 0 {
             // Extend at once, so that delayed renewals still find their leases.
             self.parts.leases.extend(extend_ms);
         }
-        hears
+        gets_through
     }
 
     fn compact(&mut self, now_ms: u64) {
@@ -222,7 +222,7 @@ impl ClockThread {
             && self.parts.store.get().compacted() < revision
         {
             // The proposal was lost, for example in a leader change.
-            self.parts.schedule.put_off();
+            self.parts.schedule.postpone();
         }
         let Some(revision) = self.parts.schedule.due(now_ms, self.parts.store.get().revision()) else { return };
         if revision <= self.parts.store.get().compacted() {
@@ -230,47 +230,47 @@ impl ClockThread {
         }
         let status = self.parts.consensus.status();
         if !status.is_leader {
-            self.parts.schedule.put_off();
+            self.parts.schedule.postpone();
             return;
         }
-        if self.parts.roster.table().decider(Kind::Compaction).is_some() && !self.parts.stand_in.stands_in(status.term)
+        if self.parts.loaded_plugins.table().decider(PolicyKind::Compaction).is_some() && !self.parts.fallback.is_active(status.term)
         {
-            self.parts.schedule.put_off();
+            self.parts.schedule.postpone();
             return;
         }
         info!("starting auto compaction", revision = revision.0);
-        let compact = self.parts.gate.compact(CompactionRequest { revision: revision.0, physical: false });
-        self.compacting = Some((revision, now_ms + COMPACTION_PATIENCE_MS));
+        let compact = self.parts.admitter.compact(CompactionRequest { revision: revision.0, physical: false });
+        self.compacting = Some((revision, now_ms + COMPACTION_TIMEOUT_MS));
         if let Err(refusal) = compact.and_then(|command| self.parts.consensus.propose_in_term(command, status.term)) {
-            self.parts.schedule.put_off();
+            self.parts.schedule.postpone();
             warn!("auto compaction is postponed", revision = revision.0, error = refusal.to_string());
         }
     }
 
     /// Proposes a new cluster version if this member leads and the members' versions call for it.
-    fn keep_version(&mut self, now_ms: u64) {
-        if now_ms < self.notes.version_due_ms {
+    fn update_cluster_version(&mut self, now_ms: u64) {
+        if now_ms < self.rates.version_due_ms {
             return;
         }
-        self.notes.version_due_ms = now_ms + VERSION_LOOK_MS;
+        self.rates.version_due_ms = now_ms + VERSION_CHECK_MS;
         let status = self.parts.consensus.status();
         if let Some(version) = self.parts.members.versions().due().filter(|_| status.is_settled) {
             // If the proposal is refused or lost, the next check repeats it.
-            self.parts.consensus.propose_in_term(Gate::version(VersionChange::Cluster(version)), status.term).ok();
+            self.parts.consensus.propose_in_term(Admitter::version(VersionChange::Cluster(version)), status.term).ok();
         }
     }
 
-    fn watch_commit(&mut self, now_ms: u64) {
-        let disk_answers = self.disk_answers.load(Ordering::Acquire);
-        let progress = self.commit.look(self.parts.store.get().commit_under_way(), disk_answers, now_ms);
+    fn check_commit(&mut self, now_ms: u64) {
+        let disk_responds = self.disk_responds.load(Ordering::Acquire);
+        let progress = self.commit.check(self.parts.store.get().running_commit(), disk_responds, now_ms);
         let (sequence, waited_ms) = (self.commit.sequence, now_ms - self.commit.since_ms);
         match progress {
-            Progress::Good => {}
-            Progress::Stuck => {
+            CommitProgress::Good => {}
+            CommitProgress::Stuck => {
                 error!("a commit of the store is stuck", sequence = sequence, "waited-ms" = waited_ms);
-                self.disk_answers = ask_disk(&self.parts.dirs[0]);
+                self.disk_responds = probe_disk(&self.parts.dirs[0]);
             }
-            Progress::Hopeless => fatal!(
+            CommitProgress::Hopeless => fatal!(
                 "a commit of the store hangs and the member stops: look for errors of the disk, then start it again; \
                  acknowledged writes are in the WAL",
                 sequence = sequence,
@@ -280,37 +280,37 @@ impl ClockThread {
     }
 }
 
-impl Parts {
-    fn watch_disk(&self) {
+impl ClockParts {
+    fn check_free_space(&self) {
         let allocated_bytes = self.store.get().sizes().allocated_bytes;
         self.sizes.set_allocated_bytes(allocated_bytes);
         let merge_bytes = (allocated_bytes / MERGE_DIVISOR).min(MERGE_BYTES_MAX);
-        let looks = self.dirs.iter().enumerate().filter_map(|(place, dir)| {
+        let disks = self.dirs.iter().enumerate().filter_map(|(position, dir)| {
             // Some file systems report no sizes.
             let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-            let (free, whole) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
-            let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(whole / DISK_RESERVE_DIVISOR);
+            let (free, total) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+            let reserve = (DISK_RESERVE_BYTES + merge_bytes).min(total / DISK_RESERVE_DIVISOR);
             // The store's directory is the first.
-            if place == 0 {
+            if position == 0 {
                 // 0 means "not measured yet".
                 self.sizes.set_disk_free_bytes(free.max(1));
-                room::keep(dir, reserve);
+                disk_reserve::reserve(dir, reserve);
             }
             Some((free, reserve))
         });
         // The fuller disk decides.
-        if let Some((free, reserve)) = looks.min_by_key(|(free, reserve)| free.saturating_sub(*reserve)) {
-            self.room.look(free, reserve);
+        if let Some((free, reserve)) = disks.min_by_key(|(free, reserve)| free.saturating_sub(*reserve)) {
+            self.free_space.update(free, reserve);
         }
     }
 }
 
-impl Applying {
+impl ApplyLag {
     /// Updates the state from the applied and the commit index. Returns by how much to extend leases, and whether renewals get
     /// through.
-    fn look(&mut self, (applied, committed): (Index, Index), now_ms: u64) -> (u64, bool) {
+    fn update(&mut self, (applied, committed): (Index, Index), now_ms: u64) -> (u64, bool) {
         let waited_ms = now_ms - self.since_ms;
-        let is_slow = self.is_late || waited_ms > STOOD_STILL_MS;
+        let is_slow = self.is_late || waited_ms > SUSPENDED_MS;
         // The leases of a dead holder must expire eventually, even if apply always lags.
         let extend_ms = if is_slow && self.extended_ms < EXTENDED_MS_MAX { waited_ms } else { 0 };
         if extend_ms > 0 {
@@ -321,60 +321,60 @@ impl Applying {
             return (extend_ms, !self.is_late || self.extended_ms >= EXTENDED_MS_MAX);
         }
         let extended_ms = if is_slow { self.extended_ms } else { 0 };
-        *self = Applying { index: committed, since_ms: now_ms, is_late: false, extended_ms };
+        *self = ApplyLag { index: committed, since_ms: now_ms, is_late: false, extended_ms };
         (extend_ms, true)
     }
 }
 
-impl Notes {
-    fn new() -> Notes {
-        let (writes, growth) = (Pace::of_writes(), Pace::of_growth());
-        Notes { writes, growth, pace_due_ms: 0, slice_due_ms: 0, version_due_ms: 0 }
+impl RateSampler {
+    fn new() -> RateSampler {
+        let (writes, growth) = (ChangeRate::of_writes(), ChangeRate::of_growth());
+        RateSampler { writes, growth, sample_due_ms: 0, slice_due_ms: 0, version_due_ms: 0 }
     }
 
-    fn take(&mut self, now_ms: u64, store: &Store) {
+    fn sample(&mut self, now_ms: u64, store: &Store) {
         let recent = &metrics::get().recent;
-        if now_ms >= self.pace_due_ms {
-            self.pace_due_ms = now_ms + PACE_LOOK_MS;
-            let writes = self.writes.look(now_ms, store.revision().0).clamp(0, u32::MAX.into());
+        if now_ms >= self.sample_due_ms {
+            self.sample_due_ms = now_ms + RATE_SAMPLE_MS;
+            let writes = self.writes.sample(now_ms, store.revision().0).clamp(0, u32::MAX.into());
             recent.set_writes_per_s(u32::try_from(writes).expect("clamped"));
-            let in_use = i64::try_from(store.taken_bytes()).unwrap_or(i64::MAX);
-            recent.set_growth_bytes_per_s(self.growth.look(now_ms, in_use));
+            let in_use = i64::try_from(store.in_use_disk_bytes()).unwrap_or(i64::MAX);
+            recent.set_growth_bytes_per_s(self.growth.sample(now_ms, in_use));
         }
         if now_ms >= self.slice_due_ms {
             self.slice_due_ms = now_ms + SLICE_MS;
-            recent.turn();
+            recent.advance();
         }
     }
 }
 
-impl Commit {
+impl CommitWatchdog {
     /// Classifies the running commit, if any. While the disk does not respond, a commit is never hopeless: the engine is not at
     /// fault, and a restart would wait for the disk too.
-    fn look(&mut self, under_way: Option<u64>, disk_answers: bool, now_ms: u64) -> Progress {
-        if under_way != Some(self.sequence) {
-            *self = Commit { sequence: under_way.unwrap_or(0), since_ms: now_ms, reported: false };
-            return Progress::Good;
+    fn check(&mut self, running: Option<u64>, disk_responds: bool, now_ms: u64) -> CommitProgress {
+        if running != Some(self.sequence) {
+            *self = CommitWatchdog { sequence: running.unwrap_or(0), since_ms: now_ms, reported: false };
+            return CommitProgress::Good;
         }
-        if !disk_answers {
+        if !disk_responds {
             self.since_ms = self.since_ms.max(now_ms.saturating_sub(STUCK_COMMIT_MS));
         }
         let waited_ms = now_ms - self.since_ms;
         if waited_ms > STUCK_COMMIT_STOP_MS {
-            return Progress::Hopeless;
+            return CommitProgress::Hopeless;
         }
         if waited_ms > STUCK_COMMIT_MS && !self.reported {
             self.reported = true;
-            return Progress::Stuck;
+            return CommitProgress::Stuck;
         }
-        Progress::Good
+        CommitProgress::Good
     }
 }
 
 /// Writes a probe file on its own thread. The returned flag becomes true when the write returns, even with an error.
-fn ask_disk(dir: &Path) -> Arc<AtomicBool> {
+fn probe_disk(dir: &Path) -> Arc<AtomicBool> {
     let answers = Arc::new(AtomicBool::new(false));
-    let (path, answered) = (dir.join(DISK_TEST_NAME), Arc::clone(&answers));
+    let (path, answered) = (dir.join(DISK_PROBE_NAME), Arc::clone(&answers));
     let ask = move || {
         let written = std::fs::File::create(&path).and_then(|file| file.sync_all());
         drop(written.and_then(|()| std::fs::remove_file(&path)));
@@ -388,14 +388,14 @@ fn ask_disk(dir: &Path) -> Arc<AtomicBool> {
 
 /// Proposes to revoke expired leases, if this member leads. A new leader first applies everything that earlier
 /// leaders committed, since a renewal may be among it.
-pub fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u64) {
+pub fn expire_leases(consensus: &RaftHandle, leases: &Leases, admitter: &Admitter, now_ms: u64) {
     let status = consensus.status();
     if !status.is_settled {
         return;
     }
     for id in leases.expire(now_ms, status.term) {
         metrics::get().lease.expired.increment(1);
-        let revoke = gate.lease_revoke(LeaseRevokeRequest { id: id.0 }).map(|command| command.by(Author::cluster()));
+        let revoke = admitter.lease_revoke(LeaseRevokeRequest { id: id.0 }).map(|command| command.with_author(Author::cluster()));
         // If overload refuses the proposal, `expire` returns the lease again.
         if let Err(refusal) = revoke.and_then(|command| consensus.propose_in_term(command, status.term)) {
             warn!("an expired lease is not revoked yet", id = id.0, error = refusal.to_string());
@@ -404,7 +404,7 @@ pub fn expire_leases(consensus: &Handle, leases: &Leases, gate: &Gate, now_ms: u
 }
 
 /// Proposes checkpoints of the remaining TTL of long leases, so that the next leader knows it.
-pub fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64) {
+pub fn checkpoint_leases(consensus: &RaftHandle, leases: &Leases, now_ms: u64) {
     let status = consensus.status();
     if !status.is_settled {
         return;
@@ -412,15 +412,15 @@ pub fn checkpoint_leases(consensus: &Handle, leases: &Leases, now_ms: u64) {
     let due = leases.checkpoints_due(now_ms, status.term);
     // If the proposal is refused or lost, the next checkpoint replaces it.
     if !due.is_empty() {
-        consensus.propose_in_term(Gate::lease_checkpoints(due), status.term).ok();
+        consensus.propose_in_term(Admitter::lease_checkpoints(due), status.term).ok();
     }
 }
 
 /// Proposes a timeline mark when one is due, if this member leads. `now_ms` is monotonic time, `unix_ms` wall-clock time.
-pub fn mark_time(
-    consensus: &Handle,
+pub fn mark_timeline(
+    consensus: &RaftHandle,
     timeline: &Timeline,
-    marker: &mut Marker,
+    marker: &mut MarkScheduler,
     current: Revision,
     (now_ms, unix_ms): (u64, impl FnOnce() -> u64),
 ) {
@@ -430,7 +430,7 @@ pub fn mark_time(
     }
     // If the proposal is refused or lost, the next mark replaces it.
     if let Some(mark) = marker.due(timeline, current, now_ms, unix_ms) {
-        consensus.propose_in_term(Gate::mark(mark), status.term).ok();
+        consensus.propose_in_term(Admitter::timeline_mark(mark), status.term).ok();
     }
 }
 
@@ -439,9 +439,9 @@ mod tests {
     use std::sync::Arc;
 
     use kuorum_base::inbox::Inbox;
-    use kuorum_raft::consensus::driver::Standing;
-    use kuorum_raft::consensus::handle::Shared;
-    use kuorum_state::admission::Limits;
+    use kuorum_raft::consensus::driver::DriverStatus;
+    use kuorum_raft::consensus::handle::SharedStatus;
+    use kuorum_state::admission::RequestLimits;
     use kuorum_state::cluster::MemberId;
     use kuorum_state::lease::LeaseId;
     use kuorum_wal::{Index, Term};
@@ -450,69 +450,69 @@ mod tests {
 
     #[test]
     fn a_new_leader_starts_no_lease_before_it_has_applied_what_others_committed() {
-        let shared = Arc::new(Shared::new(Index::new(0), 0));
-        let consensus = Handle::new(Arc::new(Inbox::new()), Arc::clone(&shared));
-        let limits = Limits { request_bytes_max: 1, txn_operations_max: 1, quota_bytes: None };
-        let gate = Gate::new(limits, Sizes::default(), Room::default(), &Registry::default());
-        let leads = |is_settled| Standing {
+        let shared = Arc::new(SharedStatus::new(Index::new(0), 0));
+        let consensus = RaftHandle::new(Arc::new(Inbox::new()), Arc::clone(&shared));
+        let limits = RequestLimits { request_bytes_max: 1, txn_operations_max: 1, quota_bytes: None };
+        let admitter = Admitter::new(limits, DiskUsage::default(), FreeSpace::default(), &PluginRegistry::default());
+        let leads = |is_settled| DriverStatus {
             leader: Some(MemberId(1)),
             term: Term::new(2),
             committed: Index::new(9),
             is_leader: true,
             is_settled,
-            is_sole: false,
+            is_only_member: false,
         };
         let (id, leases) = (LeaseId(7), Leases::with_checkpoints(2, 60_000));
         leases.grant(id, 25).unwrap();
         leases.checkpoint(id, 3);
 
         shared.publish(leads(false));
-        expire_leases(&consensus, &leases, &gate, 0);
+        expire_leases(&consensus, &leases, &admitter, 0);
         checkpoint_leases(&consensus, &leases, 0);
         // The last entry of the Raft log: a renewal cleared the checkpoint.
         leases.checkpoint(id, 0);
         shared.publish(leads(true));
-        expire_leases(&consensus, &leases, &gate, 100);
-        expire_leases(&consensus, &leases, &gate, 3_100);
+        expire_leases(&consensus, &leases, &admitter, 100);
+        expire_leases(&consensus, &leases, &admitter, 3_100);
         assert_eq!(leases.time_to_live(id, 3_100, Term::new(2)).unwrap().remaining_ttl_seconds, 21);
     }
 
     #[test]
-    fn leases_of_holders_that_have_gone_end_also_where_apply_is_always_behind() {
-        let (mut applying, mut extended_ms) = (Applying::default(), 0);
+    fn abandoned_leases_expire_even_if_apply_always_lags() {
+        let (mut apply_lag, mut extended_ms) = (ApplyLag::default(), 0);
         // Each entry is applied two seconds after it was committed, for an hour.
         for now_ms in (0..3_600_000_u64).step_by(100) {
             let index = |ms: u64| Index::new(ms / 100);
-            extended_ms += applying.look((index(now_ms.saturating_sub(2_000)), index(now_ms)), now_ms).0;
+            extended_ms += apply_lag.update((index(now_ms.saturating_sub(2_000)), index(now_ms)), now_ms).0;
         }
         assert!((EXTENDED_MS_MAX..EXTENDED_MS_MAX + 3_000).contains(&extended_ms), "{extended_ms}");
     }
 
     #[test]
-    fn a_commit_that_hangs_is_named_once_and_ends_the_process_later() {
-        let mut commit = Commit::default();
-        let mut look = |under_way, now_ms| commit.look(under_way, true, now_ms);
-        assert_eq!(look(Some(1), 0), Progress::Good);
-        assert_eq!(look(Some(2), 60_000), Progress::Good, "another one");
-        assert_eq!(look(None, 65_000), Progress::Good);
-        assert_eq!(look(Some(3), 70_000), Progress::Good);
-        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_MS), Progress::Good);
-        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_MS), Progress::Stuck);
-        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_STOP_MS), Progress::Good);
-        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_STOP_MS), Progress::Hopeless);
+    fn a_hung_commit_is_logged_once_and_ends_the_process_later() {
+        let mut commit = CommitWatchdog::default();
+        let mut look = |running, now_ms| commit.check(running, true, now_ms);
+        assert_eq!(look(Some(1), 0), CommitProgress::Good);
+        assert_eq!(look(Some(2), 60_000), CommitProgress::Good, "another one");
+        assert_eq!(look(None, 65_000), CommitProgress::Good);
+        assert_eq!(look(Some(3), 70_000), CommitProgress::Good);
+        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_MS), CommitProgress::Good);
+        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_MS), CommitProgress::Stuck);
+        assert_eq!(look(Some(3), 70_000 + STUCK_COMMIT_STOP_MS), CommitProgress::Good);
+        assert_eq!(look(Some(3), 70_001 + STUCK_COMMIT_STOP_MS), CommitProgress::Hopeless);
     }
 
     #[test]
     fn a_commit_that_waits_for_the_disk_does_not_end_the_process() {
-        let mut commit = Commit::default();
-        assert_eq!(commit.look(Some(1), true, 0), Progress::Good);
-        assert_eq!(commit.look(Some(1), true, STUCK_COMMIT_MS + 1), Progress::Stuck);
+        let mut commit = CommitWatchdog::default();
+        assert_eq!(commit.check(Some(1), true, 0), CommitProgress::Good);
+        assert_eq!(commit.check(Some(1), true, STUCK_COMMIT_MS + 1), CommitProgress::Stuck);
         let back_ms = 10 * STUCK_COMMIT_STOP_MS;
         for now_ms in (STUCK_COMMIT_MS + 2..=back_ms).step_by(1_000) {
-            assert_eq!(commit.look(Some(1), false, now_ms), Progress::Good);
+            assert_eq!(commit.check(Some(1), false, now_ms), CommitProgress::Good);
         }
         // The disk responds again, and the commit gets its full timeout.
-        assert_eq!(commit.look(Some(1), true, back_ms), Progress::Good);
-        assert_eq!(commit.look(Some(1), true, back_ms + STUCK_COMMIT_STOP_MS), Progress::Hopeless);
+        assert_eq!(commit.check(Some(1), true, back_ms), CommitProgress::Good);
+        assert_eq!(commit.check(Some(1), true, back_ms + STUCK_COMMIT_STOP_MS), CommitProgress::Hopeless);
     }
 }

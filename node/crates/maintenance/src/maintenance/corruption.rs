@@ -21,13 +21,13 @@ use kuorum_store::mvcc::revision::Revision;
 use super::scheduler::{JobContext, blocking};
 
 /// The member id in an alarm when the corrupt member is unknown.
-const NOBODY: MemberId = MemberId(0);
+const UNKNOWN_MEMBER: MemberId = MemberId(0);
 /// How long a corrupt leader waits for its leadership transfer.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member's answer to a hash request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Told {
+pub enum HashReply {
     /// The hash, and the compacted revision at which it was computed.
     Hash { hash: u32, compacted: i64 },
     /// The member can't read its own data.
@@ -38,7 +38,7 @@ pub enum Told {
 
 /// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Finding {
+pub enum HashComparison {
     /// All hashes are equal. `all` says whether every member could be compared.
     Agree { all: bool },
     /// The corrupt members, sorted.
@@ -48,48 +48,48 @@ pub enum Finding {
 }
 
 /// Determines which members are corrupt, given the answers of all members.
-pub fn judge(told: &[(MemberId, Told)]) -> Finding {
-    let quorum = told.len() / 2 + 1;
-    let mut wrong: Vec<MemberId> = Vec::new();
+pub fn compare_hashes(reported: &[(MemberId, HashReply)]) -> HashComparison {
+    let quorum = reported.len() / 2 + 1;
+    let mut corrupt: Vec<MemberId> = Vec::new();
     // Hashes can be compared only where the compacted revision is the same.
     let mut by_compacted: BTreeMap<i64, BTreeMap<u32, Vec<MemberId>>> = BTreeMap::new();
-    for (member, told) in told {
-        match told {
-            Told::Hash { hash, compacted } => {
+    for (member, reported) in reported {
+        match reported {
+            HashReply::Hash { hash, compacted } => {
                 by_compacted.entry(*compacted).or_default().entry(*hash).or_default().push(*member);
             }
-            Told::Damaged(_) => wrong.push(*member),
-            Told::Nothing => {}
+            HashReply::Damaged(_) => corrupt.push(*member),
+            HashReply::Nothing => {}
         }
     }
     let all =
-        by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == told.len();
+        by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == reported.len();
     for hashes in by_compacted.into_values().filter(|hashes| hashes.len() > 1) {
         if !hashes.values().any(|members| members.len() >= quorum) {
-            return Finding::Unclear;
+            return HashComparison::Unclear;
         }
-        wrong.extend(hashes.into_values().filter(|members| members.len() < quorum).flatten());
+        corrupt.extend(hashes.into_values().filter(|members| members.len() < quorum).flatten());
     }
-    wrong.sort();
-    if wrong.is_empty() { Finding::Agree { all } } else { Finding::Wrong(wrong) }
+    corrupt.sort();
+    if corrupt.is_empty() { HashComparison::Agree { all } } else { HashComparison::Wrong(corrupt) }
 }
 
 /// Ignores members that can't read their own data. They served none of it, so writes need not stop. Such a member exits on
 /// its own once it has scrubbed its tables.
-fn without_unreadable(mut told: Vec<(MemberId, Told)>) -> Vec<(MemberId, Told)> {
-    for (member, told) in &mut told {
-        if let Told::Damaged(damage) = told {
+fn without_unreadable(mut reported: Vec<(MemberId, HashReply)>) -> Vec<(MemberId, HashReply)> {
+    for (member, reported) in &mut reported {
+        if let HashReply::Damaged(damage) = reported {
             error!("a member can't read its data", "member-id" = member.to_string(), error = damage.as_str());
-            *told = Told::Nothing;
+            *reported = HashReply::Nothing;
         }
     }
-    told
+    reported
 }
 
 /// The source of the other members' hashes. The server implements it over the peer URLs.
-pub trait Others {
+pub trait PeerHashes {
     /// Requests the hash up to a revision from every other member.
-    fn request_hashes(&self, revision: Revision) -> impl Future<Output = Vec<(MemberId, Told)>>;
+    fn request_hashes(&self, revision: Revision) -> impl Future<Output = Vec<(MemberId, HashReply)>>;
 }
 
 /// How often each check runs. `None` disables it.
@@ -101,33 +101,33 @@ pub struct CheckIntervals {
 }
 
 /// Runs both checks until the future is dropped.
-pub async fn run(context: Arc<JobContext>, others: impl Others, intervals: CheckIntervals) {
-    let mut comparison = Comparison { context, others, checked: Revision(0) };
+pub async fn run(context: Arc<JobContext>, peers: impl PeerHashes, intervals: CheckIntervals) {
+    let mut check = CorruptionCheck { context, peers, checked: Revision(0) };
     let timer = |interval: Option<Duration>| Box::pin(tokio::time::sleep(interval.unwrap_or(Duration::MAX)));
     let (mut compactions, mut full) = (timer(intervals.compactions), timer(intervals.full));
     loop {
         tokio::select! {
             () = &mut compactions => {
                 compactions = timer(intervals.compactions);
-                if comparison.leads() { comparison.compare_compactions().await }
+                if check.is_leader() { check.compare_compactions().await }
             }
             () = &mut full => {
                 full = timer(intervals.full);
-                if comparison.leads() { comparison.compare_all().await }
+                if check.is_leader() { check.compare_all().await }
             }
         }
     }
 }
 
-struct Comparison<O> {
+struct CorruptionCheck<O> {
     context: Arc<JobContext>,
-    others: O,
+    peers: O,
     /// The newest compaction whose hash all members agreed on.
     checked: Revision,
 }
 
-impl<O: Others> Comparison<O> {
-    fn leads(&self) -> bool {
+impl<O: PeerHashes> CorruptionCheck<O> {
+    fn is_leader(&self) -> bool {
         self.context.consensus.status().is_settled
     }
 
@@ -139,21 +139,21 @@ impl<O: Others> Comparison<O> {
         for own in hashes.into_iter().rev() {
             compared += 1;
             let revision = Revision(own.hash_revision);
-            let mut told = self.others.request_hashes(revision).await;
-            told.push((self.context.member, Told::Hash { hash: own.hash, compacted: own.compact_revision }));
-            let told = without_unreadable(told);
-            match judge(&told) {
-                Finding::Agree { all: true } => {
+            let mut reported = self.peers.request_hashes(revision).await;
+            reported.push((self.context.member, HashReply::Hash { hash: own.hash, compacted: own.compact_revision }));
+            let reported = without_unreadable(reported);
+            match compare_hashes(&reported) {
+                HashComparison::Agree { all: true } => {
                     self.checked = revision;
                     break;
                 }
-                Finding::Agree { all: false } => {}
-                finding @ (Finding::Wrong(_) | Finding::Unclear) => {
+                HashComparison::Agree { all: false } => {}
+                finding @ (HashComparison::Wrong(_) | HashComparison::Unclear) => {
                     error!(
                         "Detected compaction hash mismatch",
                         revision = revision.0,
                         verdict = format!("{finding:?}"),
-                        told = format!("{told:?}")
+                        told = format!("{reported:?}")
                     );
                     self.compare_all().await;
                     break;
@@ -167,12 +167,12 @@ impl<O: Others> Comparison<O> {
 
     /// Compares whole stores, and raises the alarm if two comparisons in a row find the same difference.
     async fn compare_all(&self) {
-        let first = self.look().await;
-        if let Finding::Agree { all } = first {
+        let first = self.compare_once().await;
+        if let HashComparison::Agree { all } = first {
             info!("finished peer corruption check", "all-members-compared" = all);
             return;
         }
-        let second = self.look().await;
+        let second = self.compare_once().await;
         if first != second {
             warn!(
                 "two consecutive hash comparisons differ; no alarm is raised",
@@ -181,35 +181,35 @@ impl<O: Others> Comparison<O> {
             );
             return;
         }
-        let wrong = if let Finding::Wrong(members) = second { members } else { vec![NOBODY] };
-        wrong.iter().for_each(|member| self.accuse(*member));
+        let corrupt = if let HashComparison::Wrong(members) = second { members } else { vec![UNKNOWN_MEMBER] };
+        corrupt.iter().for_each(|member| self.raise_alarm(*member));
         let consensus = self.context.consensus.clone();
-        if wrong.contains(&self.context.member)
+        if corrupt.contains(&self.context.member)
             && let Err(refusal) =
-                blocking(move || consensus.transfer_and_wait(None, HAND_OVER_PATIENCE).map(drop)).await
+                blocking(move || consensus.transfer_and_wait(None, TRANSFER_TIMEOUT).map(drop)).await
         {
             warn!("this member's data is corrupt, and its leadership transfer failed", error = refusal.to_string());
         }
     }
 
-    async fn look(&self) -> Finding {
+    async fn compare_once(&self) -> HashComparison {
         let store = self.context.store.get();
         let revision = store.revision();
         // The same call as on the other members: if a compaction recorded a hash for this revision, all return that one.
         let own = match blocking(move || store.hash(revision.0)).await {
-            Ok(hash) => Told::Hash { hash: hash.hash, compacted: hash.compact_revision },
-            Err(error) => told_of(&error),
+            Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
+            Err(error) => reply_of_error(&error),
         };
-        let mut told = self.others.request_hashes(revision).await;
-        told.push((self.context.member, own));
-        judge(&without_unreadable(told))
+        let mut reported = self.peers.request_hashes(revision).await;
+        reported.push((self.context.member, own));
+        compare_hashes(&without_unreadable(reported))
     }
 
-    fn accuse(&self, member: MemberId) {
-        if self.context.alarms.names_corrupt(member.0) {
+    fn raise_alarm(&self, member: MemberId) {
+        if self.context.alarms.is_member_corrupt(member.0) {
             return;
         }
-        if member == NOBODY {
+        if member == UNKNOWN_MEMBER {
             error!("members hold different data, and no quorum agrees: any member may be the corrupt one");
         } else {
             error!(
@@ -225,7 +225,7 @@ impl<O: Others> Comparison<O> {
         let term = self.context.consensus.status().term;
         // If the proposal is refused or lost, the next check finds the same difference.
         let raised =
-            self.context.gate.alarm(request).and_then(|alarm| self.context.consensus.propose_in_term(alarm, term));
+            self.context.admitter.alarm(request).and_then(|alarm| self.context.consensus.propose_in_term(alarm, term));
         if let Err(refusal) = raised {
             warn!("the alarm is not raised yet", error = refusal.to_string());
         }
@@ -233,10 +233,10 @@ impl<O: Others> Comparison<O> {
 }
 
 /// The answer of a member that can't compute its own hash.
-pub fn told_of(error: &ReadError) -> Told {
+pub fn reply_of_error(error: &ReadError) -> HashReply {
     match error {
-        ReadError::Storage(error) if error.is_damage() => Told::Damaged(error.to_string()),
-        ReadError::Storage(_) | ReadError::Refused(_) | ReadError::Large | ReadError::TooLarge => Told::Nothing,
+        ReadError::Storage(error) if error.is_corruption() => HashReply::Damaged(error.to_string()),
+        ReadError::Storage(_) | ReadError::Refused(_) | ReadError::OverBudget | ReadError::ResultTooLarge => HashReply::Nothing,
     }
 }
 
@@ -244,43 +244,43 @@ pub fn told_of(error: &ReadError) -> Told {
 mod tests {
     use super::*;
 
-    fn hash(hash: u32) -> Told {
-        Told::Hash { hash, compacted: 5 }
+    fn hash(hash: u32) -> HashReply {
+        HashReply::Hash { hash, compacted: 5 }
     }
 
-    fn finding(told: &[Told]) -> Finding {
-        let members: Vec<_> = (1..).map(MemberId).zip(told.iter().cloned()).collect();
-        judge(&members)
+    fn finding(reported: &[HashReply]) -> HashComparison {
+        let members: Vec<_> = (1..).map(MemberId).zip(reported.iter().cloned()).collect();
+        compare_hashes(&members)
     }
 
     #[test]
-    fn the_minority_is_wrong_whoever_asks() {
-        assert_eq!(finding(&[hash(1), hash(1), hash(1)]), Finding::Agree { all: true });
-        assert_eq!(finding(&[hash(1), hash(2), hash(1)]), Finding::Wrong(vec![MemberId(2)]));
-        assert_eq!(finding(&[hash(2), hash(1), hash(1)]), Finding::Wrong(vec![MemberId(1)]));
+    fn the_minority_is_corrupt() {
+        assert_eq!(finding(&[hash(1), hash(1), hash(1)]), HashComparison::Agree { all: true });
+        assert_eq!(finding(&[hash(1), hash(2), hash(1)]), HashComparison::Wrong(vec![MemberId(2)]));
+        assert_eq!(finding(&[hash(2), hash(1), hash(1)]), HashComparison::Wrong(vec![MemberId(1)]));
         let five = [hash(1), hash(2), hash(1), hash(3), hash(1)];
-        assert_eq!(finding(&five), Finding::Wrong(vec![MemberId(2), MemberId(4)]));
+        assert_eq!(finding(&five), HashComparison::Wrong(vec![MemberId(2), MemberId(4)]));
     }
 
     #[test]
-    fn without_a_majority_nobody_is_named() {
-        assert_eq!(finding(&[hash(1), hash(2)]), Finding::Unclear);
-        assert_eq!(finding(&[hash(1), hash(2), hash(3)]), Finding::Unclear);
+    fn without_a_quorum_no_member_is_named() {
+        assert_eq!(finding(&[hash(1), hash(2)]), HashComparison::Unclear);
+        assert_eq!(finding(&[hash(1), hash(2), hash(3)]), HashComparison::Unclear);
         // One of three does not answer, and the other two disagree.
-        assert_eq!(finding(&[hash(1), hash(2), Told::Nothing]), Finding::Unclear);
+        assert_eq!(finding(&[hash(1), hash(2), HashReply::Nothing]), HashComparison::Unclear);
     }
 
     #[test]
-    fn who_cannot_be_compared_is_not_accused() {
-        assert_eq!(finding(&[hash(1), hash(1), Told::Nothing]), Finding::Agree { all: false });
-        let elsewhere = Told::Hash { hash: 2, compacted: 4 };
-        assert_eq!(finding(&[hash(1), hash(1), elsewhere]), Finding::Agree { all: false });
+    fn a_member_that_cannot_be_compared_is_not_named() {
+        assert_eq!(finding(&[hash(1), hash(1), HashReply::Nothing]), HashComparison::Agree { all: false });
+        let elsewhere = HashReply::Hash { hash: 2, compacted: 4 };
+        assert_eq!(finding(&[hash(1), hash(1), elsewhere]), HashComparison::Agree { all: false });
     }
 
     #[test]
-    fn who_cannot_read_its_data_is_wrong() {
-        let damaged = Told::Damaged(String::new());
-        assert_eq!(finding(&[hash(1), damaged.clone(), Told::Nothing]), Finding::Wrong(vec![MemberId(2)]));
-        assert_eq!(finding(&[damaged]), Finding::Wrong(vec![MemberId(1)]));
+    fn a_member_that_cannot_read_its_data_is_corrupt() {
+        let damaged = HashReply::Damaged(String::new());
+        assert_eq!(finding(&[hash(1), damaged.clone(), HashReply::Nothing]), HashComparison::Wrong(vec![MemberId(2)]));
+        assert_eq!(finding(&[damaged]), HashComparison::Wrong(vec![MemberId(1)]));
     }
 }

@@ -4,39 +4,39 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, never, select};
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 use kuorum_base::{error, info, metrics, warn};
-use kuorum_raft::consensus::Handle;
-use kuorum_state::admission::Gate;
-use kuorum_state::admission::space::Sizes;
-use kuorum_state::apply::Compactions;
+use kuorum_raft::consensus::RaftHandle;
+use kuorum_state::admission::Admitter;
+use kuorum_state::admission::space::DiskUsage;
+use kuorum_state::apply::CompactionQueue;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::CurrentStore;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::storage::StorageError;
 use tokio::sync::watch;
 
-use crate::maintenance::{Job, keeping};
+use crate::background::{DiskJob, checkpoint};
 
 /// How long a compaction waits for reads of the history that it removes, and how often it polls. A slower read fails.
-const READERS_PATIENCE: Duration = Duration::from_secs(30);
+const READERS_TIMEOUT: Duration = Duration::from_secs(30);
 const READERS_POLL: Duration = Duration::from_millis(20);
 
 /// How often a compaction that found the disk full is retried.
-const ROOM_LOOK: Duration = Duration::from_secs(1);
+const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 
 /// A compaction triggers a defragmentation only if that frees at least 1/N of the store, since all the rest is rewritten.
 const SUPERFLUOUS_DIVISOR: u64 = 16;
 
 /// Everything the disk thread works with.
-pub struct Parts {
+pub struct DiskParts {
     pub store: CurrentStore,
-    pub sizes: Sizes,
+    pub sizes: DiskUsage,
     /// Knows the quota.
-    pub gate: Gate,
-    pub consensus: Handle,
-    pub jobs: Receiver<Job>,
-    pub compactions: Compactions,
+    pub admitter: Admitter,
+    pub consensus: RaftHandle,
+    pub jobs: Receiver<DiskJob>,
+    pub compactions: CompactionQueue,
     /// Requests of the raft thread to make the store durable, so that old WAL segments can be released.
     pub durability: Receiver<()>,
     /// Closed when the node stops.
@@ -47,8 +47,8 @@ pub struct Parts {
 }
 
 /// Starts the disk thread and the checkpoint thread. Both end when the stop channel closes, the disk thread last.
-pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
-    let keeping = keeping::start(keeping::Parts {
+pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
+    let checkpointer = checkpoint::start(checkpoint::CheckpointParts {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
         durability: parts.durability.clone(),
@@ -57,20 +57,20 @@ pub fn start(parts: Parts) -> std::io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name("disk".into()).spawn(move || {
         run(&parts);
         // A panic in that thread ends the process anyway.
-        drop(keeping.join());
+        drop(checkpointer.join());
     })
 }
 
-fn run(parts: &Parts) {
-    rest::be_nice(rest::NICENESS);
+fn run(parts: &DiskParts) {
+    throttle::lower_priority(throttle::NICENESS);
     // The compaction that waits for free disk space.
     let mut waiting = None;
     loop {
-        let room_look = if waiting.is_some() { after(ROOM_LOOK) } else { never() };
+        let retry = if waiting.is_some() { after(FULL_DISK_RETRY) } else { never() };
         select! {
             recv(parts.stop) -> _ => break,
             recv(parts.jobs) -> job => match job {
-                Ok(Job::Defragment(done, _defragmenting)) => {
+                Ok(DiskJob::Defragment(done, _defragmenting)) => {
                     // The client may have disconnected. The store is defragmented regardless.
                     drop(done.send(defragment(parts)));
                 }
@@ -80,7 +80,7 @@ fn run(parts: &Parts) {
                 Ok(to) => waiting = compact(parts, to, waiting),
                 Err(_) => break,
             },
-            recv(room_look) -> _ => waiting = waiting.and_then(|to| compact(parts, to, waiting)),
+            recv(retry) -> _ => waiting = waiting.and_then(|to| compact(parts, to, waiting)),
         }
     }
 }
@@ -88,50 +88,50 @@ fn run(parts: &Parts) {
 /// Compacts the store physically. Returns the revision to retry if the disk is full. `before` is the compaction that was
 /// already waiting for free space.
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revision> {
+fn compact(parts: &DiskParts, to: Revision, before: Option<Revision>) -> Option<Revision> {
     if to.0 <= *parts.compacted.borrow() {
         return None;
     }
     let store = parts.store.get();
-    let asked = Instant::now();
-    while store.is_read_below(to) && asked.elapsed() < READERS_PATIENCE {
+    let wait_start = Instant::now();
+    while store.is_pinned_below(to) && wait_start.elapsed() < READERS_TIMEOUT {
         std::thread::sleep(READERS_POLL);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let pause = parts.compaction_pause;
     let mvcc = &metrics::get().mvcc;
-    let mut batch_begun = begun;
+    let mut batch_started = started;
     let mut rest = || {
-        mvcc.compaction_pause_ms.record(batch_begun.elapsed().as_secs_f64() * 1_000.0);
+        mvcc.compaction_pause_ms.record(batch_started.elapsed().as_secs_f64() * 1_000.0);
         std::thread::sleep(pause);
-        batch_begun = Instant::now();
+        batch_started = Instant::now();
     };
     match store.compact_physically(to, &mut rest) {
         Ok(done) => {
-            let seconds = begun.elapsed().as_secs_f64();
-            mvcc.compacted_keys.increment(done.rows_removed);
+            let seconds = started.elapsed().as_secs_f64();
+            mvcc.compacted_keys.increment(done.records_removed);
             mvcc.compaction_total_ms.record(seconds * 1_000.0);
-            if let Ok(since_1970) = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
-                mvcc.compaction_last_seconds.set(since_1970.as_secs_f64());
+            if let Ok(unix_time) = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
+                mvcc.compaction_last_seconds.set(unix_time.as_secs_f64());
             }
             info!(
                 "finished scheduled compaction",
                 "compact-revision" = to.0,
-                "removed-rows" = done.rows_removed,
-                "read-rows" = done.rows_read,
+                "removed-rows" = done.records_removed,
+                "read-rows" = done.records_read,
                 took = format!("{seconds:.3}s")
             );
             let superfluous_bytes = bytes_to_free(parts);
             // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
-            parts.sizes.set_superfluous_bytes(superfluous_bytes);
+            parts.sizes.set_reclaimable_bytes(superfluous_bytes);
             parts.compacted.send_replace(to.0);
             if superfluous_bytes > 0 {
                 // A failure is logged, and the next compaction retries.
                 defragment(parts).ok();
-                parts.sizes.set_superfluous_bytes(0);
+                parts.sizes.set_reclaimable_bytes(0);
             }
         }
-        Err(error @ StorageError::NoRoom { .. }) => {
+        Err(error @ StorageError::NoSpace { .. }) => {
             if before.is_none() {
                 warn!("a compaction waits for free disk space", error = error.to_string());
             }
@@ -145,31 +145,31 @@ fn compact(parts: &Parts, to: Revision, before: Option<Revision>) -> Option<Revi
 /// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd reuses the
 /// pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach the quota with
 /// little live data.
-fn bytes_to_free(parts: &Parts) -> u64 {
+fn bytes_to_free(parts: &DiskParts) -> u64 {
     let store = parts.store.get();
-    let (allocated_bytes, superfluous_bytes) = (store.sizes().allocated_bytes, store.superfluous_bytes());
-    match parts.gate.quota_bytes() {
-        Some(quota_bytes) if is_short(quota_bytes, allocated_bytes, superfluous_bytes) => superfluous_bytes,
+    let (allocated_bytes, superfluous_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
+    match parts.admitter.quota_bytes() {
+        Some(quota_bytes) if may_reach_quota(quota_bytes, allocated_bytes, superfluous_bytes) => superfluous_bytes,
         _ => 0,
     }
 }
 
 /// Whether the store may reach the quota before the next compaction.
-fn is_short(quota_bytes: u64, allocated_bytes: u64, superfluous_bytes: u64) -> bool {
+fn may_reach_quota(quota_bytes: u64, allocated_bytes: u64, superfluous_bytes: u64) -> bool {
     let left_bytes = quota_bytes.saturating_sub(allocated_bytes);
     // More may be written before the next compaction than since the last one.
     superfluous_bytes > (left_bytes / 2).max(allocated_bytes / SUPERFLUOUS_DIVISOR)
 }
 
 #[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn defragment(parts: &Parts) -> Result<(), Refusal> {
-    let begun = Instant::now();
+fn defragment(parts: &DiskParts) -> Result<(), Refusal> {
+    let started = Instant::now();
     let metrics = &metrics::get().disk;
     metrics.defrag_inflight.set(1.0);
     let before = parts.store.get().sizes().allocated_bytes;
     let result = parts.store.get().defragment();
     metrics.defrag_inflight.set(0.0);
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     metrics.defrag_seconds.record(seconds);
     match result {
         Ok(()) => {
@@ -193,7 +193,7 @@ fn defragment(parts: &Parts) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use super::is_short;
+    use super::may_reach_quota;
 
     #[test]
     fn a_steady_load_that_fits_below_the_quota_never_reaches_it() {
@@ -206,7 +206,7 @@ mod tests {
                     superfluous_bytes += written_bytes;
                     let allocated_bytes = live_bytes + superfluous_bytes;
                     assert!(allocated_bytes < QUOTA_BYTES, "{live_bytes} in use, {written_bytes} between compactions");
-                    if is_short(QUOTA_BYTES, allocated_bytes, superfluous_bytes) {
+                    if may_reach_quota(QUOTA_BYTES, allocated_bytes, superfluous_bytes) {
                         superfluous_bytes = 0;
                     }
                 }

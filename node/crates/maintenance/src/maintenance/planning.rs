@@ -1,5 +1,5 @@
 //! The compaction planning job: calls the compaction plugins for what to compact and which members to defragment, and
-//! executes the plan. [`super::asking`] determines which plugins are called, and when.
+//! executes the plan. [`super::periodic_plugins`] determines which plugins are called, and when.
 //!
 //! A plan is clamped by the guard rails of `policy::plan`. A compaction is proposed in the leader's term, so a deposed leader
 //! compacts nothing. While the enforced plugin gives no answer, the native schedule is the fallback.
@@ -9,23 +9,23 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_plugin_host::{Failure, Input, Kind, LastRun, Mark, MemberSpace, Plan, Planned, Prepared};
+use kuorum_plugin_host::{PluginFailure, Input, PolicyKind, LastRun, Mark, MemberSpace, Plan, CompactionResult, PreparedPlugin};
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{SpaceResponse, TimelineMark};
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::plan::{self, Rails, StandIn, Within};
+use kuorum_state::policy::plan::{self, CompactionBounds, ScheduleFallback, ClampedCompaction};
 use kuorum_state::policy::timeline;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
-use super::asking::{self, PeriodicCall, Said, Subject};
+use super::periodic_plugins::{self, PeriodicCall, LogDeduplicator, PeriodicPolicy};
 use super::scheduler::JobContext;
-use crate::roster::{Asked, Weight};
+use crate::loaded_plugins::{ActivePlugin, Enforcement};
 
 /// A member is defragmented only if at least 1/N of its store is free.
-const FREE_PART_MIN: u64 = 20;
+const FREE_DIVISOR: u64 = 20;
 
 /// The leader's RPCs to the members, itself included.
 pub trait MemberRpcs: 'static {
@@ -37,32 +37,32 @@ pub trait MemberRpcs: 'static {
 }
 
 /// Runs the job until the future is dropped.
-pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, stand_in: StandIn) {
-    let said = Said::default();
-    let planning = Planning { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, said };
-    asking::run(context, stand_in, planning).await;
+pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, fallback: ScheduleFallback) {
+    let logged = LogDeduplicator::default();
+    let job = CompactionJob { context: Arc::clone(&context), rpcs, last: None, defragments_from_ms: 0, logged };
+    periodic_plugins::run(context, fallback, job).await;
 }
 
-struct Planning<R> {
+struct CompactionJob<R> {
     context: Arc<JobContext>,
     rpcs: Arc<R>,
     /// The last compaction of this term.
-    last: Option<Last>,
+    last: Option<LastCompaction>,
     /// No member is defragmented before this time. The delay grows with the duration of the last round.
     defragments_from_ms: u64,
     /// The last logged plans that compact nothing, and the last logged members that were skipped.
-    said: Said,
+    logged: LogDeduplicator,
 }
 
-struct Last {
+struct LastCompaction {
     run: LastRun,
-    begun_ms: u64,
+    started_ms: u64,
     freed_before: u64,
     is_done: bool,
 }
 
 /// The input that all compaction plugins of one poll share.
-struct Surroundings {
+struct PlanningStats {
     marks: Vec<TimelineMark>,
     timeline: Vec<Mark>,
     members: Vec<MemberSpace>,
@@ -71,19 +71,19 @@ struct Surroundings {
     last: Option<LastRun>,
 }
 
-impl<R: MemberRpcs> Subject for Planning<R> {
-    const KIND: Kind = Kind::Compaction;
-    type Stats = Surroundings;
-    type Answer = Planned;
+impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
+    const KIND: PolicyKind = PolicyKind::Compaction;
+    type Stats = PlanningStats;
+    type Answer = CompactionResult;
 
     fn begin(&mut self, is_new_term: bool) {
         if is_new_term {
-            (self.last, self.said) = (None, Said::default());
+            (self.last, self.logged) = (None, LogDeduplicator::default());
         }
-        self.follow_last_run();
+        self.update_last_run();
     }
 
-    async fn collect_stats(&self) -> Surroundings {
+    async fn collect_stats(&self) -> PlanningStats {
         let members: Vec<MemberId> = self.context.members.list().into_iter().map(|member| member.id).collect();
         let spaces: BTreeMap<MemberId, SpaceResponse> = self.rpcs.spaces(members.clone()).await.into_iter().collect();
         let marks = self.context.registry.timeline().marks();
@@ -92,22 +92,22 @@ impl<R: MemberRpcs> Subject for Planning<R> {
         let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
         let members = members.into_iter().map(|member| self.space_of(member, spaces.get(&member))).collect();
         let last = self.last.as_ref().map(|last| last.run);
-        Surroundings { marks, timeline, members, slowest_watcher, p99_write_us, last }
+        PlanningStats { marks, timeline, members, slowest_watcher, p99_write_us, last }
     }
 
-    fn call(context: &JobContext, call: &PeriodicCall<Surroundings>) -> Result<Planned, Failure> {
-        let PeriodicCall { asked, prepared, ctx, stats } = call;
+    fn call(context: &JobContext, call: &PeriodicCall<PlanningStats>) -> Result<CompactionResult, PluginFailure> {
+        let PeriodicCall { active, prepared, ctx, stats } = call;
         let store = context.store.get();
-        let sizes = store.sizes().and(context.registry.pieces_bytes());
+        let sizes = store.sizes().plus_in_use(context.registry.chunk_bytes());
         let recent = &metrics::get().recent;
-        let (_, quota_bytes) = context.gate.space();
+        let (_, quota_bytes) = context.admitter.space();
         let live_keys = store.key_count();
         let input = Input {
             ctx: *ctx,
             timeline: &stats.timeline,
             live_keys,
             // Each revision since the compacted one left at least one version.
-            versions: live_keys + since(ctx.revision, ctx.compact_revision),
+            versions: live_keys + revisions_since(ctx.revision, ctx.compact_revision),
             db_bytes: sizes.allocated_bytes,
             in_use_bytes: sizes.allocated_in_use_bytes(),
             quota_bytes,
@@ -121,19 +121,19 @@ impl<R: MemberRpcs> Subject for Planning<R> {
         };
         let outcome = prepared.compaction(&input);
         let answer = outcome.as_ref().map(|planned| &planned.plan);
-        context.roster.recorders().tell(Kind::Compaction, asked, &input, answer);
+        context.loaded_plugins.recorders().record_call(PolicyKind::Compaction, active, &input, answer);
         outcome
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<Surroundings>, planned: Planned) -> u32 {
-        let (PeriodicCall { asked, prepared, ctx, stats }, Planned { plan, spent }) = (call, &planned);
+    async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, planned: CompactionResult) -> u32 {
+        let (PeriodicCall { active, prepared, ctx, stats }, CompactionResult { plan, spent }) = (call, &planned);
         let store = self.context.store.get();
         let old = timeline::revision_at(&stats.marks, ctx.now_ms.saturating_sub(plan::HISTORY_MS_MIN));
-        let rails = Rails { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
-        let within = rails.hold(plan.compact_to.map(Revision));
-        let plans = metrics::get().plans(&asked.name);
-        let is_enforced = asked.weight == Weight::Enforced;
-        if is_enforced && !self.is_in_force(asked) {
+        let rails = CompactionBounds { compacted: store.compacted(), applied: store.revision(), old, backup_floor: None };
+        let within = rails.clamp(plan.compact_to.map(Revision));
+        let plans = metrics::get().plans(&active.name);
+        let is_enforced = active.enforcement == Enforcement::Enforced;
+        if is_enforced && !self.is_enforced_now(active) {
             // The plugin was switched off or replaced during the call.
             return plan.next_call_in_ms;
         }
@@ -143,48 +143,48 @@ impl<R: MemberRpcs> Subject for Planning<R> {
             (None, Some(_)) => outcomes.compacted.increment(1),
             (None, None) => outcomes.nothing.increment(1),
         }
-        let broadcaster = self.context.roster.broadcaster();
+        let broadcaster = self.context.loaded_plugins.broadcaster();
         if broadcaster.has_listeners() {
             let text = plan_text(plan, within.to, within.clamped_by);
-            broadcaster.send_plan(Kind::Compaction, asked, Ok((&text, *spent)));
+            broadcaster.send_plan(PolicyKind::Compaction, active, Ok((&text, *spent)));
         }
-        self.log_plan(asked, prepared, plan, within);
+        self.log_plan(active, prepared, plan, within);
         if is_enforced {
             if let Some(to) = within.to {
                 self.compact(&store, to, Term::new(ctx.raft_term));
             }
-            self.defragment(asked, plan, &stats.members, Term::new(ctx.raft_term)).await;
+            self.defragment(active, plan, &stats.members, Term::new(ctx.raft_term)).await;
         }
         plan.next_call_in_ms
     }
 
-    fn count_failed(asked: &Asked) {
-        let plans = metrics::get().plans(&asked.name);
-        let outcomes = if asked.weight == Weight::Enforced { plans.enforced } else { plans.shadow };
+    fn count_failed(active: &ActivePlugin) {
+        let plans = metrics::get().plans(&active.name);
+        let outcomes = if active.enforcement == Enforcement::Enforced { plans.enforced } else { plans.shadow };
         outcomes.failed.increment(1);
     }
 }
 
-impl<R: MemberRpcs> Planning<R> {
+impl<R: MemberRpcs> CompactionJob<R> {
     /// Logs a plan. A plan that changes nothing is logged only if it differs from the last one.
-    fn log_plan(&mut self, asked: &Asked, prepared: &Prepared, plan: &Plan, within: Within) {
-        let is_enforced = asked.weight == Weight::Enforced;
+    fn log_plan(&mut self, active: &ActivePlugin, prepared: &PreparedPlugin, plan: &Plan, within: ClampedCompaction) {
+        let is_enforced = active.enforcement == Enforcement::Enforced;
         if plan.compact_to.is_none() && plan.defragment.is_empty() {
             return;
         }
-        let what = match (is_enforced, within) {
-            (true, Within { to: None, clamped_by }) => format!("{clamped_by:?} {:?}", plan.defragment),
+        let summary = match (is_enforced, within) {
+            (true, ClampedCompaction { to: None, clamped_by }) => format!("{clamped_by:?} {:?}", plan.defragment),
             (true, _) => String::new(),
-            (false, Within { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
+            (false, ClampedCompaction { to, .. }) => format!("{:?} {to:?} {:?}", plan.compact_to, plan.defragment),
         };
-        let is_news = what.is_empty() || self.said.is_news(self.context.now_ms(), &asked.name, &what);
-        if !is_news || !prepared.may_log() {
+        let is_new = summary.is_empty() || self.logged.is_new(self.context.now_ms(), &active.name, &summary);
+        if !is_new || !prepared.may_log() {
             return;
         }
         info!(
             if is_enforced { "a plugin plans" } else { "a plugin in shadow would plan" },
-            plugin = asked.name.as_str(),
-            revision = asked.revision,
+            plugin = active.name.as_str(),
+            revision = active.revision,
             "compact-to" = plan.compact_to.unwrap_or(0),
             "may-compact-to" = within.to.map_or(0, |to| to.0),
             "clamped-by" = within.clamped_by.unwrap_or(""),
@@ -206,61 +206,61 @@ impl<R: MemberRpcs> Planning<R> {
         }
     }
 
-    fn is_in_force(&self, asked: &Asked) -> bool {
-        self.context.registry.enforced_revision(&asked.name) == Some(asked.revision)
+    fn is_enforced_now(&self, active: &ActivePlugin) -> bool {
+        self.context.registry.enforced_revision(&active.name) == Some(active.revision)
     }
 
     fn compact(&mut self, store: &Store, to: Revision, term: Term) {
         let request = CompactionRequest { revision: to.0, physical: false };
-        let command = self.context.gate.compact(request);
+        let command = self.context.admitter.compact(request);
         if let Err(refusal) = command.and_then(|command| self.context.consensus.propose_in_term(command, term)) {
             warn!("a planned compaction is postponed", revision = to.0, error = refusal.to_string());
             return;
         }
         let run = LastRun { to: to.0, at_ms: unix_ms(), took_ms: 0, freed_bytes: 0 };
         self.last =
-            Some(Last { run, begun_ms: self.context.now_ms(), freed_before: store.freed_bytes(), is_done: false });
+            Some(LastCompaction { run, started_ms: self.context.now_ms(), freed_before: store.freed_bytes(), is_done: false });
     }
 
     /// Records the duration of the last compaction and the bytes that it freed here, once it has finished.
-    fn follow_last_run(&mut self) {
+    fn update_last_run(&mut self) {
         let now_ms = self.context.now_ms();
         let freed = self.context.store.get().freed_bytes();
         let Some(last) = self.last.as_mut().filter(|last| !last.is_done) else { return };
         if self.context.upkeep.compacted_to() >= Revision(last.run.to) {
             last.is_done = true;
-            last.run.took_ms = u32::try_from(now_ms - last.begun_ms).unwrap_or(u32::MAX);
+            last.run.took_ms = u32::try_from(now_ms - last.started_ms).unwrap_or(u32::MAX);
             last.run.freed_bytes = freed.saturating_sub(last.freed_before);
         }
     }
 
-    async fn defragment(&mut self, asked: &Asked, plan: &Plan, members: &[MemberSpace], term: Term) {
-        let begun_ms = self.context.now_ms();
+    async fn defragment(&mut self, active: &ActivePlugin, plan: &Plan, members: &[MemberSpace], term: Term) {
+        let started_ms = self.context.now_ms();
         let check = |member: MemberId| {
             check_space(members.iter().find(|space| space.member == member.0))?;
-            if begun_ms < self.defragments_from_ms { Err("the last defragmentation was not long ago") } else { Ok(()) }
+            if started_ms < self.defragments_from_ms { Err("the last defragmentation was not long ago") } else { Ok(()) }
         };
         let named = plan.defragment.iter().map(|member| MemberId(*member));
-        let round = plan::round(named, self.context.member, check);
+        let round = plan::defrag_order(named, self.context.member, check);
         // The plugin may name the same members every second for as long as the delay lasts.
-        if self.said.is_news(begun_ms, &format!("members of {}", asked.name), &format!("{:?}", round.skipped)) {
-            for (member, why) in round.skipped {
-                info!("a member is not defragmented", member = member.to_string(), reason = why);
+        if self.logged.is_new(started_ms, &format!("members of {}", active.name), &format!("{:?}", round.skipped)) {
+            for (member, reason) in round.skipped {
+                info!("a member is not defragmented", member = member.to_string(), reason = reason);
             }
         }
         let leads = || {
             let status = self.context.consensus.status();
             status.is_settled && status.term == term
         };
-        let goes_on = || leads() && self.is_in_force(asked);
+        let may_continue = || leads() && self.is_enforced_now(active);
         let all = members.iter().map(|space| MemberId(space.member)).collect();
-        let (done, failed) = defragment_round(&self.rpcs, all, &round.members, goes_on).await;
+        let (done, failed) = defragment_round(&self.rpcs, all, &round.members, may_continue).await;
         if done + failed > 0 {
-            let plans = metrics::get().plans(&asked.name);
+            let plans = metrics::get().plans(&active.name);
             plans.defragmented.increment(done);
             plans.not_defragmented.increment(failed);
             let now_ms = self.context.now_ms();
-            self.defragments_from_ms = now_ms + plan::rest_ms(now_ms - begun_ms);
+            self.defragments_from_ms = now_ms + plan::throttle_ms(now_ms - started_ms);
         }
     }
 }
@@ -269,7 +269,7 @@ impl<R: MemberRpcs> Planning<R> {
 fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static str> {
     let is_full = |space: &MemberSpace| {
         let free_bytes = space.db_bytes.saturating_sub(space.in_use_bytes);
-        free_bytes < space.db_bytes / FREE_PART_MIN
+        free_bytes < space.db_bytes / FREE_DIVISOR
     };
     match space {
         None => Err("it is no member of the cluster"),
@@ -285,7 +285,7 @@ async fn defragment_round(
     rpcs: &Arc<impl MemberRpcs>,
     all: Vec<MemberId>,
     members: &[MemberId],
-    goes_on: impl Fn() -> bool,
+    may_continue: impl Fn() -> bool,
 ) -> (u64, u64) {
     let (mut done, mut failed) = (0, 0);
     if members.is_empty() {
@@ -296,7 +296,7 @@ async fn defragment_round(
         return (done, failed);
     }
     for member in members {
-        if !goes_on() {
+        if !may_continue() {
             break;
         }
         let Err(refusal) = rpcs.defragment(*member).await else {
@@ -326,7 +326,7 @@ fn plan_text(plan: &Plan, may: Option<Revision>, clamped_by: Option<&str>) -> St
 }
 
 /// The number of revisions after the compacted one, which is -1 before the first compaction.
-fn since(revision: i64, compacted: i64) -> u64 {
+fn revisions_since(revision: i64, compacted: i64) -> u64 {
     u64::try_from(revision - compacted.max(0)).unwrap_or(0)
 }
 
@@ -339,14 +339,14 @@ mod tests {
     use super::*;
 
     /// Members with scripted answers, which record who was defragmented.
-    struct Told {
+    struct FakeMembers {
         answers: BTreeMap<u64, Refusal>,
         /// The member that is being defragmented already.
         busy: Option<u64>,
         requested: Mutex<Vec<u64>>,
     }
 
-    impl MemberRpcs for Told {
+    impl MemberRpcs for FakeMembers {
         async fn spaces(self: &Arc<Self>, members: Vec<MemberId>) -> Vec<(MemberId, SpaceResponse)> {
             let space = |member: MemberId| {
                 let is_defragmenting = self.busy == Some(member.0);
@@ -367,19 +367,19 @@ mod tests {
 
     #[track_caller]
     fn check(answers: &[(u64, Refusal)], rounds: usize, requested: &[u64], expected: (u64, u64)) {
-        let told =
-            Arc::new(Told { answers: answers.iter().cloned().collect(), busy: None, requested: Mutex::default() });
+        let fake =
+            Arc::new(FakeMembers { answers: answers.iter().cloned().collect(), busy: None, requested: Mutex::default() });
         let left = Cell::new(rounds);
-        let goes_on = || {
+        let may_continue = || {
             left.set(left.get().saturating_sub(1));
             left.get() > 0
         };
-        assert_eq!(block_on(defragment_round(&told, Vec::new(), &[1, 2, 3].map(MemberId), goes_on)), expected);
-        assert_eq!(*told.requested.lock(), requested);
+        assert_eq!(block_on(defragment_round(&fake, Vec::new(), &[1, 2, 3].map(MemberId), may_continue)), expected);
+        assert_eq!(*fake.requested.lock(), requested);
     }
 
     #[test]
-    fn members_are_defragmented_one_by_one_until_one_is_not_heard_of() {
+    fn members_are_defragmented_one_by_one_until_one_times_out() {
         check(&[], 9, &[1, 2, 3], (3, 0));
         check(&[(2, Refusal::TooManyRequests)], 9, &[1, 2, 3], (2, 1));
         check(&[(1, Refusal::Internal("no room".to_owned()))], 9, &[1, 2, 3], (2, 1));
@@ -401,12 +401,12 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_defragmented_while_another_is() {
+    fn no_member_is_defragmented_while_another_is() {
         for (busy, defragmented) in [(Some(3), 0), (None, 2)] {
-            let told = Arc::new(Told { answers: BTreeMap::new(), busy, requested: Mutex::default() });
+            let fake = Arc::new(FakeMembers { answers: BTreeMap::new(), busy, requested: Mutex::default() });
             let all = [1, 2, 3].map(MemberId).to_vec();
-            assert_eq!(block_on(defragment_round(&told, all, &[1, 2].map(MemberId), || true)), (defragmented, 0));
-            assert_eq!(told.requested.lock().len() as u64, defragmented);
+            assert_eq!(block_on(defragment_round(&fake, all, &[1, 2].map(MemberId), || true)), (defragmented, 0));
+            assert_eq!(fake.requested.lock().len() as u64, defragmented);
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The quota job: calls the quota plugins with the cluster's usage, and proposes their decision.
-//! [`super::asking`] determines which plugins are called, and when.
+//! [`super::periodic_plugins`] determines which plugins are called, and when.
 //!
 //! A decision that changes anything becomes a Raft entry. From then on every member enforces its limits and its alarm. The
 //! quota of `--quota-backend-bytes`, or one that an operator has set, applies in addition, whatever a plugin decides. So a
@@ -9,47 +9,47 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, metrics, warn};
-use kuorum_plugin_host::quota::{Alarm, Decided, Decision, Input, MemberUsage, PrefixUsage};
-use kuorum_plugin_host::{Failure, Kind};
+use kuorum_plugin_host::quota::{Alarm, QuotaResult, Decision, Input, MemberUsage, PrefixUsage};
+use kuorum_plugin_host::{PluginFailure, PolicyKind};
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
-use kuorum_state::admission::Gate;
-use kuorum_state::policy::plan::StandIn;
+use kuorum_state::admission::Admitter;
+use kuorum_state::policy::plan::ScheduleFallback;
 use kuorum_wal::Term;
 
-use super::asking::{self, PeriodicCall, Said, Subject};
-use super::planning::MemberRpcs;
+use super::periodic_plugins::{self, PeriodicCall, LogDeduplicator, PeriodicPolicy};
+use super::compaction_plan::MemberRpcs;
 use super::scheduler::JobContext;
-use crate::roster::{Asked, Weight};
+use crate::loaded_plugins::{ActivePlugin, Enforcement};
 
 /// The shortest time for which an alarm stays raised. Without it, the alarm would flap near a plugin's threshold.
 const ALARM_MS_MIN: u32 = 5_000;
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>) {
-    let deciding = Deciding { context: Arc::clone(&context), rpcs, hold: Hold::default(), said: Said::default() };
-    asking::run(context, StandIn::default(), deciding).await;
+    let job = QuotaJob { context: Arc::clone(&context), rpcs, hold: AlarmHold::default(), logged: LogDeduplicator::default() };
+    periodic_plugins::run(context, ScheduleFallback::default(), job).await;
 }
 
-struct Deciding<R> {
+struct QuotaJob<R> {
     context: Arc<JobContext>,
     rpcs: Arc<R>,
-    hold: Hold,
+    hold: AlarmHold,
     /// The last logged decision of each plugin in shadow mode.
-    said: Said,
+    logged: LogDeduplicator,
 }
 
-impl<R: MemberRpcs> Subject for Deciding<R> {
-    const KIND: Kind = Kind::Quota;
+impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
+    const KIND: PolicyKind = PolicyKind::Quota;
     type Stats = Vec<MemberUsage>;
-    type Answer = Decided;
+    type Answer = QuotaResult;
 
     fn begin(&mut self, is_new_term: bool) {
         if is_new_term {
-            (self.hold, self.said) = (Hold { since_ms: self.context.now_ms() }, Said::default());
+            (self.hold, self.logged) = (AlarmHold { since_ms: self.context.now_ms() }, LogDeduplicator::default());
         }
         // Apply clears the decision of a plugin that is switched off, but cannot see that a new revision has no quota policy.
-        let is_left = self.context.registry.quota().decision().is_some();
-        if is_left && self.context.roster.table().decider(Kind::Quota).is_none() {
+        let has_decision = self.context.registry.quota().decision().is_some();
+        if has_decision && self.context.loaded_plugins.table().decider(PolicyKind::Quota).is_none() {
             self.propose(QuotaDecision::default(), self.context.consensus.status().term);
         }
     }
@@ -65,11 +65,11 @@ impl<R: MemberRpcs> Subject for Deciding<R> {
         usage.collect()
     }
 
-    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<Decided, Failure> {
-        let PeriodicCall { asked, prepared, ctx, stats: members } = call;
+    fn call(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> Result<QuotaResult, PluginFailure> {
+        let PeriodicCall { active, prepared, ctx, stats: members } = call;
         if members.is_empty() {
             // A plugin would take that for an empty store.
-            return Err(Failure::Transient { text: "no member has reported its size in time".to_owned(), retry_ms: 0 });
+            return Err(PluginFailure::Transient { text: "no member has reported its size in time".to_owned(), retry_ms: 0 });
         }
         let store = context.store.get();
         let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
@@ -79,7 +79,7 @@ impl<R: MemberRpcs> Subject for Deciding<R> {
         let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
         let input = Input {
             ctx: *ctx,
-            quota_bytes: context.gate.quota_bytes().unwrap_or(0),
+            quota_bytes: context.admitter.quota_bytes().unwrap_or(0),
             members: members.as_slice(),
             prefixes: &prefixes,
             growth_bytes_per_s: metrics::get().recent.growth_bytes_per_s(),
@@ -87,34 +87,34 @@ impl<R: MemberRpcs> Subject for Deciding<R> {
         };
         let decided = prepared.quota(&input);
         let answer = decided.as_ref().map(|decided| &decided.decision);
-        context.roster.recorders().tell(Kind::Quota, asked, &input, answer);
+        context.loaded_plugins.recorders().record_call(PolicyKind::Quota, active, &input, answer);
         decided
     }
 
-    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: Decided) -> u32 {
-        let (PeriodicCall { asked, prepared, ctx, .. }, Decided { decision, spent }) = (call, &decided);
+    async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, decided: QuotaResult) -> u32 {
+        let (PeriodicCall { active, prepared, ctx, .. }, QuotaResult { decision, spent }) = (call, &decided);
         let text = decision_text(decision);
-        metrics::get().count_quota_decision(&asked.name, mode_of(asked), alarm_text(decision.alarm));
-        self.context.roster.broadcaster().send_plan(Kind::Quota, asked, Ok((&text, *spent)));
-        if asked.weight == Weight::Enforced {
-            return self.agree_on(asked, decision, Term::new(ctx.raft_term));
+        metrics::get().count_quota_decision(&active.name, mode_label(active), alarm_text(decision.alarm));
+        self.context.loaded_plugins.broadcaster().send_plan(PolicyKind::Quota, active, Ok((&text, *spent)));
+        if active.enforcement == Enforcement::Enforced {
+            return self.propose_if_changed(active, decision, Term::new(ctx.raft_term));
         }
-        let what = format!("{:?} {}", decision.alarm, decision.limits.len());
-        if self.said.is_news(self.context.now_ms(), &asked.name, &what) && prepared.may_log() {
-            let (plugin, revision) = (asked.name.as_str(), asked.revision);
+        let summary = format!("{:?} {}", decision.alarm, decision.limits.len());
+        if self.logged.is_new(self.context.now_ms(), &active.name, &summary) && prepared.may_log() {
+            let (plugin, revision) = (active.name.as_str(), active.revision);
             info!("a plugin in shadow would decide", plugin = plugin, revision = revision, decision = text);
         }
         decision.next_call_in_ms
     }
 
-    fn count_failed(asked: &Asked) {
-        metrics::get().count_quota_decision(&asked.name, mode_of(asked), "failed");
+    fn count_failed(active: &ActivePlugin) {
+        metrics::get().count_quota_decision(&active.name, mode_label(active), "failed");
     }
 }
 
-impl<R> Deciding<R> {
+impl<R> QuotaJob<R> {
     /// Proposes a decision if it differs from the active one. Returns the delay before the next call, in milliseconds.
-    fn agree_on(&mut self, asked: &Asked, decision: &Decision, term: Term) -> u32 {
+    fn propose_if_changed(&mut self, active: &ActivePlugin, decision: &Decision, term: Term) -> u32 {
         let before = self.context.registry.quota().decision().unwrap_or_default();
         let wanted = match decision.alarm {
             Alarm::None => QuotaAlarm::None,
@@ -131,11 +131,11 @@ impl<R> Deciding<R> {
         // The order of limits has no meaning, and a plugin may change it from call to call.
         limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
         let is_same = (&before.plugin, before.revision, before.alarm(), &before.limits)
-            == (&asked.name, asked.revision, alarm, &limits);
+            == (&active.name, active.revision, alarm, &limits);
         if !is_same {
-            let (plugin, revision) = (asked.name.as_str(), asked.revision);
+            let (plugin, revision) = (active.name.as_str(), active.revision);
             info!("a plugin decides", plugin = plugin, revision = revision, decision = decision_text(decision));
-            let (plugin, revision, reason) = (asked.name.clone(), asked.revision, decision.reason.clone());
+            let (plugin, revision, reason) = (active.name.clone(), active.revision, decision.reason.clone());
             let alarm = alarm.into();
             self.propose(QuotaDecision { plugin, revision, alarm, limits, reason, at_ms: unix_ms() }, term);
         }
@@ -144,7 +144,7 @@ impl<R> Deciding<R> {
     }
 
     fn propose(&self, decision: QuotaDecision, term: Term) {
-        let command = Gate::quota(quota_command::Change::Decide(decision));
+        let command = Admitter::quota(quota_command::Change::Decide(decision));
         if let Err(refusal) = self.context.consensus.propose_in_term(command, term) {
             warn!("a quota decision is postponed", error = refusal.to_string());
         }
@@ -163,24 +163,24 @@ fn raised_alarm(context: &JobContext) -> Alarm {
 
 /// Keeps an alarm for a while once it is raised.
 #[derive(Default)]
-struct Hold {
+struct AlarmHold {
     /// When the alarm was last raised or found raised, in monotonic time.
     since_ms: u64,
 }
 
-impl Hold {
+impl AlarmHold {
     /// The alarm to propose. A higher one applies at once, a lower one only after [`ALARM_MS_MIN`].
-    fn decide(&mut self, in_force: QuotaAlarm, wanted: QuotaAlarm, now_ms: u64) -> QuotaAlarm {
-        if wanted > in_force {
+    fn decide(&mut self, active: QuotaAlarm, wanted: QuotaAlarm, now_ms: u64) -> QuotaAlarm {
+        if wanted > active {
             self.since_ms = now_ms;
         }
         let is_held = now_ms < self.since_ms + u64::from(ALARM_MS_MIN);
-        if is_held { wanted.max(in_force) } else { wanted }
+        if is_held { wanted.max(active) } else { wanted }
     }
 }
 
-fn mode_of(asked: &Asked) -> &'static str {
-    if asked.weight == Weight::Enforced { "enforce" } else { "shadow" }
+fn mode_label(active: &ActivePlugin) -> &'static str {
+    if active.enforcement == Enforcement::Enforced { "enforce" } else { "shadow" }
 }
 
 fn alarm_text(alarm: Alarm) -> &'static str {
@@ -201,9 +201,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alarm_is_raised_at_once_and_does_not_flicker() {
+    fn an_alarm_is_raised_at_once_and_does_not_flap() {
         use QuotaAlarm::{None, Nospace, Warn};
-        let mut hold = Hold::default();
+        let mut hold = AlarmHold::default();
         let min = u64::from(ALARM_MS_MIN);
         assert_eq!(hold.decide(None, Warn, 10_000), Warn);
         assert_eq!(hold.decide(Warn, None, 10_001), Warn);

@@ -5,30 +5,30 @@
 
 use std::time::Instant;
 
-use kuorum_base::clock::{now_ms, rest};
-use kuorum_raft::consensus::Handle;
-use kuorum_state::admission::Gate;
+use kuorum_base::clock::{now_ms, throttle};
+use kuorum_raft::consensus::RaftHandle;
+use kuorum_state::admission::Admitter;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::cluster::{MemberId, Members};
-use kuorum_state::policy::plugins::Registry;
+use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-use super::Upkeep;
-use crate::roster::Roster;
+use super::DiskHandle;
+use crate::loaded_plugins::LoadedPlugins;
 
 /// The handles that all scheduled jobs share.
 pub struct JobContext {
     pub store: CurrentStore,
-    pub consensus: Handle,
-    pub gate: Gate,
+    pub consensus: RaftHandle,
+    pub admitter: Admitter,
     pub member: MemberId,
     pub members: Members,
     pub alarms: Alarms,
-    pub registry: Registry,
-    pub roster: Roster,
-    pub upkeep: Upkeep,
+    pub registry: PluginRegistry,
+    pub loaded_plugins: LoadedPlugins,
+    pub upkeep: DiskHandle,
     /// The origin of monotonic time in this process.
     pub started: Instant,
 }
@@ -50,7 +50,7 @@ pub fn start(jobs: impl AsyncFnOnce() + Send + 'static) -> std::io::Result<Sched
     let (stop, stopped) = oneshot::channel();
     std::thread::Builder::new().name("scheduler".into()).spawn(move || {
         // The runtime's blocking threads inherit this priority.
-        rest::be_nice(rest::NICENESS);
+        throttle::lower_priority(throttle::NICENESS);
         runtime.block_on(async {
             tokio::select! {
                 _ = stopped => {}

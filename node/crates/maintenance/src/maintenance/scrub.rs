@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 use kuorum_base::{info, warn};
 use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_store::storage::StorageError;
@@ -13,41 +13,41 @@ use kuorum_store::storage::StorageError;
 /// How often all tables are read. The first time is right after the start.
 const INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// How often the thread checks whether a read has hit corruption. If so, it scrubs all tables at once.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The read rate. A store of 2 GiB takes half a minute, and leaves disk bandwidth for requests.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 
-pub struct Parts {
+pub struct ScrubParts {
     pub store: CurrentStore,
-    pub found: Box<Found>,
+    pub on_corruption: Box<OnCorruption>,
 }
 
 /// Called when a table is corrupt. May end the process.
-type Found = dyn Fn(&StorageError, &Store) + Send;
+type OnCorruption = dyn Fn(&StorageError, &Store) + Send;
 
 /// Starts the thread, which runs for as long as the process does.
-pub fn start(parts: Parts) -> std::io::Result<()> {
+pub fn start(parts: ScrubParts) -> std::io::Result<()> {
     std::thread::Builder::new().name("scrub".into()).spawn(move || run(&parts)).map(|_| ())
 }
 
-fn run(parts: &Parts) -> ! {
-    rest::be_nice(rest::NICENESS);
-    let looks_between = INTERVAL.as_secs() / LOOK_INTERVAL.as_secs();
-    let mut looks = 0;
+fn run(parts: &ScrubParts) -> ! {
+    throttle::lower_priority(throttle::NICENESS);
+    let polls_per_scrub = INTERVAL.as_secs() / POLL_INTERVAL.as_secs();
+    let mut polls = 0;
     loop {
         let store = parts.store.get();
-        if looks == 0 || store.take_suspicion() {
-            let mut pause = |bytes: usize| {
+        if polls == 0 || store.take_corruption_flag() {
+            let mut throttle = |bytes: usize| {
                 std::thread::sleep(Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_SECOND));
             };
-            match store.check_tables(&mut pause) {
+            match store.check_tables(&mut throttle) {
                 Ok(()) => info!("all tables of the store are intact"),
-                Err(error) if error.is_damage() => (parts.found)(&error, &store),
+                Err(error) if error.is_corruption() => (parts.on_corruption)(&error, &store),
                 Err(error) => warn!("the store's tables can't all be read", error = error.to_string()),
             }
         }
         drop(store);
-        looks = (looks + 1) % looks_between;
-        std::thread::sleep(LOOK_INTERVAL);
+        polls = (polls + 1) % polls_per_scrub;
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

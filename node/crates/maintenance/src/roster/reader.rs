@@ -1,20 +1,20 @@
 //! Gives plugins read access to the current store.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{KvError, KvReader, KvRow};
+use kuorum_plugin_host::{KvError, KvReader, KvPair};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::key_range::prefix_end;
 use kuorum_store::mvcc::query::{self, RangeQuery};
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, ReadError};
 
-pub struct Reader(pub CurrentStore);
+pub struct StoreKvReader(pub CurrentStore);
 
-impl KvReader for Reader {
-    fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvRow>, KvError> {
+impl KvReader for StoreKvReader {
+    fn get(&self, key: &[u8], revision: i64) -> Result<Option<KvPair>, KvError> {
         match self.0.get().get_at(key, Revision(revision)) {
-            Ok(found) => Ok(found.map(row)),
-            Err(error) => Err(failure(&error)),
+            Ok(found) => Ok(found.map(kv_row)),
+            Err(error) => Err(kv_error(&error)),
         }
     }
 
@@ -25,10 +25,10 @@ impl KvReader for Reader {
         limit: usize,
         keys_only: bool,
         revision: i64,
-    ) -> Result<Vec<KvRow>, KvError> {
+    ) -> Result<Vec<KvPair>, KvError> {
         // The next key after `after` is `after` plus a zero byte.
-        let behind = after.filter(|after| *after >= prefix).map(|after| [after, b"\0"].concat());
-        let from = behind.unwrap_or_else(|| prefix.to_vec());
+        let successor = after.filter(|after| *after >= prefix).map(|after| [after, b"\0"].concat());
+        let from = successor.unwrap_or_else(|| prefix.to_vec());
         let end = prefix_end(prefix);
         if limit == 0 || (end != [0] && from >= end) {
             return Ok(Vec::new());
@@ -43,14 +43,14 @@ impl KvReader for Reader {
             ..RangeQuery::default()
         };
         match self.0.get().range(&query) {
-            Ok(answer) => Ok(answer.kvs.into_iter().map(row).collect()),
-            Err(error) => Err(failure(&error)),
+            Ok(answer) => Ok(answer.kvs.into_iter().map(kv_row).collect()),
+            Err(error) => Err(kv_error(&error)),
         }
     }
 }
 
-fn row(found: KeyValue) -> KvRow {
-    KvRow {
+fn kv_row(found: KeyValue) -> KvPair {
+    KvPair {
         key: found.key,
         value: found.value,
         create_revision: found.create_revision,
@@ -60,7 +60,7 @@ fn row(found: KeyValue) -> KvRow {
     }
 }
 
-fn failure(error: &ReadError) -> KvError {
+fn kv_error(error: &ReadError) -> KvError {
     match error {
         ReadError::Refused(query::BadRevision::Compacted { .. }) => KvError::Compacted,
         other => KvError::Failed(other.to_string()),

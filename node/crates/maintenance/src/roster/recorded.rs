@@ -1,7 +1,7 @@
 //! Converts requests to their recorded form, and recorded requests back to plugin input.
 
 use bytes::Bytes;
-use kuorum_plugin_host::{Code, Ctx, Op, Question, Space};
+use kuorum_plugin_host::{Code, Ctx, Op, AdmissionInput, Space};
 use kuorum_proto::kuorum::v1::plugin_recorded_op::Op as Recorded;
 use kuorum_proto::kuorum::v1::{
     PluginRecordedDelete, PluginRecordedLeaseGrant, PluginRecordedMoment, PluginRecordedOp, PluginRecordedOutcome,
@@ -13,24 +13,24 @@ use kuorum_state::refusal::{DenialCode, Refusal};
 const VALUE_BYTES_MAX: usize = 1 << 30;
 
 /// Builds the record of a checked request. Values are complete, and shared with the request.
-pub(super) fn record(question: &Question<'_>, refusal: Option<&Refusal>) -> PluginRecordedRequest {
-    let Space { db_bytes, in_use_bytes, quota_bytes } = question.space;
+pub(super) fn record(input: &AdmissionInput<'_>, refusal: Option<&Refusal>) -> PluginRecordedRequest {
+    let Space { db_bytes, in_use_bytes, quota_bytes } = input.space;
     PluginRecordedRequest {
-        ctx: Some(moment(question.ctx)),
-        user: question.user.map(str::to_owned),
-        roles: question.roles.iter().map(|role| (*role).to_owned()).collect(),
-        cert_cn: question.cert_cn.map(str::to_owned),
-        peer: question.peer.to_owned(),
-        conditional: question.conditional,
+        ctx: Some(recorded_ctx(input.ctx)),
+        user: input.user.map(str::to_owned),
+        roles: input.roles.iter().map(|role| (*role).to_owned()).collect(),
+        cert_cn: input.cert_cn.map(str::to_owned),
+        peer: input.peer.to_owned(),
+        conditional: input.conditional,
         db_bytes,
         in_use_bytes,
         quota_bytes,
-        ops: question.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op)) }).collect(),
+        ops: input.ops.iter().map(|op| PluginRecordedOp { op: Some(recorded(op)) }).collect(),
         outcome: Some(outcome(refusal)),
     }
 }
 
-fn moment(ctx: Ctx) -> PluginRecordedMoment {
+fn recorded_ctx(ctx: Ctx) -> PluginRecordedMoment {
     // The deadline is not recorded, since the plugin's limits determine it.
     let Ctx { now_ms, seed, revision, compact_revision, raft_term, raft_index, member, leader, policy_epoch, .. } = ctx;
     PluginRecordedMoment {
@@ -73,7 +73,7 @@ fn outcome(refusal: Option<&Refusal>) -> PluginRecordedOutcome {
             code(denial.code).as_str().clone_into(&mut outcome.code);
             outcome.message.clone_from(&denial.message);
         }
-        Some(Refusal::Unjudged(unjudged)) => {
+        Some(Refusal::NoVerdict(unjudged)) => {
             outcome.set_verdict(PluginRecordedVerdict::Unjudged);
             outcome.plugin.clone_from(&unjudged.plugin);
             outcome.message = unjudged.failure.clone().unwrap_or_else(|| "it was not ready yet".to_owned());
@@ -96,7 +96,7 @@ fn code(code: DenialCode) -> Code {
 }
 
 /// Truncates all values of a request. The remainder is copied, so that it does not keep the request's buffer alive.
-pub(super) fn cut_values(request: &mut PluginRecordedRequest, value_bytes_max: usize) {
+pub(super) fn truncate_values(request: &mut PluginRecordedRequest, value_bytes_max: usize) {
     for op in &mut request.ops {
         if let Some(Recorded::Put(put)) = &mut op.op {
             put.value = Bytes::copy_from_slice(&put.value[..put.value.len().min(value_bytes_max)]);
@@ -106,8 +106,8 @@ pub(super) fn cut_values(request: &mut PluginRecordedRequest, value_bytes_max: u
 
 /// Pads truncated values with zero bytes to their original length. Returns the shortest length to which a value was
 /// truncated, or `None` if none was.
-pub fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> {
-    let mut least = None;
+pub fn pad_values(request: &mut PluginRecordedRequest) -> Option<usize> {
+    let mut shortest = None;
     for op in &mut request.ops {
         if let Some(Recorded::Put(put)) = &mut op.op {
             let value_bytes = usize::try_from(put.value_bytes).unwrap_or(VALUE_BYTES_MAX).min(VALUE_BYTES_MAX);
@@ -116,11 +116,11 @@ pub fn fill_values(request: &mut PluginRecordedRequest) -> Option<usize> {
                 let mut value = vec![0; value_bytes];
                 value[..kept].copy_from_slice(&put.value);
                 put.value = value.into();
-                least = Some(least.unwrap_or(kept).min(kept));
+                shortest = Some(shortest.unwrap_or(kept).min(kept));
             }
         }
     }
-    least
+    shortest
 }
 
 /// The operations of a request.
@@ -134,22 +134,22 @@ pub fn ops(request: &PluginRecordedRequest) -> impl Iterator<Item = Op<'_>> {
     })
 }
 
-/// Calls `ask` with the plugin input that corresponds to a recorded request.
-pub fn with_question<R>(request: &PluginRecordedRequest, ask: impl FnOnce(&Question<'_>) -> R) -> R {
-    let moment = request.ctx.unwrap_or_default();
+/// Calls `call` with the plugin input that corresponds to a recorded request.
+pub fn with_input<R>(request: &PluginRecordedRequest, call: impl FnOnce(&AdmissionInput<'_>) -> R) -> R {
+    let recorded_ctx = request.ctx.unwrap_or_default();
     let roles: Vec<&str> = request.roles.iter().map(String::as_str).collect();
     let ops: Vec<Op<'_>> = ops(request).collect();
-    ask(&Question {
+    call(&AdmissionInput {
         ctx: Ctx {
-            now_ms: moment.now_ms,
-            seed: moment.seed,
-            revision: moment.revision,
-            compact_revision: moment.compact_revision,
-            raft_term: moment.raft_term,
-            raft_index: moment.raft_index,
-            member: moment.member,
-            leader: moment.leader,
-            policy_epoch: moment.policy_epoch,
+            now_ms: recorded_ctx.now_ms,
+            seed: recorded_ctx.seed,
+            revision: recorded_ctx.revision,
+            compact_revision: recorded_ctx.compact_revision,
+            raft_term: recorded_ctx.raft_term,
+            raft_index: recorded_ctx.raft_index,
+            member: recorded_ctx.member,
+            leader: recorded_ctx.leader,
+            policy_epoch: recorded_ctx.policy_epoch,
             deadline_ms: 0,
         },
         user: request.user.as_deref(),

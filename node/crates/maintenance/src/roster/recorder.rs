@@ -1,8 +1,8 @@
 //! Streams this member's requests and plugin calls to recorders, for `kuorum plugin record`.
 //!
 //! ```text
-//!   a request: `note` --- checked, maybe repeatedly --- dropped --+
-//!   a call of another kind: `tell` -------------------------------+--> a queue for each recorder --> its stream
+//!   a request: `start_record` --- checked, maybe repeatedly --- dropped --+
+//!   a call of another kind: `record_call` -------------------------------+--> a queue for each recorder --> its stream
 //! ```
 //!
 //! No request waits for a recorder. If a queue is full, records are dropped and counted. While nothing records, a request
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use kuorum_plugin_host::{Failure, Kind, Question, Rules};
+use kuorum_plugin_host::{PluginFailure, PolicyKind, AdmissionInput, MatchRules};
 use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecord, PluginRecordRequest, PluginRecordedQuestion, PluginRecordedRequest, PluginRecords,
@@ -24,7 +24,7 @@ use prost::Message as _;
 use serde::Serialize;
 use tokio::sync::Notify;
 
-use super::{Asked, recorded};
+use super::{ActivePlugin, recorded};
 
 /// The most concurrent recorders. Every request is copied for each of them.
 const RECORDERS_MAX: usize = 4;
@@ -37,61 +37,61 @@ const RECORD_BYTES: usize = size_of::<PluginRecord>();
 /// The bytes of records in one message. An I/O worker encodes that in a tenth of a millisecond.
 const MESSAGE_BYTES: usize = 64 << 10;
 /// How long records are batched after the first arrives, so that a busy member wakes the recorder's I/O worker less often.
-const GATHERED_FOR: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// The recorders of this member. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Recorders(Arc<Inner>);
+pub struct Recorders(Arc<RecorderSet>);
 
 #[derive(Default)]
-struct Inner {
+struct RecorderSet {
     /// The length of `queues`. Every request reads this, without a lock.
     count: AtomicUsize,
     // A lock, since any thread may add records. It is held to copy a record into each queue.
-    queues: Mutex<Vec<Arc<Queue>>>,
+    queues: Mutex<Vec<Arc<RecorderQueue>>>,
 }
 
 impl Recorders {
     #[inline]
-    fn are_there(&self) -> bool {
+    fn is_recording(&self) -> bool {
         self.0.count.load(Ordering::Relaxed) > 0
     }
 
     /// Starts the record of a request. `None` while nothing records.
     #[inline]
-    pub fn note(&self) -> Option<Arc<Note>> {
-        self.are_there().then(|| Arc::new(Note { recorders: self.clone(), last: Mutex::default() }))
+    pub fn start_record(&self) -> Option<Arc<PendingRecord>> {
+        self.is_recording().then(|| Arc::new(PendingRecord { recorders: self.clone(), last: Mutex::default() }))
     }
 
     /// Records the input and the answer of a call to a plugin of any kind but admission.
-    pub fn tell(
+    pub fn record_call(
         &self,
-        kind: Kind,
-        asked: &Asked,
-        question: &impl Serialize,
-        answer: Result<&impl Serialize, &Failure>,
+        kind: PolicyKind,
+        plugin: &ActivePlugin,
+        input: &impl Serialize,
+        answer: Result<&impl Serialize, &PluginFailure>,
     ) {
-        if !self.are_there() {
+        if !self.is_recording() {
             return;
         }
         let record = What::Question(PluginRecordedQuestion {
             kind: kind.as_str().to_owned(),
-            plugin: asked.name.clone(),
-            revision: asked.revision,
-            question: json(question),
+            plugin: plugin.name.clone(),
+            revision: plugin.revision,
+            question: json(input),
             answer: answer.map(json).unwrap_or_default(),
-            failure: answer.err().map(Failure::to_string).unwrap_or_default(),
+            failure: answer.err().map(PluginFailure::to_string).unwrap_or_default(),
         });
         for queue in self.0.queues.lock().iter() {
             queue.put(record.clone());
         }
     }
 
-    fn tell_request(&self, request: &PluginRecordedRequest) {
+    fn record_request(&self, request: &PluginRecordedRequest) {
         for queue in self.0.queues.lock().iter() {
-            if recorded::ops(request).any(|op| queue.touched.match_op(&op)) {
+            if recorded::ops(request).any(|op| queue.filter.match_op(&op)) {
                 let mut request = request.clone();
-                recorded::cut_values(&mut request, queue.value_bytes_max);
+                recorded::truncate_values(&mut request, queue.value_bytes_max);
                 queue.put(What::Request(request));
             }
         }
@@ -105,11 +105,11 @@ impl Recorders {
         if request.prefixes.len() > PREFIXES_MAX {
             return Err(Refusal::Invalid(format!("a recording has {PREFIXES_MAX} prefixes at most")));
         }
-        let queue = Arc::new(Queue {
-            touched: Rules::touching(&request.prefixes),
+        let queue = Arc::new(RecorderQueue {
+            filter: MatchRules::touching(&request.prefixes),
             value_bytes_max: usize::try_from(request.value_bytes_max).unwrap_or(usize::MAX),
             waiting: Mutex::default(),
-            news: Notify::new(),
+            added: Notify::new(),
         });
         let mut queues = self.0.queues.lock();
         if queues.len() >= RECORDERS_MAX {
@@ -128,57 +128,57 @@ fn json(value: &impl Serialize) -> String {
 
 /// The pending record of one request. A request may be checked several times, and the last check counts. So the record is
 /// sent when this is dropped.
-pub struct Note {
+pub struct PendingRecord {
     recorders: Recorders,
     // A lock, since the request may be checked on another thread.
     last: Mutex<Option<PluginRecordedRequest>>,
 }
 
-impl Note {
+impl PendingRecord {
     /// Stores the input and the result of the latest check.
-    pub fn set(&self, question: &Question<'_>, refusal: Option<&Refusal>) {
-        *self.last.lock() = Some(recorded::record(question, refusal));
+    pub fn set(&self, input: &AdmissionInput<'_>, refusal: Option<&Refusal>) {
+        *self.last.lock() = Some(recorded::record(input, refusal));
     }
 }
 
-impl Drop for Note {
+impl Drop for PendingRecord {
     fn drop(&mut self) {
         if let Some(request) = self.last.get_mut() {
-            self.recorders.tell_request(request);
+            self.recorders.record_request(request);
         }
     }
 }
 
 /// The records that are queued for one recorder.
-struct Queue {
+struct RecorderQueue {
     /// The requests that the recorder wants.
-    touched: Rules,
+    filter: MatchRules,
     value_bytes_max: usize,
     // A lock between the producers and the recorder. It is held only for queue operations.
-    waiting: Mutex<Waiting>,
-    news: Notify,
+    waiting: Mutex<QueuedRecords>,
+    added: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueuedRecords {
     records: VecDeque<(PluginRecord, usize)>,
     bytes: usize,
-    left_out: u64,
+    dropped: u64,
 }
 
-impl Queue {
+impl RecorderQueue {
     fn put(&self, what: What) {
         let record = PluginRecord { what: Some(what) };
         let bytes = record.encoded_len() + RECORD_BYTES;
         let mut waiting = self.waiting.lock();
         if waiting.bytes + bytes > WAITING_BYTES_MAX {
-            waiting.left_out += 1;
+            waiting.dropped += 1;
             return;
         }
         waiting.bytes += bytes;
         waiting.records.push_back((record, bytes));
         drop(waiting);
-        self.news.notify_one();
+        self.added.notify_one();
     }
 
     /// Takes what fits into one message. `None` if there is nothing.
@@ -192,15 +192,15 @@ impl Queue {
             taken += bytes;
         }
         waiting.bytes -= taken;
-        let left_out = std::mem::take(&mut waiting.left_out);
-        (!records.is_empty() || left_out > 0).then_some(PluginRecords { records, left_out })
+        let dropped = std::mem::take(&mut waiting.dropped);
+        (!records.is_empty() || dropped > 0).then_some(PluginRecords { records, left_out: dropped })
     }
 }
 
 /// The stream of one recorder. Dropping it ends the recording.
 pub struct Recording {
     recorders: Recorders,
-    queue: Arc<Queue>,
+    queue: Arc<RecorderQueue>,
 }
 
 impl Recording {
@@ -210,8 +210,8 @@ impl Recording {
             if let Some(records) = self.queue.take() {
                 return records;
             }
-            self.queue.news.notified().await;
-            tokio::time::sleep(GATHERED_FOR).await;
+            self.queue.added.notified().await;
+            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 }
@@ -245,8 +245,8 @@ mod tests {
         deadline_ms: 0,
     };
 
-    fn with_question<R>(ops: &[Op<'_>], ask: impl FnOnce(&Question<'_>) -> R) -> R {
-        ask(&Question {
+    fn with_input<R>(ops: &[Op<'_>], ask: impl FnOnce(&AdmissionInput<'_>) -> R) -> R {
+        ask(&AdmissionInput {
             ctx: CTX,
             user: Some("alice"),
             roles: &["admin"],
@@ -277,11 +277,11 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_told_once_as_it_was_judged_last_and_becomes_the_same_question_again() {
+    fn a_request_is_recorded_once_with_its_last_check_and_replays_as_the_same_input() {
         let recorders = Recorders::default();
-        assert!(recorders.note().is_none());
+        assert!(recorders.start_record().is_none());
         let recording = open(&recorders, &[], 4);
-        let note = recorders.note().unwrap();
+        let start_record = recorders.start_record().unwrap();
         let value = Bytes::from_static(b"123456");
         let ops = [put(b"/a", &value), Op::Delete { key: b"/b", range_end: Some(b"/c") }];
         let denial = Denial {
@@ -291,21 +291,21 @@ mod tests {
             has_read: false,
         };
         let denied = Refusal::Denied(Box::new(denial));
-        with_question(&ops, |question| {
-            note.set(question, None);
-            note.set(question, Some(&denied));
+        with_input(&ops, |input| {
+            start_record.set(input, None);
+            start_record.set(input, Some(&denied));
         });
         assert!(requests(&recording).is_empty());
-        drop(note);
+        drop(start_record);
         let [mut request] = <[_; 1]>::try_from(requests(&recording)).unwrap();
         let outcome = request.outcome.clone().unwrap();
         assert_eq!((outcome.plugin.as_str(), outcome.code.as_str()), ("guard", Code::InvalidArgument.as_str()));
-        assert_eq!(recorded::fill_values(&mut request), Some(4));
-        recorded::with_question(&request, |question| {
-            assert_eq!((question.ctx.seed, question.ctx.policy_epoch, question.user), (2, 8, Some("alice")));
-            assert_eq!((question.roles, question.space.quota_bytes, question.conditional), (&["admin"][..], 3, true));
+        assert_eq!(recorded::pad_values(&mut request), Some(4));
+        recorded::with_input(&request, |input| {
+            assert_eq!((input.ctx.seed, input.ctx.policy_epoch, input.user), (2, 8, Some("alice")));
+            assert_eq!((input.roles, input.space.quota_bytes, input.conditional), (&["admin"][..], 3, true));
             let filled = Bytes::from_static(b"1234\0\0");
-            assert_eq!(format!("{:?}", question.ops), format!("{:?}", [put(b"/a", &filled), ops[1]]));
+            assert_eq!(format!("{:?}", input.ops), format!("{:?}", [put(b"/a", &filled), ops[1]]));
         });
     }
 
@@ -318,12 +318,12 @@ mod tests {
         for ops in
             [&[put(b"/a/1", &value)][..], &[put(b"/b/1", &value)], &[grant], &[put(b"/b", &value), put(b"/a/", &value)]]
         {
-            with_question(ops, |question| recorders.note().unwrap().set(question, None));
+            with_input(ops, |input| recorders.start_record().unwrap().set(input, None));
         }
         assert_eq!((requests(&some).len(), requests(&all).len()), (2, 4));
         drop(some);
         drop(all);
-        assert!(recorders.note().is_none());
+        assert!(recorders.start_record().is_none());
     }
 
     #[test]
@@ -332,15 +332,15 @@ mod tests {
         let recording = open(&recorders, &[], u32::MAX);
         let value = Bytes::from(vec![b'v'; 1 << 20]);
         for _ in 0..20 {
-            with_question(&[put(b"/a", &value)], |question| recorders.note().unwrap().set(question, None));
+            with_input(&[put(b"/a", &value)], |input| recorders.start_record().unwrap().set(input, None));
         }
         assert!(recording.queue.waiting.lock().bytes <= WAITING_BYTES_MAX);
-        let (mut told, mut left_out) = (0, 0);
+        let (mut told, mut dropped) = (0, 0);
         while let Some(records) = recording.queue.take() {
             told += records.records.len() as u64;
-            left_out += records.left_out;
+            dropped += records.left_out;
         }
-        assert_eq!((told, left_out), (15, 5));
+        assert_eq!((told, dropped), (15, 5));
         assert_eq!(recording.queue.waiting.lock().bytes, 0);
         assert!(matches!(
             recorders.open(&PluginRecordRequest { prefixes: vec![value; 65], value_bytes_max: 0 }),

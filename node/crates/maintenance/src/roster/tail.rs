@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use kuorum_base::clock;
-use kuorum_plugin_host::{Judged, Kind, LineListener, Op, Question, Spent, Verdict};
+use kuorum_plugin_host::{AdmissionResult, PolicyKind, PluginLogListener, Op, AdmissionInput, CallCost, Verdict};
 use kuorum_proto::kuorum::v1::{PluginMode, PluginTailLine, PluginTailWhat};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::{Asked, Weight};
+use super::{ActivePlugin, Enforcement};
 
 /// The lines that are buffered for a slow listener.
 const LINES_MAX: usize = 1_024;
@@ -26,18 +26,18 @@ const KEY_BYTES_MAX: usize = 256;
 
 /// Sends lines to all listeners. Cheap to clone.
 #[derive(Clone)]
-pub struct Broadcaster(Arc<Inner>);
+pub struct Broadcaster(Arc<BroadcastState>);
 
-struct Inner {
+struct BroadcastState {
     listeners: AtomicUsize,
     lines: broadcast::Sender<Arc<PluginTailLine>>,
     // A lock, since every I/O worker sends lines. It is taken only while there are listeners, to update a small map.
-    allowed: Mutex<Allowed>,
+    allowed: Mutex<AllowRateLimit>,
 }
 
 /// The rate limiter for lines with the verdict "allow".
 #[derive(Default)]
-struct Allowed {
+struct AllowRateLimit {
     /// The current second, in Unix time.
     second: u64,
     /// The lines in that second, by plugin, so that a busy plugin does not silence another.
@@ -49,7 +49,7 @@ struct Allowed {
 impl Default for Broadcaster {
     fn default() -> Broadcaster {
         let (lines, _) = broadcast::channel(LINES_MAX);
-        Broadcaster(Arc::new(Inner { listeners: AtomicUsize::new(0), lines, allowed: Mutex::default() }))
+        Broadcaster(Arc::new(BroadcastState { listeners: AtomicUsize::new(0), lines, allowed: Mutex::default() }))
     }
 }
 
@@ -61,22 +61,22 @@ impl Broadcaster {
     }
 
     /// Subscribes to a plugin's lines.
-    pub fn listen(&self, plugin: String) -> Listener {
+    pub fn listen(&self, plugin: String) -> TailListener {
         let lines = self.0.lines.subscribe();
         self.0.listeners.fetch_add(1, Ordering::Relaxed);
-        Listener { tail: self.clone(), plugin, lines, left_out: 0 }
+        TailListener { tail: self.clone(), plugin, lines, left_out: 0 }
     }
 
     /// Sends the verdict of an admission plugin.
-    pub(crate) fn send_verdict(&self, asked: &Asked, question: &Question<'_>, judged: &Judged) {
+    pub(crate) fn send_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, judged: &AdmissionResult) {
         if !self.has_listeners() {
             return;
         }
-        let mut line = line_about(asked, question);
+        let mut line = line_about(plugin, input);
         line.what = PluginTailWhat::Verdict.into();
         set_cost(&mut line, judged.spent);
         match &judged.verdict {
-            Verdict::Allow if !self.may_send_allowed(&asked.name, question.ctx.now_ms / 1_000) => return,
+            Verdict::Allow if !self.may_send_allowed(&plugin.name, input.ctx.now_ms / 1_000) => return,
             Verdict::Allow => set_verdict(&mut line, "allow", ""),
             Verdict::Warn(text) => set_verdict(&mut line, "warn", text),
             Verdict::Deny { code, message } => {
@@ -88,22 +88,22 @@ impl Broadcaster {
     }
 
     /// Reports that an admission plugin could not be called, or gave no verdict.
-    pub(crate) fn send_unjudged(&self, asked: &Asked, question: &Question<'_>, passes: bool, failure: &str) {
+    pub(crate) fn send_no_verdict(&self, plugin: &ActivePlugin, input: &AdmissionInput<'_>, passes: bool, failure: &str) {
         if !self.has_listeners() {
             return;
         }
-        let mut line = line_about(asked, question);
+        let mut line = line_about(plugin, input);
         line.what = PluginTailWhat::Failure.into();
         set_verdict(&mut line, if passes { "allow" } else { "refuse" }, failure);
         self.send(line);
     }
 
     /// Sends the answer of a periodic plugin, or the reason why it gave none.
-    pub(crate) fn send_plan(&self, kind: Kind, asked: &Asked, outcome: Result<(&str, Spent), &str>) {
+    pub(crate) fn send_plan(&self, kind: PolicyKind, plugin: &ActivePlugin, outcome: Result<(&str, CallCost), &str>) {
         if !self.has_listeners() {
             return;
         }
-        let mut line = new_line(asked, kind, clock::unix_ms());
+        let mut line = new_line(plugin, kind, clock::unix_ms());
         let (what, text) = match outcome {
             Ok((text, used)) => {
                 set_cost(&mut line, used);
@@ -138,12 +138,12 @@ impl Broadcaster {
     }
 }
 
-impl LineListener for Broadcaster {
+impl PluginLogListener for Broadcaster {
     fn is_listening(&self) -> bool {
         self.has_listeners()
     }
 
-    fn hear(&self, plugin: &str, revision: u64, level: &'static str, text: String) {
+    fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String) {
         self.send(PluginTailLine {
             what: PluginTailWhat::Log.into(),
             unix_ms: i64::try_from(clock::unix_ms()).unwrap_or(i64::MAX),
@@ -157,14 +157,14 @@ impl LineListener for Broadcaster {
 }
 
 /// A listener to one plugin.
-pub struct Listener {
+pub struct TailListener {
     tail: Broadcaster,
     plugin: String,
     lines: broadcast::Receiver<Arc<PluginTailLine>>,
     left_out: u64,
 }
 
-impl Listener {
+impl TailListener {
     /// Waits for the next line. Returns `None` when no more can come.
     pub async fn next(&mut self) -> Option<PluginTailLine> {
         loop {
@@ -182,7 +182,7 @@ impl Listener {
     }
 }
 
-impl Drop for Listener {
+impl Drop for TailListener {
     fn drop(&mut self) {
         if self.tail.0.listeners.fetch_sub(1, Ordering::Relaxed) == 1 {
             // The counts of lost lines were for the listeners that are gone.
@@ -191,15 +191,15 @@ impl Drop for Listener {
     }
 }
 
-fn new_line(asked: &Asked, kind: Kind, unix_ms: u64) -> PluginTailLine {
-    let mode = match asked.weight {
-        Weight::Enforced => PluginMode::Enforce,
-        Weight::Shadow => PluginMode::Shadow,
+fn new_line(plugin: &ActivePlugin, kind: PolicyKind, unix_ms: u64) -> PluginTailLine {
+    let mode = match plugin.enforcement {
+        Enforcement::Enforced => PluginMode::Enforce,
+        Enforcement::Shadow => PluginMode::Shadow,
     };
     PluginTailLine {
         unix_ms: i64::try_from(unix_ms).unwrap_or(i64::MAX),
-        plugin: asked.name.clone(),
-        revision: asked.revision,
+        plugin: plugin.name.clone(),
+        revision: plugin.revision,
         mode: mode.into(),
         kind: kind.as_str().to_owned(),
         ..PluginTailLine::default()
@@ -207,10 +207,10 @@ fn new_line(asked: &Asked, kind: Kind, unix_ms: u64) -> PluginTailLine {
 }
 
 /// A line about the first operation that the plugin matches.
-fn line_about(asked: &Asked, question: &Question<'_>) -> PluginTailLine {
-    let mut line = new_line(asked, Kind::Admission, question.ctx.now_ms);
-    let mut concerned = question.ops.iter().filter(|op| asked.concerns(op));
-    if let Some(op) = concerned.next() {
+fn line_about(plugin: &ActivePlugin, input: &AdmissionInput<'_>) -> PluginTailLine {
+    let mut line = new_line(plugin, PolicyKind::Admission, input.ctx.now_ms);
+    let mut matching = input.ops.iter().filter(|op| plugin.matches(op));
+    if let Some(op) = matching.next() {
         let (operation, key) = match op {
             Op::Put { key, .. } => ("put", *key),
             Op::Delete { key, range_end: None } => ("delete", *key),
@@ -219,7 +219,7 @@ fn line_about(asked: &Asked, question: &Question<'_>) -> PluginTailLine {
         };
         operation.clone_into(&mut line.operation);
         line.key = key[..key.len().min(KEY_BYTES_MAX)].to_vec().into();
-        line.more_operations = u32::try_from(concerned.count()).unwrap_or(u32::MAX);
+        line.more_operations = u32::try_from(matching.count()).unwrap_or(u32::MAX);
     }
     line
 }
@@ -229,7 +229,7 @@ fn set_verdict(line: &mut PluginTailLine, verdict: &str, text: &str) {
     text.clone_into(&mut line.text);
 }
 
-fn set_cost(line: &mut PluginTailLine, Spent { elapsed, fuel }: Spent) {
+fn set_cost(line: &mut PluginTailLine, CallCost { elapsed, fuel }: CallCost) {
     line.elapsed_us = micros(elapsed);
     line.fuel = fuel;
 }
@@ -242,22 +242,22 @@ fn micros(elapsed: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn tell(broadcaster: &Broadcaster, plugin: &str, text: &str) {
-        broadcaster.hear(plugin, 1, "info", text.to_owned());
+    fn log_line(broadcaster: &Broadcaster, plugin: &str, text: &str) {
+        broadcaster.on_line(plugin, 1, "info", text.to_owned());
     }
 
     #[tokio::test]
-    async fn a_listener_hears_of_its_plugin_alone_and_of_what_it_was_too_slow_for() {
+    async fn a_listener_gets_only_its_plugins_lines_and_a_count_of_lost_ones() {
         let broadcaster = Broadcaster::default();
         assert!(!broadcaster.has_listeners());
         let mut slow = broadcaster.listen("a".to_owned());
         assert!(broadcaster.has_listeners());
-        tell(&broadcaster, "b", "not for it");
-        tell(&broadcaster, "a", "first");
+        log_line(&broadcaster, "b", "not for it");
+        log_line(&broadcaster, "a", "first");
         let first = slow.next().await.unwrap();
         assert_eq!((first.text.as_str(), first.left_out), ("first", 0));
         for number in 0..LINES_MAX + 3 {
-            tell(&broadcaster, "a", &number.to_string());
+            log_line(&broadcaster, "a", &number.to_string());
         }
         let next = slow.next().await.unwrap();
         assert_eq!((next.text.as_str(), next.left_out), ("3", 3));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_allows_is_told_so_often_in_a_second_and_counted_beyond() {
+    fn allow_lines_are_rate_limited_and_the_excess_is_counted() {
         let broadcaster = Broadcaster::default();
         let _listener = broadcaster.listen("a".to_owned());
         let told = (0..ALLOWED_PER_SECOND_MAX + 5).filter(|_| broadcaster.may_send_allowed("a", 7)).count();

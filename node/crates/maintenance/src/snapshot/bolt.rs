@@ -1,7 +1,7 @@
 //! The file format of bbolt, etcd's storage engine. An etcd snapshot is such a file followed by its SHA-256.
 //!
-//! A [`Writer`] makes a file from front to back, so the first bytes can go out before the last ones are made. A
-//! [`Reader`] reads files made by etcd 3.4 and newer, both snapshots and databases. This module does not know the
+//! A [`BoltWriter`] makes a file from front to back, so the first bytes can go out before the last ones are made. A
+//! [`BoltReader`] reads files made by etcd 3.4 and newer, both snapshots and databases. This module does not know the
 //! meaning of the records.
 //!
 //! ```text
@@ -22,7 +22,7 @@
 //! page is too small for its records, it continues in overflow pages.
 //!
 //! The headers name the last page, so the writer must know the layout before the first byte leaves. It gets the
-//! layout from a [`Plan`], which needs the size of every record beforehand. A size may be overestimated. That costs
+//! layout from a [`FileLayout`], which needs the size of every record beforehand. A size may be overestimated. That costs
 //! free pages, but it saves reading all values twice.
 //!
 //! The reader trusts nothing. It checks each field of a page before use. Keys must ascend from page to page, so no
@@ -37,14 +37,14 @@ mod hash;
 mod page;
 mod plan;
 mod reader;
-mod rows;
+mod records;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub(crate) use error::{ReadError, WriteError};
-pub use hash::Hashed;
-pub(crate) use plan::{Plan, Room};
-pub(crate) use reader::{Bucket, Reader};
-pub(crate) use rows::Row;
-pub(crate) use writer::Writer;
+pub(crate) use error::{BoltReadError, BoltWriteError};
+pub use hash::HashingWriter;
+pub(crate) use plan::{FileLayout, RecordSize};
+pub(crate) use reader::{BoltBucket, BoltReader};
+pub(crate) use records::BoltRecord;
+pub(crate) use writer::BoltWriter;

@@ -9,13 +9,13 @@ use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::revision::Revision;
 use prost::Message as _;
 
-use super::bolt::Reader;
+use super::bolt::BoltReader;
 use super::etcd;
-use super::unfit::Unfit;
+use super::error::RestoreError;
 
 /// The figures of `etcdutl snapshot status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Contents {
+pub struct SnapshotStatus {
     /// A CRC-32C over all buckets.
     pub hash: u32,
     pub revision: Revision,
@@ -27,31 +27,31 @@ pub struct Contents {
     pub version: String,
 }
 
-impl Contents {
+impl SnapshotStatus {
     /// Reads the whole file. Holds all keys in memory, like etcd.
-    pub fn read(path: &Path) -> Result<Contents, Unfit> {
-        let reader = Reader::open(files::named::open(path).map_err(Unfit::Open)?)?;
+    pub fn read(path: &Path) -> Result<SnapshotStatus, RestoreError> {
+        let reader = BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
         reader.check_hash()?;
         let root = reader.root()?;
         let version = match root.bucket(etcd::META.as_bytes())? {
             Some(meta) => meta.get(etcd::STORAGE_VERSION)?.unwrap_or_default(),
-            None => return Err(Unfit::Foreign),
+            None => return Err(RestoreError::NotEtcd),
         };
         let (mut hash, mut revision, mut keys) = (0, Revision(0), HashSet::<Bytes>::new());
         for name in root.buckets() {
             let name = name?;
             hash = crc32c::crc32c_append(hash, &name);
             let Some(bucket) = root.bucket(&name)? else { continue };
-            for row in bucket.rows() {
-                let row = row?;
-                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &row.key), &row.value);
+            for record in bucket.records() {
+                let record = record?;
+                hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &record.key), &record.value);
                 if name != etcd::KEY.as_bytes() {
                     continue;
                 }
-                let unreadable = || Unfit::Row { bucket: etcd::KEY, key: row.key.clone() };
-                let (id, is_deletion) = etcd::parse_change_key(&row.key).ok_or_else(unreadable)?;
+                let unreadable = || RestoreError::InvalidRecord { bucket: etcd::KEY, key: record.key.clone() };
+                let (id, is_deletion) = etcd::parse_change_key(&record.key).ok_or_else(unreadable)?;
                 revision = id.main;
-                let key = KeyValue::decode(row.value.clone()).map_err(|_| unreadable())?.key;
+                let key = KeyValue::decode(record.value.clone()).map_err(|_| unreadable())?.key;
                 if is_deletion {
                     keys.remove(&key);
                 } else if !keys.contains(&key) {
@@ -61,6 +61,6 @@ impl Contents {
             }
         }
         let version = String::from_utf8_lossy(&version).trim_end_matches('\0').to_owned();
-        Ok(Contents { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version })
+        Ok(SnapshotStatus { hash, revision, keys: keys.len(), file_bytes: reader.database_bytes(), version })
     }
 }

@@ -14,8 +14,8 @@
 //! revision: main u64, `_`, sub u64, and `t` for a deletion; big-endian, as all numbers in keys
 //! ```
 
-use kuorum_state::cluster::{Member, MemberId, Version, VersionChange};
-use kuorum_store::mvcc::Past;
+use kuorum_state::cluster::{Member, MemberId, EtcdVersion, VersionChange};
+use kuorum_store::mvcc::ExportedVersion;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_wal::SnapshotMark;
 use prost::encoding::encode_varint;
@@ -86,39 +86,39 @@ pub(super) fn parse_change_key(key: &[u8]) -> Option<(ChangeId, bool)> {
 
 /// An encoded `KeyValue` in two parts: the bytes before the user's value, and the bytes after it.
 #[derive(Default)]
-pub(super) struct KeyValue {
+pub(super) struct EncodedKeyValue {
     pub(super) head: Vec<u8>,
     pub(super) tail: Vec<u8>,
 }
 
-impl KeyValue {
+impl EncodedKeyValue {
     /// Replaces the content by this version. Leaves out fields that are 0 or empty, as etcd always does.
-    pub(super) fn set(&mut self, past: &Past<'_>) {
-        let KeyValue { head, tail } = self;
+    pub(super) fn set(&mut self, past: &ExportedVersion<'_>) {
+        let EncodedKeyValue { head, tail } = self;
         head.clear();
         tail.clear();
         head.push(0x0a);
         encode_varint(past.key.len() as u64, head);
         head.extend_from_slice(past.key);
-        let Some(row) = past.value else { return };
-        for (field, number) in [(0x10, row.created.0), (0x18, past.id.main.0), (0x20, row.version)] {
+        let Some(record) = past.value else { return };
+        for (field, number) in [(0x10, record.created.0), (0x18, past.id.main.0), (0x20, record.version)] {
             head.push(field);
             encode_varint(number.cast_unsigned(), head);
         }
-        if !row.value.is_empty() {
+        if !record.value.is_empty() {
             head.push(0x2a);
-            encode_varint(row.value.len() as u64, head);
+            encode_varint(record.value.len() as u64, head);
         }
-        if row.lease != 0 {
+        if record.lease != 0 {
             tail.push(0x30);
-            encode_varint(row.lease.cast_unsigned(), tail);
+            encode_varint(record.lease.cast_unsigned(), tail);
         }
     }
 }
 
 /// A member in etcd's JSON.
 #[derive(Serialize)]
-struct MemberRow<'a> {
+struct MemberJson<'a> {
     id: u64,
     #[serde(rename = "peerURLs")]
     peer_urls: &'a [String],
@@ -131,14 +131,14 @@ struct MemberRow<'a> {
 }
 
 pub(super) fn member(member: &Member) -> (Vec<u8>, Vec<u8>) {
-    let row = MemberRow {
+    let record = MemberJson {
         id: member.id.0,
         peer_urls: &member.peer_urls,
         is_learner: member.is_learner,
         name: &member.name,
         client_urls: &member.client_urls,
     };
-    (member_key(member.id), json(&row))
+    (member_key(member.id), json(&record))
 }
 
 pub(super) fn member_key(id: MemberId) -> Vec<u8> {
@@ -146,9 +146,9 @@ pub(super) fn member_key(id: MemberId) -> Vec<u8> {
 }
 
 /// Decodes a member.
-pub(super) fn parse_member(row: &[u8]) -> Option<Member> {
+pub(super) fn parse_member(record: &[u8]) -> Option<Member> {
     #[derive(Deserialize)]
-    struct Stored {
+    struct StoredMember {
         id: u64,
         #[serde(rename = "peerURLs", default)]
         peer_urls: Option<Vec<String>>,
@@ -159,7 +159,7 @@ pub(super) fn parse_member(row: &[u8]) -> Option<Member> {
         #[serde(rename = "clientURLs", default)]
         client_urls: Option<Vec<String>>,
     }
-    let Stored { id, peer_urls, is_learner, name, client_urls } = serde_json::from_slice(row).ok()?;
+    let StoredMember { id, peer_urls, is_learner, name, client_urls } = serde_json::from_slice(record).ok()?;
     let unstarted = Member::unstarted(MemberId(id), peer_urls.unwrap_or_default(), is_learner);
     Some(Member { name, client_urls: client_urls.unwrap_or_default(), ..unstarted })
 }
@@ -178,7 +178,7 @@ pub(super) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionCh
         #[serde(default)]
         enabled: bool,
     }
-    let parse = |text: &str| Version::parse(text).ok();
+    let parse = |text: &str| EtcdVersion::parse(text).ok();
     if key == CLUSTER_VERSION {
         return Some(Some(VersionChange::Cluster(parse(std::str::from_utf8(value).ok()?)?)));
     }
@@ -191,15 +191,15 @@ pub(super) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionCh
 
 /// The voters and learners in the record `confState`.
 #[derive(Deserialize, PartialEq, Eq, Debug)]
-pub(super) struct InForce {
+pub(super) struct Membership {
     #[serde(default)]
     pub(super) voters: Vec<u64>,
     #[serde(default)]
     pub(super) learners: Vec<u64>,
 }
 
-pub(super) fn parse_conf_state(row: &[u8]) -> Option<InForce> {
-    serde_json::from_slice(row).ok()
+pub(super) fn parse_conf_state(record: &[u8]) -> Option<Membership> {
+    serde_json::from_slice(record).ok()
 }
 
 /// Encodes the record `confState`, which has the voters and learners.
@@ -228,12 +228,12 @@ mod tests {
 
     #[test]
     fn versions_are_encoded_as_by_protobuf() {
-        use kuorum_store::mvcc::row::ValueRow;
+        use kuorum_store::mvcc::record::ValueRecord;
         let id = ChangeId { main: Revision(300), sub: 0 };
-        let mut encoded = KeyValue::default();
+        let mut encoded = EncodedKeyValue::default();
         for (lease, value) in [(0, ""), (-5, "value"), (7, "")] {
-            let row = ValueRow { created: Revision(200), version: 3, lease, value: value.as_bytes() };
-            encoded.set(&Past { key: b"key", id, value: Some(row) });
+            let record = ValueRecord { created: Revision(200), version: 3, lease, value: value.as_bytes() };
+            encoded.set(&ExportedVersion { key: b"key", id, value: Some(record) });
             let kv = mvccpb::KeyValue {
                 key: "key".into(),
                 create_revision: 200,
@@ -244,13 +244,13 @@ mod tests {
             };
             assert_eq!([&encoded.head, value.as_bytes(), &encoded.tail].concat(), kv.encode_to_vec());
         }
-        encoded.set(&Past { key: b"key", id, value: None });
+        encoded.set(&ExportedVersion { key: b"key", id, value: None });
         let deletion = mvccpb::KeyValue { key: "key".into(), ..mvccpb::KeyValue::default() };
         assert_eq!((encoded.head, encoded.tail.len()), (deletion.encode_to_vec(), 0));
     }
 
     #[test]
-    fn rows_are_those_that_etcd_writes() {
+    fn records_match_etcds() {
         let id = ChangeId { main: Revision(7), sub: 3 };
         assert_eq!(change_key(id, false), b"\0\0\0\0\0\0\0\x07_\0\0\0\0\0\0\0\x03");
         assert_eq!(parse_change_key(&change_key(id, false)), Some((id, false)));
@@ -263,13 +263,13 @@ mod tests {
         assert_eq!(member(&known), (b"66778899".to_vec(), expected.into()));
         assert_eq!(parse_member(expected.as_bytes()), Some(known));
         assert_eq!(parse_member_key(b"66778899"), Some(MemberId(0x6677_8899)));
-        let version = Version::parse("3.6").unwrap();
+        let version = EtcdVersion::parse("3.6").unwrap();
         let target = br#"{"target-version":"3.6.0","enabled":true}"#;
         assert_eq!(parse_version(DOWNGRADE, target), Some(Some(VersionChange::Downgrade(Some(version)))));
         assert_eq!(parse_version(CLUSTER_VERSION, b"3.6.0"), Some(Some(VersionChange::Cluster(version))));
         let mark = SnapshotMark { index: Index::new(5), term: Term::new(2), voters: vec![7], learners: Vec::new() };
         assert_eq!(conf_state(&mark), br#"{"voters":[7],"auto_leave":false}"#);
-        let in_force = InForce { voters: vec![7], learners: Vec::new() };
-        assert_eq!(parse_conf_state(&conf_state(&mark)), Some(in_force));
+        let membership = Membership { voters: vec![7], learners: Vec::new() };
+        assert_eq!(parse_conf_state(&conf_state(&mark)), Some(membership));
     }
 }

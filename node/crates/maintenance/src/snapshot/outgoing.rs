@@ -7,132 +7,132 @@ use std::fmt;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kuorum_base::clock::rest;
-use kuorum_base::files::room;
+use kuorum_base::clock::throttle;
+use kuorum_base::files::disk_reserve;
 use kuorum_proto::etcdserverpb::AlarmMember;
 use kuorum_proto::leasepb::Lease;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth;
 use kuorum_state::cluster::{self, Members};
-use kuorum_state::lease::{Granted, Leases};
+use kuorum_state::lease::{StoredLease, Leases};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{AppliedMark, Export, Past, Store};
-use kuorum_store::sorted::{RUN_BYTES_MAX, Sorted, Sorter};
+use kuorum_store::mvcc::{LastApplied, StoreExport, ExportedVersion, Store};
+use kuorum_store::external_sort::{RUN_BYTES_MAX, SortedRecords, ExternalSorter};
 use kuorum_store::storage::StorageError;
 use prost::Message as _;
 
-use super::bolt::{Plan, Room, WriteError, Writer};
-use super::etcd::{self, KeyValue};
+use super::bolt::{FileLayout, RecordSize, BoltWriteError, BoltWriter};
+use super::etcd::{self, EncodedKeyValue};
 
 /// How many versions are read between two checks for cancellation.
-const VERSIONS_PER_LOOK: u64 = 1_024;
+const VERSIONS_PER_CHECK: u64 = 1_024;
 /// The sort file is larger than the history by one part in this many, for its record headers.
-const COPY_MORE_DIVISOR: u64 = 8;
+const OVERHEAD_DIVISOR: u64 = 8;
 
 /// A snapshot that is ready to be written.
-pub struct Outgoing {
+pub struct PreparedSnapshot {
     /// The store's revision in this snapshot.
     pub revision: Revision,
     /// The last Raft entry in this snapshot.
-    pub applied: AppliedMark,
+    pub applied: LastApplied,
     /// The records of the bucket `key`.
-    history: Sorted,
+    history: SortedRecords,
     /// All other buckets.
-    buckets: Vec<Bucket>,
-    plan: Plan,
+    buckets: Vec<SmallBucket>,
+    plan: FileLayout,
 }
 
-struct Bucket {
+struct SmallBucket {
     name: &'static str,
     /// Records in key order.
-    rows: Vec<(Vec<u8>, Vec<u8>)>,
+    records: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// The reason why a snapshot failed.
 #[derive(Debug)]
-pub enum Failure {
+pub enum SnapshotError {
     Storage(StorageError),
     /// An I/O error while sorting the history.
     Sorting(io::Error),
-    Writing(WriteError),
-    NoRoom {
+    Writing(BoltWriteError),
+    NoSpace {
         needed_bytes: u64,
         free_bytes: u64,
     },
     /// The caller cancelled the snapshot.
-    Unwanted,
+    Cancelled,
 }
 
-impl From<StorageError> for Failure {
-    fn from(error: StorageError) -> Failure {
-        Failure::Storage(error)
+impl From<StorageError> for SnapshotError {
+    fn from(error: StorageError) -> SnapshotError {
+        SnapshotError::Storage(error)
     }
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure::Sorting(error)
+impl From<io::Error> for SnapshotError {
+    fn from(error: io::Error) -> SnapshotError {
+        SnapshotError::Sorting(error)
     }
 }
 
-impl From<WriteError> for Failure {
-    fn from(error: WriteError) -> Failure {
-        Failure::Writing(error)
+impl From<BoltWriteError> for SnapshotError {
+    fn from(error: BoltWriteError) -> SnapshotError {
+        SnapshotError::Writing(error)
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Storage(error) => error.fmt(f),
-            Failure::Sorting(error) => write!(f, "sorting the history on disk: {error}"),
-            Failure::Writing(error) => error.fmt(f),
-            Failure::NoRoom { needed_bytes, free_bytes } => write!(
+            SnapshotError::Storage(error) => error.fmt(f),
+            SnapshotError::Sorting(error) => write!(f, "sorting the history on disk: {error}"),
+            SnapshotError::Writing(error) => error.fmt(f),
+            SnapshotError::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
                 "a snapshot needs {} MiB of free disk on this member, which has {}; free some space, or use another member",
                 needed_bytes >> 20,
                 free_bytes >> 20
             ),
-            Failure::Unwanted => write!(f, "the snapshot was cancelled"),
+            SnapshotError::Cancelled => write!(f, "the snapshot was cancelled"),
         }
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for SnapshotError {}
 
-impl Outgoing {
+impl PreparedSnapshot {
     /// The largest store that is sorted in memory alone, in bytes.
     const MEMORY_BYTES: u64 = RUN_BYTES_MAX as u64;
 
     /// Checks that a copy of the history fits into `dir` and leaves enough free space for writes.
-    pub fn check_room(store: &Store, dir: &Path) -> Result<(), Failure> {
+    pub fn check_free_space(store: &Store, dir: &Path) -> Result<(), SnapshotError> {
         let stored_bytes = store.in_use_bytes();
-        let needed_bytes = stored_bytes + stored_bytes / COPY_MORE_DIVISOR;
-        let free_bytes = room::left_bytes(dir);
-        if needed_bytes <= Outgoing::MEMORY_BYTES || needed_bytes <= free_bytes {
+        let needed_bytes = stored_bytes + stored_bytes / OVERHEAD_DIVISOR;
+        let free_bytes = disk_reserve::available_bytes(dir);
+        if needed_bytes <= PreparedSnapshot::MEMORY_BYTES || needed_bytes <= free_bytes {
             return Ok(());
         }
-        Err(Failure::NoRoom { needed_bytes, free_bytes })
+        Err(SnapshotError::NoSpace { needed_bytes, free_bytes })
     }
 
-    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_wanted`
+    /// Reads the store as of its last commit. Sorts a large history in a file in `dir`. Stops early when `is_upgrade`
     /// returns false.
-    pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Outgoing, Failure> {
+    pub fn read(store: &Store, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<PreparedSnapshot, SnapshotError> {
         let export = store.export()?;
         let (revision, applied, buckets) = (export.revision, export.applied, buckets(&export)?);
         let history = history(export, dir, is_wanted)?;
-        let mut plan = Plan::default();
+        let mut plan = FileLayout::default();
         plan.bucket(etcd::KEY);
-        let mut rows = history.rows()?;
-        while let Some((key, value)) = rows.next()? {
-            plan.row(Room::of(key, value));
-            rest::if_due();
+        let mut records = history.records()?;
+        while let Some((key, value)) = records.next()? {
+            plan.record(RecordSize::of(key, value));
+            throttle::pause_if_due();
         }
         for bucket in &buckets {
             plan.bucket(bucket.name);
-            bucket.rows.iter().for_each(|(key, value)| plan.row(Room::of(key, value)));
+            bucket.records.iter().for_each(|(key, value)| plan.record(RecordSize::of(key, value)));
         }
-        Ok(Outgoing { revision, applied, history, buckets, plan })
+        Ok(PreparedSnapshot { revision, applied, history, buckets, plan })
     }
 
     /// The size of the file, without the trailing hash.
@@ -141,17 +141,17 @@ impl Outgoing {
     }
 
     /// Writes the file. The caller appends the SHA-256.
-    pub fn write<W: Write>(self, out: W) -> Result<W, Failure> {
-        let mut writer = Writer::new(self.plan, out)?;
+    pub fn write<W: Write>(self, out: W) -> Result<W, SnapshotError> {
+        let mut writer = BoltWriter::new(self.plan, out)?;
         writer.bucket(etcd::KEY)?;
-        let mut rows = self.history.rows()?;
-        while let Some((key, value)) = rows.next()? {
-            writer.row(Room::of(key, value), key, value)?;
+        let mut records = self.history.records()?;
+        while let Some((key, value)) = records.next()? {
+            writer.record(RecordSize::of(key, value), key, value)?;
         }
         for bucket in &self.buckets {
             writer.bucket(bucket.name)?;
-            for (key, value) in &bucket.rows {
-                writer.row(Room::of(key, value), key, value)?;
+            for (key, value) in &bucket.records {
+                writer.record(RecordSize::of(key, value), key, value)?;
             }
         }
         Ok(writer.finish()?)
@@ -159,14 +159,14 @@ impl Outgoing {
 }
 
 /// Makes the records of the bucket `key`: the MVCC history in revision order.
-fn history(export: Export, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<Sorted, Failure> {
-    let mut sorter = Sorter::new(dir);
-    let (mut encoded, mut count, mut newest) = (KeyValue::default(), 0_u64, Revision(0));
+fn history(export: StoreExport, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<SortedRecords, SnapshotError> {
+    let mut sorter = ExternalSorter::new(dir);
+    let (mut encoded, mut count, mut newest) = (EncodedKeyValue::default(), 0_u64, Revision(0));
     let (revision, compacted) = (export.revision, export.compacted);
-    export.visit_versions::<Failure>(compacted, &mut |past: Past<'_>| {
+    export.visit_versions::<SnapshotError>(compacted, &mut |past: ExportedVersion<'_>| {
         count += 1;
-        if count.is_multiple_of(VERSIONS_PER_LOOK) && !is_wanted() {
-            return Err(Failure::Unwanted);
+        if count.is_multiple_of(VERSIONS_PER_CHECK) && !is_wanted() {
+            return Err(SnapshotError::Cancelled);
         }
         newest = newest.max(past.id.main);
         encoded.set(&past);
@@ -183,31 +183,31 @@ fn history(export: Export, dir: &Path, is_wanted: &dyn Fn() -> bool) -> Result<S
 }
 
 /// Makes all buckets except `key`.
-fn buckets(export: &Export) -> Result<Vec<Bucket>, StorageError> {
-    let damaged = |what| StorageError::Damaged { what };
-    let row = export.sys_get(cluster::MEMBERS_ROW)?.unwrap_or_default();
-    let removed = export.sys_get(cluster::REMOVED_ROW)?;
-    let members = Members::from_rows(&row, removed.as_deref()).map_err(|_| damaged("the list of members"))?;
+fn buckets(export: &StoreExport) -> Result<Vec<SmallBucket>, StorageError> {
+    let corrupt = |what| StorageError::CorruptRecord { what };
+    let row = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
+    let removed = export.sys_get(cluster::REMOVED_KEY)?;
+    let members = Members::from_records(&row, removed.as_deref()).map_err(|_| corrupt("the list of members"))?;
     let alarms = Alarms::default();
-    if !alarms.recover(&export.sys_get(alarm::ROW)?.unwrap_or_default()) {
-        return Err(damaged("the alarms' record"));
+    if !alarms.recover(&export.sys_get(alarm::RECORD_KEY)?.unwrap_or_default()) {
+        return Err(corrupt("the alarms' record"));
     }
     let lease = |(name, value): &(bytes::Bytes, bytes::Bytes)| {
-        let granted = Granted::from_row(name, value).ok_or_else(|| damaged("a lease's record"))?;
-        let Granted { id, ttl_seconds, remaining_ttl_seconds } = granted;
+        let granted = StoredLease::from_record(name, value).ok_or_else(|| corrupt("a lease's record"))?;
+        let StoredLease { id, ttl_seconds, remaining_ttl_seconds } = granted;
         let lease = Lease { id: id.0, ttl: ttl_seconds, remaining_ttl: remaining_ttl_seconds };
         Ok((id.0.to_be_bytes().to_vec(), lease.encode_to_vec()))
     };
-    let leases: Result<_, StorageError> = export.sys_scan(Leases::row_prefix())?.iter().map(lease).collect();
+    let leases: Result<_, StorageError> = export.sys_scan(Leases::record_prefix())?.iter().map(lease).collect();
     let alarm = |alarm: AlarmMember| (alarm.encode_to_vec(), Vec::new());
-    let versions = export.sys_get(cluster::VERSIONS_ROW)?;
-    members.recover_versions(versions.as_deref()).map_err(|_| damaged("the versions' record"))?;
+    let versions = export.sys_get(cluster::VERSIONS_KEY)?;
+    members.recover_versions(versions.as_deref()).map_err(|_| corrupt("the versions' record"))?;
     let version = members.versions().cluster.to_string();
     let users =
-        auth::State::from_rows(export.sys_scan(auth::ROWS)?).ok_or_else(|| damaged("a record of a user or a role"))?;
-    let switch = vec![
-        row_of(etcd::AUTH_ENABLED, &[u8::from(users.is_enabled())]),
-        row_of(etcd::AUTH_REVISION, &users.revision().to_be_bytes()),
+        auth::AuthState::from_records(export.sys_scan(auth::RECORD_PREFIX)?).ok_or_else(|| corrupt("a record of a user or a role"))?;
+    let auth_records = vec![
+        record_of(etcd::AUTH_ENABLED, &[u8::from(users.is_enabled())]),
+        record_of(etcd::AUTH_REVISION, &users.revision().to_be_bytes()),
     ];
     let [users, roles] = users.to_etcd();
     let removed = members.removed().into_iter().map(|id| (etcd::member_key(id), etcd::REMOVED.to_vec()));
@@ -217,34 +217,34 @@ fn buckets(export: &Export) -> Result<Vec<Bucket>, StorageError> {
         (etcd::ALARM, alarms.list(0).into_iter().map(alarm).collect()),
         (etcd::MEMBERS, members.list().iter().map(etcd::member).collect()),
         (etcd::MEMBERS_REMOVED, removed.collect()),
-        (etcd::CLUSTER, vec![row_of(etcd::CLUSTER_VERSION, version.as_bytes())]),
-        (etcd::AUTH, switch),
+        (etcd::CLUSTER, vec![record_of(etcd::CLUSTER_VERSION, version.as_bytes())]),
+        (etcd::AUTH, auth_records),
         (etcd::AUTH_USERS, users),
         (etcd::AUTH_ROLES, roles),
     ];
-    let sorted = |(name, mut rows): (_, Vec<_>)| {
-        rows.sort_unstable();
-        Bucket { name, rows }
+    let sorted = |(name, mut records): (_, Vec<_>)| {
+        records.sort_unstable();
+        SmallBucket { name, records }
     };
     Ok(buckets.into_iter().map(sorted).collect())
 }
 
-fn meta(export: &Export, members: &Members) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn meta(export: &StoreExport, members: &Members) -> Vec<(Vec<u8>, Vec<u8>)> {
     let (index, term) = (export.applied.index, export.applied.term);
-    let mut rows = vec![
-        row_of(etcd::CONSISTENT_INDEX, &index.get().to_be_bytes()),
-        row_of(etcd::TERM, &term.get().to_be_bytes()),
-        row_of(etcd::CONF_STATE, &etcd::conf_state(&members.mark(index, term))),
-        row_of(etcd::STORAGE_VERSION, members.versions().cluster.to_string().as_bytes()),
+    let mut records = vec![
+        record_of(etcd::CONSISTENT_INDEX, &index.get().to_be_bytes()),
+        record_of(etcd::TERM, &term.get().to_be_bytes()),
+        record_of(etcd::CONF_STATE, &etcd::conf_state(&members.snapshot_mark(index, term))),
+        record_of(etcd::STORAGE_VERSION, members.versions().cluster.to_string().as_bytes()),
     ];
     if export.compacted.0 > 0 {
         let compacted = etcd::revision(export.compacted);
-        rows.push(row_of(etcd::SCHEDULED_COMPACTION, &compacted));
-        rows.push(row_of(etcd::FINISHED_COMPACTION, &compacted));
+        records.push(record_of(etcd::SCHEDULED_COMPACTION, &compacted));
+        records.push(record_of(etcd::FINISHED_COMPACTION, &compacted));
     }
-    rows
+    records
 }
 
-fn row_of(key: &[u8], value: &[u8]) -> (Vec<u8>, Vec<u8>) {
+fn record_of(key: &[u8], value: &[u8]) -> (Vec<u8>, Vec<u8>) {
     (key.to_vec(), value.to_vec())
 }

@@ -6,44 +6,44 @@
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::{self, Applier, Asked};
+use kuorum_state::apply::{self, Applier, EntryOrigin};
 use kuorum_state::auth::Auth;
-use kuorum_state::auth::change::Change;
+use kuorum_state::auth::change::AuthChange;
 use kuorum_state::cluster::{self, Members};
 use kuorum_state::command::Command;
 use kuorum_state::lease::Leases;
-use kuorum_state::policy::epoch::Epoch;
-use kuorum_state::policy::plugins::Registry;
+use kuorum_state::policy::epoch::PolicyEpoch;
+use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{AppliedMark, KvHash, ReadError, Store, Writer};
+use kuorum_store::mvcc::{LastApplied, KvHash, ReadError, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, Index, LogEntry};
 
 pub struct Replay {
     store: Store,
     applier: Applier,
-    epoch: Epoch,
+    epoch: PolicyEpoch,
     /// The applied index and term of the new store, in its own Raft log.
-    applied: AppliedMark,
+    applied: LastApplied,
     /// The newest revision at which the store's hash matched its source's. 0 for none.
-    pub proven: Revision,
+    pub verified_revision: Revision,
     /// The Unix time of the state reached, if backups record it.
     pub at_ms: Option<u64>,
     /// True if the backups may lack some of what happened at the revision that was asked for.
     pub is_partial: bool,
     /// The last entry that changed users, leases or alarms since the last new revision.
-    pub(super) unrevised: Option<Index>,
+    pub(super) last_non_kv_change: Option<Index>,
 }
 
 impl Replay {
     /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
     pub(super) fn new(
         store: &Store,
-        writer: Writer,
-        applied: AppliedMark,
+        writer: StoreWriter,
+        applied: LastApplied,
         ttl_seconds_min: i64,
     ) -> Result<Replay, StorageError> {
-        let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), Registry::default());
+        let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
         apply::recover(store, &leases, &alarms, &registry)?;
         let auth = Auth::default();
         apply::auth::recover(store, &auth)?;
@@ -51,13 +51,13 @@ impl Replay {
         let applier = Applier::new(writer, leases, alarms, Members::new(Vec::new()), registry);
         Ok(Replay {
             store: store.clone(),
-            applier: applier.guarded_by(&auth, None),
+            applier: applier.with_auth(&auth, None),
             epoch,
             applied,
-            proven: Revision(0),
+            verified_revision: Revision(0),
             at_ms: None,
             is_partial: false,
-            unrevised: None,
+            last_non_kv_change: None,
         })
     }
 
@@ -85,17 +85,17 @@ impl Replay {
             }
             // The entry passed admission under the policies of its time.
             self.epoch.set(header.policy_epoch);
-            let is_unrevised = match &command {
-                Command::Auth(change) => !matches!(**change, Change::Authenticate(_)),
+            let is_non_kv = match &command {
+                Command::Auth(change) => !matches!(**change, AuthChange::Authenticate(_)),
                 Command::Alarm(request) => request.action() != AlarmAction::Get,
                 command => matches!(command, Command::LeaseGrant(_) | Command::LeaseRevoke(_)),
             };
-            self.unrevised = is_unrevised.then_some(index).or(self.unrevised);
+            self.last_non_kv_change = is_non_kv.then_some(index).or(self.last_non_kv_change);
         }
         let revision = self.revision();
         let entry = LogEntry { term: self.applied.term, index, kind: EntryKind::Normal, data };
-        let answer = self.applier.apply(entry, Asked::Elsewhere)?;
-        self.unrevised.take_if(|_| self.applier.revision() > revision);
+        let answer = self.applier.apply(entry, EntryOrigin::Remote)?;
+        self.last_non_kv_change.take_if(|_| self.applier.revision() > revision);
         if self.applier.is_batch_full() {
             self.applier.commit(self.applied)?;
             // In a running member, a background job does this.
@@ -111,13 +111,13 @@ impl Replay {
     }
 
     /// Replaces the identity record with this member's.
-    pub(super) fn identify(&mut self, row: Vec<u8>) {
-        self.applier.sys_put(cluster::IDENTITY_ROW, row);
+    pub(super) fn set_identity(&mut self, record: Vec<u8>) {
+        self.applier.sys_put(cluster::IDENTITY_KEY, record);
     }
 
     /// Bumps the revision, and marks all earlier revisions as compacted.
-    pub(super) fn raise(&mut self, to: Revision) {
-        self.applier.raise(to);
+    pub(super) fn bump_revision(&mut self, to: Revision) {
+        self.applier.raise_revision(to);
     }
 
     /// Makes the store durable.

@@ -7,55 +7,55 @@ use std::path::Path;
 use kuorum_proto::authpb;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::apply;
-use kuorum_state::auth::{Auth, State};
-use kuorum_state::cluster::{self, ClusterId, Identity, Member, MemberId, Members};
+use kuorum_state::auth::{Auth, AuthState};
+use kuorum_state::cluster::{self, ClusterId, MemberIdentity, Member, MemberId, Members};
 use kuorum_state::lease::{LeaseId, LeaseInfo, Leases};
-use kuorum_state::policy::plugins::Registry;
-use kuorum_store::mvcc::filter::Floor;
-use kuorum_store::mvcc::query::{Change, Previous, RangeQuery};
+use kuorum_state::policy::plugins::PluginRegistry;
+use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::query::{Change, PreviousVersion, RangeQuery};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, AppliedMark, HistoryLimit, MvccOptions, Store, Writer};
+use kuorum_store::mvcc::{self, LastApplied, HistoryLimit, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use kuorum_wal::{Index, Term};
 
-use super::{Contents, Hashed, Incoming, Outgoing, Owner, Unfit, state};
-use crate::encryption::Keys;
+use super::{SnapshotStatus, HashingWriter, RestoreSource, PreparedSnapshot, RestoreTarget, RestoreError, fingerprint};
+use crate::encryption::DecryptionKeys;
 
-const APPLIED: AppliedMark = AppliedMark { index: Index::new(3), term: Term::new(2) };
+const APPLIED: LastApplied = LastApplied { index: Index::new(3), term: Term::new(2) };
 
 fn members() -> Members {
     Members::new(vec![Member::unstarted(MemberId(7), vec!["http://a:1".into()], false)])
 }
 
-fn opened(dir: &Path) -> (Store, Writer) {
-    let floor = Floor::new();
+fn opened(dir: &Path) -> (Store, StoreWriter) {
+    let floor = CompactionFloor::new();
     let storage = Storage::open(&dir.join("store"), floor.filters()).unwrap();
     let (store, writer, _) = mvcc::open(storage, floor, MvccOptions::new(dir.join("index"), 100)).unwrap();
     (store, writer)
 }
 
 /// Makes a state with authentication on, and one role.
-fn users() -> State {
+fn users() -> AuthState {
     let permission = authpb::Permission { key: "k".into(), range_end: "l".into(), ..authpb::Permission::default() };
     let role = authpb::Role { name: "reader".into(), key_permission: vec![permission] };
     let user = authpb::User { name: "root".into(), password: "$2a$".into(), roles: vec!["root".into()], options: None };
-    State::from_etcd((true, 9), vec![user], vec![role]).unwrap()
+    AuthState::from_etcd((true, 9), vec![user], vec![role]).unwrap()
 }
 
 /// Makes a store whose keys are written, rewritten, deleted and created anew. It has a lease and an alarm, and is
 /// compacted at revision 70.
 fn filled(dir: &Path) -> Store {
     let (store, mut writer) = opened(dir);
-    for (name, row) in members().to_rows() {
-        writer.sys_put(name, row);
+    for (name, record) in members().to_records() {
+        writer.sys_put(name, record);
     }
-    let row = Leases::new(1).grant(LeaseId(5), 600).unwrap().1;
-    writer.sys_put(&row.name, row.value.unwrap());
+    let record = Leases::new(1).grant(LeaseId(5), 600).unwrap().1;
+    writer.sys_put(&record.name, record.value.unwrap());
     let alarms = Alarms::default();
     alarms.activate(7, 1);
-    writer.sys_put(kuorum_state::alarm::ROW, alarms.to_row());
-    for (name, row) in users().to_rows() {
-        writer.sys_put(&name, row);
+    writer.sys_put(kuorum_state::alarm::RECORD_KEY, alarms.to_record());
+    for (name, record) in users().to_records() {
+        writer.sys_put(&name, record);
     }
     for number in 0..150_u8 {
         let mut txn = writer.txn();
@@ -71,53 +71,53 @@ fn filled(dir: &Path) -> Store {
         txn.finish();
     }
     writer.compact(Revision(70)).unwrap();
-    writer.commit(AppliedMark { index: Index::new(200), term: Term::new(4) }).unwrap();
+    writer.commit(LastApplied { index: Index::new(200), term: Term::new(4) }).unwrap();
     store
 }
 
 fn saved(store: &Store, dir: &Path) -> std::path::PathBuf {
     let path = dir.join("saved.db");
-    let outgoing = Outgoing::read(store, dir, &|| true).unwrap();
+    let outgoing = PreparedSnapshot::read(store, dir, &|| true).unwrap();
     let bytes = outgoing.file_bytes();
-    let (mut file, hash) = outgoing.write(Hashed::new(File::create(&path).unwrap())).unwrap().finish();
+    let (mut file, hash) = outgoing.write(HashingWriter::new(File::create(&path).unwrap())).unwrap().finish();
     assert_eq!(file.metadata().unwrap().len(), bytes);
     file.write_all(&hash).unwrap();
     path
 }
 
-fn restored(file: &Path, dir: &Path, bump: u64) -> super::Restored {
+fn restored(file: &Path, dir: &Path, bump: u64) -> super::RestoreSummary {
     restore(file, dir, bump).unwrap()
 }
 
-fn restore(file: &Path, dir: &Path, bump: u64) -> Result<super::Restored, Unfit> {
+fn restore(file: &Path, dir: &Path, bump: u64) -> Result<super::RestoreSummary, RestoreError> {
     let members = members();
-    let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(7) };
-    let owner = Owner { identity, is_new_cluster: true, members: &members, applied: APPLIED, ttl_seconds_min: 1 };
+    let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(7) };
+    let owner = RestoreTarget { identity, is_new_cluster: true, members: &members, applied: APPLIED, ttl_seconds_min: 1 };
     let options = MvccOptions::new(dir.join("index"), 100);
-    Incoming::open(file, false, &Keys::default())?.restore(&owner, bump, (dir, &dir.join("store")), options)
+    RestoreSource::open(file, false, &DecryptionKeys::default())?.restore(&owner, bump, (dir, &dir.join("store")), options)
 }
 
 /// Reads everything that clients can read from a store.
-fn told(store: &Store) -> impl PartialEq + std::fmt::Debug {
+fn observable_state(store: &Store) -> impl PartialEq + std::fmt::Debug {
     let read = |revision| {
         let query = RangeQuery { key: "\0".into(), range_end: "\0".into(), revision, ..RangeQuery::default() };
         store.range(&query).map(|answer| answer.kvs).map_err(|error| error.to_string())
     };
     let reads: Vec<_> = (69..=store.revision().0).map(read).collect();
-    let limit = HistoryLimit { revisions_max: 1_000, bytes_max: 1 << 30, rows_max: 1_000 };
+    let limit = HistoryLimit { revisions_max: 1_000, bytes_max: 1 << 30, records_max: 1_000 };
     let history = store.history(Revision(71), store.revision(), limit, &mut |_| true).unwrap();
-    let is_new = |previous| matches!(previous, Previous::Absent);
+    let is_new = |previous| matches!(previous, PreviousVersion::Absent);
     let change = |change: Change| (change.id, change.kind, change.kv, is_new(change.previous));
     let changes: Vec<_> = history.changes.into_iter().map(change).collect();
     (reads, changes, store.hash(0).unwrap().hash, store.hash(75).unwrap().hash)
 }
 
 #[test]
-fn a_store_comes_back_from_its_snapshot() {
+fn a_store_round_trips_through_its_snapshot() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = filled(from.path());
     let file = saved(&store, from.path());
-    let contents = Contents::read(&file).unwrap();
+    let contents = SnapshotStatus::read(&file).unwrap();
     let figures = (contents.revision, contents.keys as u64, contents.version.as_str());
     assert_eq!(figures, (store.revision(), store.key_count(), "3.7.0"));
 
@@ -125,16 +125,16 @@ fn a_store_comes_back_from_its_snapshot() {
     let (copy, writer) = opened(to.path());
     assert_eq!((restored.revision, restored.compacted), (store.revision(), Revision(70)));
     assert_eq!((restored.keys, restored.hash), (store.key_count(), store.hash(0).unwrap().hash));
-    assert_eq!(told(&copy), told(&store));
+    assert_eq!(observable_state(&copy), observable_state(&store));
     let (leases, alarms) = (Leases::new(1), Alarms::default());
-    apply::recover(&copy, &leases, &alarms, &Registry::default()).unwrap();
+    apply::recover(&copy, &leases, &alarms, &PluginRegistry::default()).unwrap();
     let (info, keys) = (leases.time_to_live(LeaseId(5), 0, Term::new(1)), leases.keys(LeaseId(5)).unwrap());
     assert_eq!(info.unwrap(), LeaseInfo { granted_ttl_seconds: 600, remaining_ttl_seconds: 599 });
     assert!(!keys.is_empty() && alarms.no_space());
     let auth = Auth::default();
     apply::auth::recover(&copy, &auth).unwrap();
-    assert_eq!(*auth.see(), users());
-    assert!(copy.sys_get(cluster::IDENTITY_ROW).unwrap().is_some());
+    assert_eq!(*auth.view(), users());
+    assert!(copy.sys_get(cluster::IDENTITY_KEY).unwrap().is_some());
     // The copy and the original must behave alike afterwards.
     for (store, mut writer) in [(copy, writer), opened_again(store, from.path())] {
         writer.compact(Revision(100)).unwrap();
@@ -146,7 +146,7 @@ fn a_store_comes_back_from_its_snapshot() {
     }
 }
 
-fn opened_again(store: Store, dir: &Path) -> (Store, Writer) {
+fn opened_again(store: Store, dir: &Path) -> (Store, StoreWriter) {
     drop(store);
     opened(dir)
 }
@@ -162,7 +162,7 @@ fn a_bump_compacts_all_and_shows_in_the_next_snapshot() {
     let (copy, _writer) = opened(to.path());
     let again = tempfile::tempdir().unwrap();
     let file = saved(&copy, to.path());
-    assert_eq!(Contents::read(&file).unwrap().revision, raised);
+    assert_eq!(SnapshotStatus::read(&file).unwrap().revision, raised);
     let second = restored(&file, again.path(), 0);
     assert_eq!((second.revision, second.compacted, second.keys), (raised, raised, store.key_count()));
     assert_eq!(second.hash, first.hash);
@@ -174,7 +174,7 @@ fn revisions_that_are_nearly_used_up_are_refused() {
     let store = filled(from.path());
     let file = saved(&store, from.path());
     let left = u64::try_from(Revision::RESTORED_MAX.0 - store.revision().0).unwrap();
-    assert!(matches!(restore(&file, to.path(), left + 1), Err(Unfit::BumpTooLarge)));
+    assert!(matches!(restore(&file, to.path(), left + 1), Err(RestoreError::BumpTooLarge)));
     assert_eq!(restored(&file, to.path(), left).revision, Revision::RESTORED_MAX);
     let (copy, mut writer) = opened(to.path());
     let mut txn = writer.txn();
@@ -182,34 +182,34 @@ fn revisions_that_are_nearly_used_up_are_refused() {
     txn.finish();
     writer.commit(APPLIED).unwrap();
     let refused = restore(&saved(&copy, to.path()), again.path(), 0).unwrap_err();
-    assert!(matches!(refused, Unfit::UsedUp { revision } if revision == Revision::RESTORED_MAX.next()), "{refused}");
+    assert!(matches!(refused, RestoreError::RevisionsExhausted { revision } if revision == Revision::RESTORED_MAX.next()), "{refused}");
 }
 
 #[test]
-fn a_snapshot_that_nobody_wants_any_more_ends() {
+fn a_cancelled_snapshot_stops() {
     let dir = tempfile::tempdir().unwrap();
     let (store, mut writer) = opened(dir.path());
-    members().to_rows().into_iter().for_each(|(name, row)| writer.sys_put(name, row));
+    members().to_records().into_iter().for_each(|(name, record)| writer.sys_put(name, record));
     for number in 0..2_000 {
         let mut txn = writer.txn();
         txn.put(number.to_string().into(), "".into(), 0);
         txn.finish();
     }
     writer.commit(APPLIED).unwrap();
-    assert!(matches!(Outgoing::read(&store, dir.path(), &|| false), Err(super::Failure::Unwanted)));
+    assert!(matches!(PreparedSnapshot::read(&store, dir.path(), &|| false), Err(super::SnapshotError::Cancelled)));
 }
 
 #[test]
-fn states_differ_where_the_number_of_the_last_change_is_the_same() {
+fn fingerprints_differ_for_the_same_transaction_id() {
     let [one, other] = ["1", "2"].map(|value| {
         let dir = tempfile::tempdir().unwrap();
         let (store, mut writer) = opened(dir.path());
-        members().to_rows().into_iter().for_each(|(name, row)| writer.sys_put(name, row));
+        members().to_records().into_iter().for_each(|(name, record)| writer.sys_put(name, record));
         let mut txn = writer.txn();
         txn.put("a".into(), value.into(), 0);
         txn.finish();
         writer.commit(APPLIED).unwrap();
-        state(&saved(&store, dir.path())).unwrap()
+        fingerprint(&saved(&store, dir.path())).unwrap()
     });
     assert!(one.starts_with("2 ") && other.starts_with("2 ") && one != other, "{one}, {other}");
 }
@@ -221,11 +221,11 @@ fn what_is_no_snapshot_is_refused() {
     let whole = std::fs::read(&file).unwrap();
     let opened = |bytes: &[u8], skip| {
         std::fs::write(&file, bytes).unwrap();
-        Incoming::open(&file, skip, &Keys::default()).err()
+        RestoreSource::open(&file, skip, &DecryptionKeys::default()).err()
     };
-    assert!(matches!(opened(&whole[..whole.len() - 32], false), Some(Unfit::NoHash)));
+    assert!(matches!(opened(&whole[..whole.len() - 32], false), Some(RestoreError::NoHash)));
     assert!(opened(&whole[..whole.len() - 32], true).is_none());
-    assert!(matches!(opened(&whole[..5_000], true), Some(Unfit::File(_))));
-    assert!(matches!(opened(b"", false), Some(Unfit::File(_))));
-    assert!(matches!(Incoming::open(&dir.path().join("none"), false, &Keys::default()).err(), Some(Unfit::Open(_))));
+    assert!(matches!(opened(&whole[..5_000], true), Some(RestoreError::File(_))));
+    assert!(matches!(opened(b"", false), Some(RestoreError::File(_))));
+    assert!(matches!(RestoreSource::open(&dir.path().join("none"), false, &DecryptionKeys::default()).err(), Some(RestoreError::Open(_))));
 }

@@ -17,14 +17,14 @@ use std::path::Path;
 use bytes::Bytes;
 use kuorum_base::warn;
 use kuorum_proto::{raftpb, snappb};
-use kuorum_state::cluster::{Change, Member, MemberId, Members};
-use kuorum_wal::{EntryKind, Index, LogEntry, Passed, Term};
+use kuorum_state::cluster::{MemberChange, Member, MemberId, Members};
+use kuorum_wal::{EntryKind, Index, LogEntry, SkippedItem, Term};
 use prost::Message;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::etcd::{self, InForce};
-use super::stopped::correct;
+use super::etcd::{self, Membership};
+use super::etcd_dir::correct_members;
 
 const KEYS_PREFIX: &str = "/1";
 const MEMBERS_PREFIX: &str = "/0/members/";
@@ -35,17 +35,17 @@ const LEARNERS_MAX: usize = 1;
 
 /// The newest part of a WAL that has no gap, as far as it concerns the v2 store.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct V2History {
     /// The entry before that part.
     start: Index,
     last: (Index, Term),
     /// The entries at which etcd has saved the store.
     marks: Vec<(Index, Term)>,
-    events: Vec<(Index, Event)>,
+    events: Vec<(Index, V2Event)>,
 }
 
-enum Event {
-    Change(Change),
+enum V2Event {
+    Change(MemberChange),
     Published(MemberId, Attributes),
     Set(String),
     Deleted { key: String, is_recursive: bool },
@@ -60,34 +60,34 @@ struct Attributes {
 }
 
 /// The store as of some entry, and what happened to it since.
-pub(super) struct Store {
+pub(super) struct V2Store {
     /// `None` if no file has it and the WAL does not reach back far enough.
-    saved: Option<Saved>,
-    events: Vec<(Index, Event)>,
+    saved: Option<V2Snapshot>,
+    events: Vec<(Index, V2Event)>,
 }
 
 #[derive(Default)]
-struct Saved {
+struct V2Snapshot {
     members: Vec<Member>,
     removed: Vec<MemberId>,
     keys: BTreeSet<String>,
 }
 
-impl History {
-    pub(super) fn pass(&mut self, passed: Passed<'_>) {
+impl V2History {
+    pub(super) fn observe(&mut self, passed: SkippedItem<'_>) {
         match passed {
-            Passed::Entry(entry) => {
+            SkippedItem::Entry(entry) => {
                 if entry.index != self.last.0.next() {
-                    *self = History { start: Index::new(entry.index.get() - 1), ..History::default() };
+                    *self = V2History { start: Index::new(entry.index.get() - 1), ..V2History::default() };
                 }
                 self.last = (entry.index, entry.term);
-                self.events.extend(Event::of(entry).map(|event| (entry.index, event)));
+                self.events.extend(V2Event::of(entry).map(|event| (entry.index, event)));
             }
-            Passed::Mark(mark) => {
+            SkippedItem::Mark(mark) => {
                 let at = (mark.index, mark.term);
                 if mark.index >= self.last.0 && at != self.last {
                     // The leader sent a Raft snapshot instead of entries.
-                    *self = History { start: mark.index, last: at, ..History::default() };
+                    *self = V2History { start: mark.index, last: at, ..V2History::default() };
                 }
                 if mark.index >= self.start {
                     self.marks.push(at);
@@ -97,19 +97,19 @@ impl History {
     }
 
     /// Finds the newest saved state up to entry `applied` from which the WAL continues.
-    pub(super) fn into_store(mut self, snap_dir: &Path, applied: Index) -> Store {
+    pub(super) fn into_store(mut self, snap_dir: &Path, applied: Index) -> V2Store {
         let mut marks = self.marks.iter().rev().filter(|(index, _)| *index <= applied);
-        let found = marks.find_map(|&(index, term)| Some((index, Saved::read(snap_dir, index, term)?)));
-        let found = found.or_else(|| (self.start == Index::new(0)).then(|| (self.start, Saved::default())));
+        let found = marks.find_map(|&(index, term)| Some((index, V2Snapshot::read(snap_dir, index, term)?)));
+        let found = found.or_else(|| (self.start == Index::new(0)).then(|| (self.start, V2Snapshot::default())));
         if let Some((saved_at, _)) = found {
             self.events.retain(|(index, _)| *index > saved_at);
         }
-        Store { saved: found.map(|(_, saved)| saved), events: self.events }
+        V2Store { saved: found.map(|(_, saved)| saved), events: self.events }
     }
 }
 
-impl Store {
-    pub(super) fn is_whole(&self) -> bool {
+impl V2Store {
+    pub(super) fn is_complete(&self) -> bool {
         self.saved.is_some()
     }
 
@@ -119,9 +119,9 @@ impl Store {
         let members = Members::with_removed(saved.members.clone(), saved.removed.clone());
         for (_, event) in self.events.iter().take_while(|(index, _)| *index <= applied) {
             match event {
-                Event::Change(change) => {
+                V2Event::Change(change) => {
                     let mut change = change.clone();
-                    if let Change::Add { id, learners_max, .. } = &mut change
+                    if let MemberChange::Add { id, learners_max, .. } = &mut change
                         && !written.contains(id)
                     {
                         *learners_max = LEARNERS_MAX;
@@ -129,12 +129,12 @@ impl Store {
                     // The WAL also has the changes that etcd refused, for the same reasons.
                     members.change(&change).ok();
                 }
-                Event::Published(id, attributes) => {
+                V2Event::Published(id, attributes) => {
                     if let Some(member) = members.get(*id) {
                         members.put(attributes.clone().of(member));
                     }
                 }
-                Event::Set(_) | Event::Deleted { .. } => {}
+                V2Event::Set(_) | V2Event::Deleted { .. } => {}
             }
         }
         members
@@ -145,15 +145,15 @@ impl Store {
         let mut keys = self.saved.as_ref().map(|saved| saved.keys.clone()).unwrap_or_default();
         for (_, event) in &self.events {
             match event {
-                Event::Set(key) => drop(keys.insert(key.clone())),
-                Event::Deleted { key, is_recursive } => {
+                V2Event::Set(key) => drop(keys.insert(key.clone())),
+                V2Event::Deleted { key, is_recursive } => {
                     keys.remove(key);
                     if *is_recursive {
                         let below = format!("{key}/");
                         keys.retain(|key| !key.starts_with(&below));
                     }
                 }
-                Event::Change(_) | Event::Published(..) => {}
+                V2Event::Change(_) | V2Event::Published(..) => {}
             }
         }
         keys
@@ -181,7 +181,7 @@ impl Attributes {
 
 /// The fields of a request to the v2 store that matter here.
 #[derive(Clone, PartialEq, Message)]
-struct Request {
+struct V2Request {
     #[prost(string, tag = "2")]
     method: String,
     #[prost(bytes = "bytes", tag = "3")]
@@ -200,41 +200,41 @@ struct Request {
 
 /// An entry of the v3 API, which may hold a request to the v2 store.
 #[derive(Clone, PartialEq, Message)]
-struct Wrapped {
+struct WrappedRequest {
     #[prost(message, optional, tag = "2")]
-    request: Option<Request>,
+    request: Option<V2Request>,
 }
 
-impl Request {
-    fn of(entry: &LogEntry) -> Option<Request> {
-        let is_request = |request: &Request| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
-        let bare = Request::decode(entry.data.clone()).ok().filter(is_request);
-        bare.or_else(|| Wrapped::decode(entry.data.clone()).ok()?.request.filter(is_request))
+impl V2Request {
+    fn of(entry: &LogEntry) -> Option<V2Request> {
+        let is_request = |request: &V2Request| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
+        let bare = V2Request::decode(entry.data.clone()).ok().filter(is_request);
+        bare.or_else(|| WrappedRequest::decode(entry.data.clone()).ok()?.request.filter(is_request))
     }
 }
 
 /// Whether an entry leaves the keys, leases, users and alarms of the v3 API as they are.
 pub(super) fn is_not_for_v3(entry: &LogEntry) -> bool {
-    entry.kind == EntryKind::ConfChange || entry.data.is_empty() || Request::of(entry).is_some()
+    entry.kind == EntryKind::ConfChange || entry.data.is_empty() || V2Request::of(entry).is_some()
 }
 
-impl Event {
-    fn of(entry: &LogEntry) -> Option<Event> {
+impl V2Event {
+    fn of(entry: &LogEntry) -> Option<V2Event> {
         if entry.kind == EntryKind::ConfChange {
-            return Change::decode(&entry.data).ok().map(Event::Change);
+            return MemberChange::decode(&entry.data).ok().map(V2Event::Change);
         }
-        let request = Request::of(entry)?;
+        let request = V2Request::of(entry)?;
         let path = String::from_utf8_lossy(&request.path);
         if let Some(id) = path.strip_prefix(MEMBERS_PREFIX).and_then(|rest| rest.strip_suffix("/attributes")) {
             let attributes = serde_json::from_slice(&request.value).ok()?;
-            return Some(Event::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
+            return Some(V2Event::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
         }
         let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
         // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be reported.
         let has_condition = request.must_exist || request.previous_index > 0 || !request.previous_value.is_empty();
         match &*request.method {
-            "PUT" | "POST" if !has_condition => Some(Event::Set(key)),
-            "DELETE" if !has_condition => Some(Event::Deleted { key, is_recursive: request.is_recursive }),
+            "PUT" | "POST" if !has_condition => Some(V2Event::Set(key)),
+            "DELETE" if !has_condition => Some(V2Event::Deleted { key, is_recursive: request.is_recursive }),
             _ => None,
         }
     }
@@ -243,20 +243,20 @@ impl Event {
 /// The JSON of a store, with the keys of clients as `K`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Json<K> {
-    root: Root<K>,
+struct V2Json<K> {
+    root: V2Root<K>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Root<K> {
-    children: Halves<K>,
+struct V2Root<K> {
+    children: V2Namespaces<K>,
 }
 
 #[derive(Deserialize)]
-struct Halves<K> {
+struct V2Namespaces<K> {
     #[serde(rename = "0")]
-    cluster: Option<Node>,
+    cluster: Option<V2Node>,
     #[serde(rename = "1")]
     keys: Option<K>,
 }
@@ -264,17 +264,17 @@ struct Halves<K> {
 /// A key, or a directory.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
-struct Node {
+struct V2Node {
     value: String,
-    children: Option<BTreeMap<String, Node>>,
+    children: Option<BTreeMap<String, V2Node>>,
 }
 
-impl Node {
-    fn child(&self, name: &str) -> Option<&Node> {
+impl V2Node {
+    fn child(&self, name: &str) -> Option<&V2Node> {
         self.children.as_ref()?.get(name)
     }
 
-    fn children(&self) -> impl Iterator<Item = (&String, &Node)> {
+    fn children(&self) -> impl Iterator<Item = (&String, &V2Node)> {
         self.children.iter().flatten()
     }
 
@@ -290,37 +290,37 @@ impl Node {
     }
 }
 
-impl Saved {
+impl V2Snapshot {
     /// Reads the `.snap` file of an entry. Skips one that is missing or corrupt, as etcd does.
-    fn read(snap_dir: &Path, index: Index, term: Term) -> Option<Saved> {
+    fn read(snap_dir: &Path, index: Index, term: Term) -> Option<V2Snapshot> {
         let path = snap_dir.join(format!("{:016x}-{:016x}.snap", term.get(), index.get()));
         if !path.is_file() {
             return None;
         }
-        let saved = fs::read(&path).ok().and_then(|file| Saved::decode(file.into()));
+        let saved = fs::read(&path).ok().and_then(|file| V2Snapshot::decode(file.into()));
         if saved.is_none() {
             warn!("a snapshot file of etcd can't be read; it is skipped", path = path.display().to_string());
         }
         saved
     }
 
-    fn decode(file: Bytes) -> Option<Saved> {
+    fn decode(file: Bytes) -> Option<V2Snapshot> {
         let frame = snappb::Snapshot::decode(file).ok()?;
         let content = frame.data.filter(|content| Some(crc32c::crc32c(content)) == frame.crc)?;
         let snapshot = raftpb::Snapshot::decode(content).ok()?;
-        let (json, in_force) = (snapshot.data?, snapshot.metadata?.conf_state?);
-        let cluster = serde_json::from_slice::<Json<IgnoredAny>>(&json).ok()?.root.children.cluster?;
-        let mut saved = Saved::default();
+        let (json, membership) = (snapshot.data?, snapshot.metadata?.conf_state?);
+        let cluster = serde_json::from_slice::<V2Json<IgnoredAny>>(&json).ok()?.root.children.cluster?;
+        let mut saved = V2Snapshot::default();
         for (id, node) in cluster.child("members")?.children() {
             saved.members.push(member(etcd::parse_member_key(id.as_bytes())?, node)?);
         }
-        for (id, _) in cluster.child("removed_members").into_iter().flat_map(Node::children) {
+        for (id, _) in cluster.child("removed_members").into_iter().flat_map(V2Node::children) {
             saved.removed.push(etcd::parse_member_key(id.as_bytes())?);
         }
         // An update of a learner's URLs makes it a voter in the store, and not for Raft.
-        let in_force = InForce { voters: in_force.voters, learners: in_force.learners };
-        correct(&mut saved.members, &mut saved.removed, &in_force);
-        match serde_json::from_slice::<Json<Node>>(&json) {
+        let membership = Membership { voters: membership.voters, learners: membership.learners };
+        correct_members(&mut saved.members, &mut saved.removed, &membership);
+        match serde_json::from_slice::<V2Json<V2Node>>(&json) {
             Ok(all) => all.root.children.keys.unwrap_or_default().add_keys("", &mut saved.keys),
             Err(_) => drop(saved.keys.insert("(directories nested too deep to list)".to_owned())),
         }
@@ -328,7 +328,7 @@ impl Saved {
     }
 }
 
-fn member(id: MemberId, node: &Node) -> Option<Member> {
+fn member(id: MemberId, node: &V2Node) -> Option<Member> {
     #[derive(Deserialize)]
     struct RaftAttributes {
         #[serde(rename = "peerURLs", default)]

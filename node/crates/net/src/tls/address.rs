@@ -17,14 +17,14 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
     }
     // A wildcard can't be resolved, so it needs a reverse lookup of the address. Without a name server, that takes longer
     // than the handshake timeout.
-    let is_named = |host: &String| dns_names.iter().any(|name| is_name_of(name, host));
-    let leads_here = |name: &String| {
+    let is_named = |host: &String| dns_names.iter().any(|name| san_matches(name, host));
+    let resolves_to_address = |name: &String| {
         let addresses = (name.as_str(), 0).to_socket_addrs();
         addresses.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address))
     };
     let host = if dns_names.is_empty() { None } else { dns_lookup::lookup_addr(&address).ok() };
     if host.as_ref().is_some_and(is_named)
-        || dns_names.iter().filter(|name| !name.starts_with('*')).any(leads_here)
+        || dns_names.iter().filter(|name| !name.starts_with('*')).any(resolves_to_address)
         // The OS returns one name, but a Kubernetes pod has one for each of its services. If the OS finds none, a second
         // query would only delay the next connection.
         || (host.is_some() && dns::lookup_ptr(address).is_ok_and(|hosts| hosts.iter().any(is_named)))
@@ -40,7 +40,7 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<(), String> {
 }
 
 /// Whether a DNS SAN matches this host. As in etcd, a wildcard must precede a dot, and matches any number of labels.
-fn is_name_of(name: &str, host: &str) -> bool {
+fn san_matches(name: &str, host: &str) -> bool {
     match name.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
         Some(domain) => host.ends_with(domain),
         None => host == name,
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_comes_from_where_it_says() {
+    fn the_source_address_must_match_a_san() {
         let check = |addresses: &[&str], names: &[&str]| {
             let mut own = AltNames::default();
             own.dns.extend(names.iter().map(ToString::to_string));
@@ -67,9 +67,9 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_for_the_hosts_of_a_domain() {
-        let stands_for = |name| is_name_of(name, "m0.etcd.svc");
-        assert!(stands_for("*.etcd.svc") && stands_for("*.svc") && stands_for("m0.etcd.svc"));
-        assert!(!stands_for("*.other.svc") && !stands_for("*") && !stands_for("*cd.svc"));
+    fn a_wildcard_matches_the_hosts_of_a_domain() {
+        let matches = |name| san_matches(name, "m0.etcd.svc");
+        assert!(matches("*.etcd.svc") && matches("*.svc") && matches("m0.etcd.svc"));
+        assert!(!matches("*.other.svc") && !matches("*") && !matches("*cd.svc"));
     }
 }

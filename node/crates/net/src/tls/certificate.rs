@@ -28,8 +28,8 @@ const ATTRIBUTES: [(ObjectIdentifier, &str); 7] = [
 
 #[derive(Clone, Debug)]
 pub struct Certificate {
-    pub subject: Name,
-    pub(super) issuer: Name,
+    pub subject: X509Name,
+    pub(super) issuer: X509Name,
     /// Big-endian, without leading zeros.
     pub(super) serial: Vec<u8>,
     /// The first and the last valid second, in Unix time.
@@ -40,12 +40,12 @@ pub struct Certificate {
     /// Only version 3 has extensions.
     pub(super) is_version_3: bool,
     pub(super) extensions: Extensions,
-    pub(super) signature: Signature,
+    pub(super) signature: IssuerSignature,
 }
 
 /// A distinguished name.
 #[derive(Clone, Debug)]
-pub struct Name {
+pub struct X509Name {
     /// The whole name, such as `CN=root,O=etcd`.
     pub text: String,
     /// Empty when it has none.
@@ -56,7 +56,7 @@ pub struct Name {
 
 /// The issuer's signature. Two certificates are the same if these are equal.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Signature {
+pub(super) struct IssuerSignature {
     pub(super) bytes: Vec<u8>,
     pub(super) algorithm: Algorithm,
     /// The signed part of the certificate.
@@ -92,15 +92,15 @@ impl Certificate {
         let key_der = key.to_der().map_err(|_| unreadable())?;
         let signature: BitStringRef<'_> = signature.decode_as().map_err(|_| malformed("signature"))?;
         Ok(Certificate {
-            subject: Name::parse(subject).ok_or_else(|| malformed("subject"))?,
-            issuer: Name::parse(issuer).ok_or_else(|| malformed("issuer"))?,
+            subject: X509Name::parse(subject).ok_or_else(|| malformed("subject"))?,
+            issuer: X509Name::parse(issuer).ok_or_else(|| malformed("issuer"))?,
             serial: asn1::trimmed(serial.as_bytes()).to_vec(),
             validity: parse_validity(validity).ok_or_else(|| malformed("validity"))?,
             key: PublicKey::parse(&key_der)?,
             key_der,
             is_version_3,
             extensions: extensions.map(|list| Extensions::parse(list.value())).transpose()?.unwrap_or_default(),
-            signature: Signature {
+            signature: IssuerSignature {
                 bytes: signature.as_bytes().unwrap_or_default().to_vec(),
                 algorithm: Algorithm::of(algorithm.decode_as().map_err(|_| malformed("signature algorithm"))?),
                 message: signed.to_der().map_err(|_| unreadable())?,
@@ -130,21 +130,21 @@ impl fmt::Display for Certificate {
     }
 }
 
-impl Name {
-    fn parse(name: AnyRef<'_>) -> Option<Name> {
-        let mut shown = Vec::new();
+impl X509Name {
+    fn parse(name: AnyRef<'_>) -> Option<X509Name> {
+        let mut labels = Vec::new();
         let mut common_name = String::new();
         for attribute in name.decode_as::<x509_cert::name::Name>().ok()?.iter() {
             let value = string(attribute.value.to_ref())?;
             if let Some((_, label)) = ATTRIBUTES.iter().find(|(oid, _)| *oid == attribute.oid) {
-                shown.push(format!("{label}={value}"));
+                labels.push(format!("{label}={value}"));
             }
             if attribute.oid == rfc4519::CN {
                 // Go takes the last if there are several.
                 common_name = value;
             }
         }
-        Some(Name { text: shown.join(","), common_name, der: name.to_der().ok()? })
+        Some(X509Name { text: labels.join(","), common_name, der: name.to_der().ok()? })
     }
 }
 

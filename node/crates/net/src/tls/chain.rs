@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::oid::db::rfc5280;
 
-use super::refusal::{Alert, Refusal};
+use super::refusal::{Alert, TlsRefusal};
 use super::signature::Algorithm;
 use super::{Certificate, policies};
 
@@ -20,18 +20,18 @@ const COMPARISONS_MAX: usize = 1_000_000;
 
 /// The side of a connection that presents a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Side {
+pub(super) enum TlsSide {
     Client,
     Server,
 }
 
 /// Certificates by their subject.
 #[derive(Default, Debug)]
-pub(super) struct Pool(HashMap<Vec<u8>, Vec<Certificate>>);
+pub(super) struct CertificatePool(HashMap<Vec<u8>, Vec<Certificate>>);
 
-impl FromIterator<Certificate> for Pool {
-    fn from_iter<I: IntoIterator<Item = Certificate>>(certificates: I) -> Pool {
-        let mut pool = Pool::default();
+impl FromIterator<Certificate> for CertificatePool {
+    fn from_iter<I: IntoIterator<Item = Certificate>>(certificates: I) -> CertificatePool {
+        let mut pool = CertificatePool::default();
         for certificate in certificates {
             if !pool.contains(&certificate) {
                 pool.0.entry(certificate.subject.der.clone()).or_default().push(certificate);
@@ -41,7 +41,7 @@ impl FromIterator<Certificate> for Pool {
     }
 }
 
-impl Pool {
+impl CertificatePool {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -63,69 +63,69 @@ impl Pool {
 }
 
 /// A search for one valid path.
-pub(super) struct Search<'a> {
-    roots: &'a Pool,
-    intermediates: &'a Pool,
-    side: Side,
+pub(super) struct PathBuilder<'a> {
+    roots: &'a CertificatePool,
+    intermediates: &'a CertificatePool,
+    side: TlsSide,
     now_unix_s: i64,
     candidates: usize,
     comparisons: usize,
     /// The error to report if no path is valid: that of the attempt that got furthest.
-    refusal: Option<(Stage, Refusal)>,
+    refusal: Option<(FailureStage, TlsRefusal)>,
 }
 
 /// The point at which an attempt failed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum FailureStage {
     Issuer,
     Signature,
     Signer,
     Path,
 }
 
-impl<'a> Search<'a> {
-    pub(super) fn new(roots: &'a Pool, intermediates: &'a Pool, side: Side, now_unix_s: i64) -> Search<'a> {
-        Search { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
+impl<'a> PathBuilder<'a> {
+    pub(super) fn new(roots: &'a CertificatePool, intermediates: &'a CertificatePool, side: TlsSide, now_unix_s: i64) -> PathBuilder<'a> {
+        PathBuilder { roots, intermediates, side, now_unix_s, candidates: 0, comparisons: 0, refusal: None }
     }
 
     /// # Errors
     /// When no valid path leads from the leaf to a root.
-    pub(super) fn verify(mut self, leaf: &'a Certificate) -> Result<(), Refusal> {
-        check_alone(leaf, "its certificate", self.now_unix_s)?;
+    pub(super) fn verify(mut self, leaf: &'a Certificate) -> Result<(), TlsRefusal> {
+        check_certificate(leaf, "its certificate", self.now_unix_s)?;
         if self.roots.contains(leaf) {
             return self.check_path(&[leaf]);
         }
         if self.extend(&mut vec![leaf]) {
             return Ok(());
         }
-        Err(self.refusal.map_or_else(|| Refusal::unknown_issuer(&leaf.issuer.text), |(_, refusal)| refusal))
+        Err(self.refusal.map_or_else(|| TlsRefusal::unknown_issuer(&leaf.issuer.text), |(_, refusal)| refusal))
     }
 
     /// Tries every issuer of the path's last certificate, roots first. Returns whether a valid path was found.
     fn extend(&mut self, path: &mut Vec<&'a Certificate>) -> bool {
         let child = path[path.len() - 1];
         let (roots, intermediates) = (self.roots.issuers_of(child), self.intermediates.issuers_of(child));
-        let roots = roots.into_iter().map(|issuer| (issuer, Place::Root));
-        for (issuer, place) in roots.chain(intermediates.into_iter().map(|issuer| (issuer, Place::Intermediate))) {
+        let roots = roots.into_iter().map(|issuer| (issuer, SignerRole::Root));
+        for (issuer, role) in roots.chain(intermediates.into_iter().map(|issuer| (issuer, SignerRole::Intermediate))) {
             self.candidates += 1;
             if self.candidates > CANDIDATES_MAX {
-                let words = format!("no valid chain was found among the first {CANDIDATES_MAX} possible issuers");
-                return self.fail(Stage::Path, Refusal::bad(words));
+                let message = format!("no valid chain was found among the first {CANDIDATES_MAX} possible issuers");
+                return self.fail(FailureStage::Path, TlsRefusal::bad(message));
             }
             if path.iter().any(|known| is_same_subject(known, issuer)) {
                 continue;
             }
-            let checked = check_signature(path, issuer).map_err(|refusal| (Stage::Signature, refusal));
+            let checked = check_signature(path, issuer).map_err(|refusal| (FailureStage::Signature, refusal));
             let checked = checked.and_then(|()| {
-                check_signer(issuer, place, path.len() - 1, self.now_unix_s).map_err(|refusal| (Stage::Signer, refusal))
+                check_signer(issuer, role, path.len() - 1, self.now_unix_s).map_err(|refusal| (FailureStage::Signer, refusal))
             });
             path.push(issuer);
-            let is_valid = match (checked, place) {
+            let is_valid = match (checked, role) {
                 (Err((stage, refusal)), _) => self.fail(stage, refusal),
-                (Ok(()), Place::Intermediate) => self.extend(path),
-                (Ok(()), Place::Root) => match self.check_path(path) {
+                (Ok(()), SignerRole::Intermediate) => self.extend(path),
+                (Ok(()), SignerRole::Root) => match self.check_path(path) {
                     Ok(()) => true,
-                    Err(refusal) => self.fail(Stage::Path, refusal),
+                    Err(refusal) => self.fail(FailureStage::Path, refusal),
                 },
             };
             path.pop();
@@ -133,11 +133,11 @@ impl<'a> Search<'a> {
                 return true;
             }
         }
-        self.fail(Stage::Issuer, Refusal::unknown_issuer(&child.issuer.text))
+        self.fail(FailureStage::Issuer, TlsRefusal::unknown_issuer(&child.issuer.text))
     }
 
     /// Records why an attempt failed. Returns false.
-    fn fail(&mut self, stage: Stage, refusal: Refusal) -> bool {
+    fn fail(&mut self, stage: FailureStage, refusal: TlsRefusal) -> bool {
         if self.refusal.as_ref().is_none_or(|(furthest, _)| stage > *furthest) {
             self.refusal = Some((stage, refusal));
         }
@@ -145,27 +145,27 @@ impl<'a> Search<'a> {
     }
 
     /// Checks the rules that span a whole path: extended key usage, policies and name constraints.
-    fn check_path(&mut self, path: &[&Certificate]) -> Result<(), Refusal> {
+    fn check_path(&mut self, path: &[&Certificate]) -> Result<(), TlsRefusal> {
         let (usage, holders): (ObjectIdentifier, _) = match self.side {
-            Side::Client => (rfc5280::ID_KP_CLIENT_AUTH, "clients (extended key usage lacks clientAuth)"),
-            Side::Server => (rfc5280::ID_KP_SERVER_AUTH, "servers (extended key usage lacks serverAuth)"),
+            TlsSide::Client => (rfc5280::ID_KP_CLIENT_AUTH, "clients (extended key usage lacks clientAuth)"),
+            TlsSide::Server => (rfc5280::ID_KP_SERVER_AUTH, "servers (extended key usage lacks serverAuth)"),
         };
         if let Some(at) = path.iter().position(|certificate| !certificate.extensions.allows(usage)) {
-            return Err(Refusal::bad(format!("{} is not made for {holders}", named(&path[..=at]))));
+            return Err(TlsRefusal::bad(format!("{} is not made for {holders}", describe_last(&path[..=at]))));
         }
         if !policies::are_valid(path) {
-            return Err(Refusal::bad("its chain requires a certificate policy, and has none that is valid throughout"));
+            return Err(TlsRefusal::bad("its chain requires a certificate policy, and has none that is valid throughout"));
         }
         for (at, ca) in path.iter().enumerate() {
             let Some(constraints) = &ca.extensions.name_constraints else { continue };
             for below in &path[..at] {
                 self.comparisons += constraints.count().max(1) * below.names().count();
                 if self.comparisons > COMPARISONS_MAX {
-                    return Err(Refusal::bad("its chain has too many names and name constraints to compare"));
+                    return Err(TlsRefusal::bad("its chain has too many names and name constraints to compare"));
                 }
                 if let Some(name) = constraints.first_violation(below.names()) {
-                    let ca = signer(ca);
-                    return Err(Refusal::bad(format!("the name constraints of {ca} do not allow the name {name}")));
+                    let ca = describe_signer(ca);
+                    return Err(TlsRefusal::bad(format!("the name constraints of {ca} do not allow the name {name}")));
                 }
             }
         }
@@ -175,7 +175,7 @@ impl<'a> Search<'a> {
 
 /// The role of a signer in a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum SignerRole {
     Intermediate,
     Root,
 }
@@ -186,43 +186,43 @@ fn is_same_subject(one: &Certificate, other: &Certificate) -> bool {
 }
 
 /// Checks critical extensions and the validity period, as for every certificate of a path. The error calls it `name`.
-pub(super) fn check_alone(certificate: &Certificate, name: &str, now_unix_s: i64) -> Result<(), Refusal> {
+pub(super) fn check_certificate(certificate: &Certificate, name: &str, now_unix_s: i64) -> Result<(), TlsRefusal> {
     if let Some(extension) = &certificate.extensions.unhandled {
-        return Err(Refusal::bad(format!("{name} has an unhandled critical {extension}")));
+        return Err(TlsRefusal::bad(format!("{name} has an unhandled critical {extension}")));
     }
-    let words = match certificate.validity {
+    let message = match certificate.validity {
         [from, _] if now_unix_s < from => {
             format!("{name} is not valid yet; it begins at {}, so compare the clocks", certificate.not_before())
         }
         [_, until] if now_unix_s > until => format!("{name} has expired; it ended at {}", certificate.not_after()),
         _ => return Ok(()),
     };
-    Err(Refusal::new(Alert::Expired, words))
+    Err(TlsRefusal::new(Alert::Expired, message))
 }
 
 /// Checks that `issuer` has signed the path's last certificate.
-fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), Refusal> {
+fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), TlsRefusal> {
     let signature = &path[path.len() - 1].signature;
     if issuer.key.verifies(signature.algorithm, &signature.message, &signature.bytes) {
         return Ok(());
     }
-    let words = match (signature.algorithm, issuer.key.flaw()) {
-        (Algorithm::Refused(algorithm), _) => format!("{} is signed with {algorithm}", named(path)),
-        (_, Some(flaw)) => format!("{} has {flaw}", signer(issuer)),
+    let message = match (signature.algorithm, issuer.key.flaw()) {
+        (Algorithm::Refused(algorithm), _) => format!("{} is signed with {algorithm}", describe_last(path)),
+        (_, Some(flaw)) => format!("{} has {flaw}", describe_signer(issuer)),
         (_, None) => format!(
             "no trusted CA has signed {}: a CA has the issuer's name {:?}, but another key",
-            named(path),
+            describe_last(path),
             issuer.subject.text
         ),
     };
-    Err(Refusal::new(Alert::UnknownCa, words))
+    Err(TlsRefusal::new(Alert::UnknownCa, message))
 }
 
 /// Checks that a certificate may sign another, with `cas_below` intermediate CAs below it.
-fn check_signer(issuer: &Certificate, place: Place, cas_below: usize, now_unix_s: i64) -> Result<(), Refusal> {
-    let (name, extensions) = (signer(issuer), &issuer.extensions);
+fn check_signer(issuer: &Certificate, role: SignerRole, cas_below: usize, now_unix_s: i64) -> Result<(), TlsRefusal> {
+    let (name, extensions) = (describe_signer(issuer), &issuer.extensions);
     // Versions 1 and 2 have no basic constraints. They count as a CA only in the CA file.
-    let is_old_root = place == Place::Root && !issuer.is_version_3;
+    let is_old_root = role == SignerRole::Root && !issuer.is_version_3;
     let flaw = if !extensions.is_ca.unwrap_or(is_old_root) {
         "is not a CA (its basic constraints lack CA:TRUE)".to_owned()
     } else if extensions.lacks_cert_sign {
@@ -230,19 +230,19 @@ fn check_signer(issuer: &Certificate, place: Place, cas_below: usize, now_unix_s
     } else if let Some(length) = extensions.path_length.filter(|length| cas_below as u64 > *length) {
         format!("allows {length} intermediate CAs below it (path length), and the chain has {cas_below}")
     } else {
-        return check_alone(issuer, &name, now_unix_s);
+        return check_certificate(issuer, &name, now_unix_s);
     };
-    Err(Refusal::new(Alert::UnknownCa, format!("{name} {flaw}")))
+    Err(TlsRefusal::new(Alert::UnknownCa, format!("{name} {flaw}")))
 }
 
 /// Names the last certificate of a path in a refusal.
-fn named(path: &[&Certificate]) -> String {
+fn describe_last(path: &[&Certificate]) -> String {
     match path {
-        [_, .., last] => signer(last),
+        [_, .., last] => describe_signer(last),
         _ => "its certificate".to_owned(),
     }
 }
 
-fn signer(certificate: &Certificate) -> String {
+fn describe_signer(certificate: &Certificate) -> String {
     format!("the signer {:?}", certificate.subject.text)
 }

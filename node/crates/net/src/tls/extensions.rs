@@ -13,7 +13,7 @@ use x509_cert::ext::pkix::{
 use super::asn1::{self, Oid};
 use super::certificate::malformed;
 use super::names::{AltNames, NameConstraints};
-use super::policies::Policies;
+use super::policies::CertificatePolicies;
 
 /// These must not be critical (RFC 5280, 4.2).
 const NEVER_CRITICAL: [ObjectIdentifier; 3] = [
@@ -34,7 +34,7 @@ pub(super) struct Extensions {
     pub(super) usages: Vec<Oid>,
     pub(super) names: AltNames,
     pub(super) name_constraints: Option<NameConstraints>,
-    pub(super) policies: Policies,
+    pub(super) policies: CertificatePolicies,
     /// Key ids only decide which issuer is tried first. Empty when there is none.
     pub(super) key_id: Vec<u8>,
     pub(super) issuer_key_id: Vec<u8>,

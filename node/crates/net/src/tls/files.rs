@@ -9,18 +9,18 @@ use kuorum_config::{CertificateFiles, SecurityConfig};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
-use super::pem::{Block, Pem};
-use super::revoked::Revoked;
+use super::pem::{PemBlock, Pem};
+use super::crl::CrlSet;
 use super::{Certificate, PrivateKey};
 
 const CERTIFICATE: &str = "CERTIFICATE";
 
 /// The bytes of all files that a configuration names.
 #[derive(PartialEq, Eq)]
-pub(super) struct Contents(BTreeMap<PathBuf, Vec<u8>>);
+pub(super) struct TlsFiles(BTreeMap<PathBuf, Vec<u8>>);
 
 /// Messages about parts of files that are skipped. They are logged once the files are in use.
-pub(super) type Warnings = Vec<String>;
+pub(super) type TlsWarnings = Vec<String>;
 
 /// The effect of a certificate in a CA file that can't be parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,19 +33,19 @@ pub(super) enum Unparsable {
 
 /// A certificate chain with its key.
 #[derive(Clone)]
-pub(super) struct Identity {
+pub(super) struct TlsIdentity {
     pub(super) leaf: Certificate,
     pub(super) certified: Arc<CertifiedKey>,
 }
 
-impl Contents {
+impl TlsFiles {
     /// # Errors
     /// A message about the first file that can't be read.
-    pub(super) fn read(rules: &SecurityConfig) -> Result<Contents, String> {
-        let pairs = [&rules.own, &rules.when_calling].into_iter().flatten();
+    pub(super) fn read(settings: &SecurityConfig) -> Result<TlsFiles, String> {
+        let pairs = [&settings.own, &settings.when_calling].into_iter().flatten();
         let paths = pairs.flat_map(|files| [&files.certificate, &files.key]);
-        let paths = paths.chain(&rules.authorities).chain(&rules.revoked);
-        paths.map(|path| Ok((path.clone(), read(path)?))).collect::<Result<_, String>>().map(Contents)
+        let paths = paths.chain(&settings.authorities).chain(&settings.revoked);
+        paths.map(|path| Ok((path.clone(), read(path)?))).collect::<Result<_, String>>().map(TlsFiles)
     }
 
     fn of(&self, path: &Path) -> &[u8] {
@@ -53,33 +53,33 @@ impl Contents {
     }
 
     /// Refuses a file that ends inside a PEM block, unless it did so before. It may be half written and lack CAs.
-    pub(super) fn check_whole(&self, before: &Contents) -> Result<(), String> {
-        let is_cut = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_cut);
-        match self.0.iter().find(|(path, file)| is_cut(file) && !is_cut(before.of(path))) {
-            Some((path, _)) => Err(named(path, "its last block has no END line; the file was cut short")),
+    pub(super) fn check_not_truncated(&self, before: &TlsFiles) -> Result<(), String> {
+        let is_truncated = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_truncated);
+        match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.of(path))) {
+            Some((path, _)) => Err(with_path(path, "its last block has no END line; the file was cut short")),
             None => Ok(()),
         }
     }
 
     /// # Errors
     /// When a file can't be used, or the two don't belong together.
-    pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut Warnings) -> Result<Identity, String> {
-        Identity::parse(files, self.of(&files.certificate), self.of(&files.key), warnings)
+    pub(super) fn identity(&self, files: &CertificateFiles, warnings: &mut TlsWarnings) -> Result<TlsIdentity, String> {
+        TlsIdentity::parse(files, self.of(&files.certificate), self.of(&files.key), warnings)
     }
 
     /// The certificates of a CA file.
     ///
     /// # Errors
     /// When it has none that can be parsed, or `unparsable` refuses one.
-    pub(super) fn authorities(
+    pub(super) fn ca_certificates(
         &self,
         path: &Path,
         unparsable: Unparsable,
-        warnings: &mut Warnings,
+        warnings: &mut TlsWarnings,
     ) -> Result<Vec<Certificate>, String> {
-        let pem = Pem::parse(self.of(path)).map_err(|words| named(path, &words))?;
-        let mut warn = |words: &str| warnings.push(named(path, words));
-        pem.damaged.iter().for_each(|damage| warn(damage));
+        let pem = Pem::parse(self.of(path)).map_err(|message| with_path(path, &message))?;
+        let mut warn = |message: &str| warnings.push(with_path(path, message));
+        pem.corrupt.iter().for_each(|problem| warn(problem));
         let mut certificates = Vec::new();
         let mut flaws = Vec::new();
         for block in &pem.blocks {
@@ -97,7 +97,7 @@ impl Contents {
             }
         }
         if certificates.is_empty() || (unparsable == Unparsable::Refused && !flaws.is_empty()) {
-            return Err(named(path, &flaws.into_iter().next().unwrap_or_else(|| pem.lacks("certificate"))));
+            return Err(with_path(path, &flaws.into_iter().next().unwrap_or_else(|| pem.missing_message("certificate"))));
         }
         flaws.iter().for_each(|flaw| warn(flaw));
         Ok(certificates)
@@ -105,31 +105,31 @@ impl Contents {
 
     /// # Errors
     /// When the file holds no CRL, or a corrupt one.
-    pub(super) fn revoked(&self, path: &Path) -> Result<Revoked, String> {
-        Revoked::parse(self.of(path)).map_err(|words| named(path, &words))
+    pub(super) fn revoked(&self, path: &Path) -> Result<CrlSet, String> {
+        CrlSet::parse(self.of(path)).map_err(|message| with_path(path, &message))
     }
 }
 
-impl Identity {
+impl TlsIdentity {
     /// Parses the contents of a certificate file and a key file. `files` names them in messages.
     pub(super) fn parse(
         files: &CertificateFiles,
         chain: &[u8],
         key: &[u8],
-        warnings: &mut Warnings,
-    ) -> Result<Identity, String> {
-        let of_chain = |words: &str| named(&files.certificate, words);
-        let pem = Pem::parse(chain).map_err(|words| of_chain(&words))?;
-        let blocks: Vec<&Block> = pem.blocks.iter().filter(|block| block.label == CERTIFICATE).collect();
-        let (first, others) = blocks.split_first().ok_or_else(|| of_chain(&pem.lacks("certificate")))?;
-        let leaf = Certificate::parse(&first.der).map_err(|flaw| of_chain(&unusable(first, &flaw)))?;
+        warnings: &mut TlsWarnings,
+    ) -> Result<TlsIdentity, String> {
+        let in_chain_file = |message: &str| with_path(&files.certificate, message);
+        let pem = Pem::parse(chain).map_err(|message| in_chain_file(&message))?;
+        let blocks: Vec<&PemBlock> = pem.blocks.iter().filter(|block| block.label == CERTIFICATE).collect();
+        let (first, others) = blocks.split_first().ok_or_else(|| in_chain_file(&pem.missing_message("certificate")))?;
+        let leaf = Certificate::parse(&first.der).map_err(|flaw| in_chain_file(&unusable(first, &flaw)))?;
         if let Some(flaw) = leaf.key.flaw() {
-            return Err(of_chain(&format!("the certificate at line {} has {flaw}", first.line)));
+            return Err(in_chain_file(&format!("the certificate at line {} has {flaw}", first.line)));
         }
-        let key = PrivateKey::from_pem(key).map_err(|words| named(&files.key, &words))?;
-        if !key.belongs_to(&leaf) {
+        let key = PrivateKey::from_pem(key).map_err(|message| with_path(&files.key, &message))?;
+        if !key.matches(&leaf) {
             // A corrupt leaf may have been skipped, so that its CA's certificate came first.
-            return Err(pem.damaged.first().map(|damage| of_chain(damage)).unwrap_or_else(|| {
+            return Err(pem.corrupt.first().map(|problem| in_chain_file(problem)).unwrap_or_else(|| {
                 format!(
                     "the key in {} is not that of the first certificate in {}; name files that belong together",
                     files.key.display(),
@@ -137,23 +137,23 @@ impl Identity {
                 )
             }));
         }
-        warnings.extend(pem.damaged.iter().map(|damage| of_chain(damage)));
+        warnings.extend(pem.corrupt.iter().map(|problem| in_chain_file(problem)));
         for block in others {
-            warnings.extend(Certificate::parse(&block.der).err().map(|flaw| of_chain(&unusable(block, &flaw))));
+            warnings.extend(Certificate::parse(&block.der).err().map(|flaw| in_chain_file(&unusable(block, &flaw))));
         }
         let chain = blocks.iter().map(|block| CertificateDer::from(block.der.clone())).collect();
-        Ok(Identity { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
+        Ok(TlsIdentity { leaf, certified: Arc::new(CertifiedKey::new(chain, key.into_signer())) })
     }
 }
 
-fn unusable(block: &Block, flaw: &str) -> String {
+fn unusable(block: &PemBlock, flaw: &str) -> String {
     format!("the certificate at line {} can't be used: {flaw}; replace it", block.line)
 }
 
-fn named(path: &Path, words: &str) -> String {
-    format!("{}: {words}", path.display())
+fn with_path(path: &Path, message: &str) -> String {
+    format!("{}: {message}", path.display())
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    files::named::read(path).map_err(|error| named(path, &format!("{error}; name a readable file")))
+    files::named::read(path).map_err(|error| with_path(path, &format!("{error}; name a readable file")))
 }

@@ -19,7 +19,7 @@ use x509_cert::der::oid::db::{rfc5912, rfc8410};
 use x509_cert::der::{Tag, Tagged as _};
 use x509_cert::spki::AlgorithmIdentifierRef;
 
-use super::pem::{Block, Pem};
+use super::pem::{PemBlock, Pem};
 use super::signature::{Algorithm, Hash, PublicKey, SCHEMES};
 use super::{Certificate, asn1, ring};
 
@@ -40,7 +40,7 @@ impl PrivateKey {
     pub fn from_pem(file: &[u8]) -> Result<PrivateKey, String> {
         let pem = Pem::parse(file)?;
         let Some(block) = pem.blocks.iter().find(|block| block.label.ends_with("PRIVATE KEY")) else {
-            return pem.blocks.iter().find_map(|block| parse(&block.der)).ok_or_else(|| pem.lacks("key"));
+            return pem.blocks.iter().find_map(|block| parse(&block.der)).ok_or_else(|| pem.missing_message("key"));
         };
         parse(&block.der).ok_or_else(|| match block.is_encrypted || block.label.starts_with("ENCRYPTED") {
             true => format!("the key at line {} is encrypted; decrypt it with `openssl pkey`", block.line),
@@ -52,7 +52,7 @@ impl PrivateKey {
     }
 
     /// Whether this private key matches a certificate's public key.
-    pub(super) fn belongs_to(&self, certificate: &Certificate) -> bool {
+    pub(super) fn matches(&self, certificate: &Certificate) -> bool {
         let public = match self {
             PrivateKey::Rsa(key) => key.to_public_key().to_public_key_der(),
             PrivateKey::P256(key) => key.public_key().to_public_key_der(),
@@ -74,7 +74,7 @@ impl PrivateKey {
         };
         let pkcs8 = pkcs8.ok().map(|der| PrivatePkcs8KeyDer::from(der.as_bytes().to_vec()));
         let by_ring = pkcs8.and_then(|der| ring().key_provider.load_private_key(der.into()).ok());
-        by_ring.unwrap_or_else(|| Arc::new(SlowKey(Arc::new(self))))
+        by_ring.unwrap_or_else(|| Arc::new(RustCryptoKey(Arc::new(self))))
     }
 }
 
@@ -85,11 +85,11 @@ impl PrivateKey {
 /// A message fragment about the file.
 pub fn public_key<K>(file: &[u8], parse: impl Fn(&[u8]) -> Option<K>) -> Result<K, String> {
     let pem = Pem::parse(file)?;
-    let of_block = |block: &Block| match Certificate::parse(&block.der) {
+    let of_block = |block: &PemBlock| match Certificate::parse(&block.der) {
         Ok(certificate) => parse(&certificate.key_der),
         Err(_) => parse(&block.der),
     };
-    pem.blocks.iter().find_map(of_block).ok_or_else(|| pem.lacks("public key of the right kind"))
+    pem.blocks.iter().find_map(of_block).ok_or_else(|| pem.missing_message("public key of the right kind"))
 }
 
 fn parse(der: &[u8]) -> Option<PrivateKey> {
@@ -141,16 +141,16 @@ fn sec1(der: &[u8], curve: Option<ObjectIdentifier>) -> Option<PrivateKey> {
 
 /// A key that ring does not support, so that the slower RustCrypto crates sign with it.
 #[derive(Debug)]
-struct SlowKey(Arc<PrivateKey>);
+struct RustCryptoKey(Arc<PrivateKey>);
 
 #[derive(Debug)]
-struct SlowSigner {
+struct RustCryptoSigner {
     key: Arc<PrivateKey>,
     scheme: SignatureScheme,
     algorithm: Algorithm,
 }
 
-impl SigningKey for SlowKey {
+impl SigningKey for RustCryptoKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         let fits = |algorithm| match (&*self.0, algorithm) {
             // The padding holds a hash, a salt of the same size, and two more bytes.
@@ -159,8 +159,8 @@ impl SigningKey for SlowKey {
             | (PrivateKey::P521(_), Algorithm::Ecdsa(Hash::Sha512)) => true,
             _ => false,
         };
-        let (scheme, algorithm) = SCHEMES.into_iter().find(|(scheme, way)| offered.contains(scheme) && fits(*way))?;
-        Some(Box::new(SlowSigner { key: Arc::clone(&self.0), scheme, algorithm }))
+        let (scheme, algorithm) = SCHEMES.into_iter().find(|(scheme, candidate)| offered.contains(scheme) && fits(*candidate))?;
+        Some(Box::new(RustCryptoSigner { key: Arc::clone(&self.0), scheme, algorithm }))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -172,7 +172,7 @@ impl SigningKey for SlowKey {
     }
 }
 
-impl Signer for SlowSigner {
+impl Signer for RustCryptoSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature = match (&*self.key, self.algorithm) {
             (PrivateKey::Rsa(key), Algorithm::RsaPss(Hash::Sha256)) => key.pss_sign::<Sha256>(message).ok(),

@@ -102,8 +102,8 @@ fn pattern_matches(pattern: &str, host: &str) -> bool {
 }
 
 fn is_host_name(name: &str) -> bool {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    name.split('.').all(|label| !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_letter))
+    let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    name.split('.').all(|label| !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_valid_byte))
 }
 
 impl NameConstraints {
@@ -233,26 +233,26 @@ fn may_be_within(name: &str, subtree: &str) -> bool {
 /// Splits an email address into its local part, without quoting, and its domain.
 fn mailbox(address: &str) -> Option<(String, &str)> {
     let quoted = address.strip_prefix('"');
-    let mut letters = quoted.unwrap_or(address).chars();
+    let mut characters = quoted.unwrap_or(address).chars();
     let mut local = String::new();
     loop {
-        match (letters.next()?, quoted.is_some()) {
-            ('\\', _) => local.push(letters.next()?),
-            ('"', true) => break letters.next().filter(|letter| *letter == '@').map(drop)?,
+        match (characters.next()?, quoted.is_some()) {
+            ('\\', _) => local.push(characters.next()?),
+            ('"', true) => break characters.next().filter(|character| *character == '@').map(drop)?,
             ('@', false) => break local.split('.').all(|atom| !atom.is_empty()).then_some(())?,
             ('\0' | '\t' | '\n' | '\r', true) => return None,
-            (letter, false) if !letter.is_ascii_graphic() || "\"(),:;<>[]".contains(letter) => return None,
-            (letter, _) => local.push(letter),
+            (character, false) if !character.is_ascii_graphic() || "\"(),:;<>[]".contains(character) => return None,
+            (character, _) => local.push(character),
         }
     }
-    Some((local, letters.as_str())).filter(|(_, domain)| is_domain(domain))
+    Some((local, characters.as_str())).filter(|(_, domain)| is_domain(domain))
 }
 
 /// The host of a URI without its port. Empty if the URI has no host, and `None` if it is malformed.
 fn uri_host(uri: &str) -> Option<&str> {
-    let is_escape = |behind: &str| behind.get(..2).is_some_and(|hex| hex.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    let is_escape = |after: &str| after.get(..2).is_some_and(|hex| hex.bytes().all(|byte| byte.is_ascii_hexdigit()));
     let is_scheme = |scheme: &str| {
-        scheme.starts_with(|letter: char| letter.is_ascii_alphabetic())
+        scheme.starts_with(|character: char| character.is_ascii_alphabetic())
             && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
     };
     (!uri.bytes().any(|byte| byte.is_ascii_control())).then_some(())?;

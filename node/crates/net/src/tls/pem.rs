@@ -14,14 +14,14 @@ const BASE64: GeneralPurpose =
 
 #[derive(Default)]
 pub(super) struct Pem {
-    pub(super) blocks: Vec<Block>,
+    pub(super) blocks: Vec<PemBlock>,
     /// One message fragment for each corrupt block.
-    pub(super) damaged: Vec<String>,
+    pub(super) corrupt: Vec<String>,
     /// The file ends inside a block, as it does while it is being written.
-    pub(super) is_cut: bool,
+    pub(super) is_truncated: bool,
 }
 
-pub(super) struct Block {
+pub(super) struct PemBlock {
     /// The line of its BEGIN, from 1.
     pub(super) line: usize,
     pub(super) label: String,
@@ -31,7 +31,7 @@ pub(super) struct Block {
 }
 
 /// A block whose END has not been seen yet.
-struct Open<'a> {
+struct OpenBlock<'a> {
     line: usize,
     /// The rest of the BEGIN line.
     head: &'a str,
@@ -54,44 +54,44 @@ impl Pem {
                 pem.add_line(&mut open, number, part.trim_end_matches([' ', '\t', '\u{feff}']));
             }
         }
-        pem.is_cut = open.is_some();
+        pem.is_truncated = open.is_some();
         pem.abandon(open);
         // DER and UTF-16 contain such control bytes. Trailing zeros are only padding.
         if let Some(index) = text.lines().position(|line| line.trim_end_matches('\0').contains(|byte| byte < '\t')) {
-            pem.damaged
+            pem.corrupt
                 .push(format!("line {} is not text; DER or UTF-16 can't be joined with PEM in UTF-8", index + 1));
         }
         Ok(pem)
     }
 
-    fn add_line<'a>(&mut self, open: &mut Option<Open<'a>>, number: usize, line: &'a str) {
+    fn add_line<'a>(&mut self, open: &mut Option<OpenBlock<'a>>, number: usize, line: &'a str) {
         if let Some(head) = line.strip_prefix(BEGIN) {
-            self.abandon(open.replace(Open { line: number, head, is_encrypted: false, base64: String::new() }));
+            self.abandon(open.replace(OpenBlock { line: number, head, is_encrypted: false, base64: String::new() }));
         } else if line.contains(END) {
             let unopened = || format!("the block that ends at line {number} has no line that starts with -----BEGIN");
             match open.take().ok_or_else(unopened).and_then(|open| open.close(line)) {
                 Ok(block) => self.blocks.push(block),
-                Err(damage) => self.damaged.push(damage),
+                Err(problem) => self.corrupt.push(problem),
             }
         } else if let Some(open) = open {
             match open.base64.is_empty() && line.contains(':') {
                 true => open.is_encrypted |= line.contains("ENCRYPTED"),
-                false => open.base64.extend(line.chars().filter(|letter| !matches!(letter, ' ' | '\t'))),
+                false => open.base64.extend(line.chars().filter(|character| !matches!(character, ' ' | '\t'))),
             }
         } else if line.contains("BEGIN ") && line.starts_with(['-', '\u{2013}', '\u{2014}']) {
-            self.damaged.push(format!("the block at line {number} does not start with five plain dashes"));
+            self.corrupt.push(format!("the block at line {number} does not start with five plain dashes"));
         }
     }
 
-    fn abandon(&mut self, open: Option<Open<'_>>) {
-        self.damaged
+    fn abandon(&mut self, open: Option<OpenBlock<'_>>) {
+        self.corrupt
             .extend(open.map(|open| format!("the block at line {} has no END line; it was cut short", open.line)));
     }
 
     /// The error message for a file that lacks what is `wanted`.
-    pub(super) fn lacks(&self, wanted: &str) -> String {
-        match (self.damaged.first(), self.blocks.first()) {
-            (Some(damage), _) => format!("no {wanted} is in it: {damage}"),
+    pub(super) fn missing_message(&self, wanted: &str) -> String {
+        match (self.corrupt.first(), self.blocks.first()) {
+            (Some(problem), _) => format!("no {wanted} is in it: {problem}"),
             (None, Some(block)) => format!("no {wanted} is in it: its first block is {:?}", block.label),
             (None, None) => {
                 format!("no {wanted} is in it: the file must be PEM, with a line that starts with -----BEGIN")
@@ -100,13 +100,13 @@ impl Pem {
     }
 }
 
-impl Open<'_> {
-    fn close(self, end_line: &str) -> Result<Block, String> {
-        let Open { line, head, is_encrypted, base64 } = self;
+impl OpenBlock<'_> {
+    fn close(self, end_line: &str) -> Result<PemBlock, String> {
+        let OpenBlock { line, head, is_encrypted, base64 } = self;
         let label = head.strip_suffix(DASHES).filter(|_| end_line.strip_prefix(END) == Some(head));
         let label = label.ok_or_else(|| format!("the BEGIN and END lines of the block at line {line} do not match"))?;
         let der = BASE64.decode(base64).map_err(|_| format!("the block at line {line} is not valid base64"))?;
-        Ok(Block { line, label: label.to_owned(), is_encrypted, der })
+        Ok(PemBlock { line, label: label.to_owned(), is_encrypted, der })
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     fn check(text: &str) -> (usize, Vec<String>) {
         let pem = Pem::parse(text.as_bytes()).unwrap();
         assert!(pem.blocks.iter().all(|block| block.label == "X" && block.der == b"abcd"), "{text}");
-        (pem.blocks.len(), pem.damaged)
+        (pem.blocks.len(), pem.corrupt)
     }
 
     #[test]
@@ -137,21 +137,21 @@ mod tests {
 
     #[test]
     fn a_block_in_another_form_is_reported() {
-        let utf16: String = GOOD.chars().flat_map(|letter| [letter, '\0']).collect();
-        for (other, words) in [
+        let utf16: String = GOOD.chars().flat_map(|character| [character, '\0']).collect();
+        for (other, expected) in [
             (utf16.as_str(), "line 5 is not text"),
             ("0\x03\x02\x01\x07", "line 5 is not text"),
             (&GOOD.replace("-----", "\u{2014}\u{2013}"), "line 5 does not start with five plain dashes"),
         ] {
             let (blocks, damaged) = check(&format!("{GOOD}{other}"));
-            assert!(blocks == 1 && damaged[0].contains(words), "{damaged:?}");
+            assert!(blocks == 1 && damaged[0].contains(expected), "{damaged:?}");
         }
         assert_eq!(check(&format!("{GOOD}\0")), (1, Vec::new()));
     }
 
     #[test]
-    fn a_damaged_block_is_reported_and_its_neighbors_are_read() {
-        for (damaged, words) in [
+    fn a_corrupt_block_is_reported_and_its_neighbors_are_read() {
+        for (damaged, expected) in [
             (GOOD.replace("-----END X-----\n", ""), "line 5 has no END line"),
             (GOOD.replace("END X", "END Y"), "line 5 do not match"),
             (GOOD.replace("YWJj", "YW*j"), "line 5 is not valid base64"),
@@ -159,7 +159,7 @@ mod tests {
             (GOOD.replace('\n', " ") + "\n", "line 5 has no END line"),
         ] {
             let (count, reports) = check(&format!("{GOOD}{damaged}{GOOD}"));
-            assert!(count == 2 && reports.len() == 1 && reports[0].contains(words), "{damaged}: {reports:?}");
+            assert!(count == 2 && reports.len() == 1 && reports[0].contains(expected), "{damaged}: {reports:?}");
         }
     }
 }

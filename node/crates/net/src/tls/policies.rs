@@ -12,7 +12,7 @@ use super::asn1::{self, Oid};
 
 /// The policy extensions of one certificate. Each number says how many certificates may follow before its rule holds.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Policies {
+pub(super) struct CertificatePolicies {
     asserted: BTreeSet<Oid>,
     /// Pairs of the issuer's policy and the subject's.
     mappings: Vec<(Oid, Oid)>,
@@ -21,7 +21,7 @@ pub(super) struct Policies {
     pub(super) inhibit_any: Option<u32>,
 }
 
-impl Policies {
+impl CertificatePolicies {
     /// Reads certificatePolicies. `None` if it is malformed or names a policy twice.
     pub(super) fn parse_asserted(&mut self, der: &[u8]) -> Option<()> {
         for policy in asn1::sequence(der)? {
@@ -80,7 +80,7 @@ pub(super) fn are_valid(chain: &[&Certificate]) -> bool {
 }
 
 /// The policies that are valid below a certificate. `wildcard` is anyPolicy, unless that is inhibited.
-fn next_level(expected: BTreeSet<Oid>, policies: &Policies, wildcard: Option<&Oid>) -> Option<BTreeSet<Oid>> {
+fn next_level(expected: BTreeSet<Oid>, policies: &CertificatePolicies, wildcard: Option<&Oid>) -> Option<BTreeSet<Oid>> {
     let any = ANY_POLICY.as_bytes();
     let is_valid = |policy: &&Oid| *policy != any && (expected.contains(*policy) || expected.contains(any));
     let mut level: BTreeSet<Oid> = policies.asserted.iter().filter(is_valid).cloned().collect();

@@ -7,9 +7,9 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompat
 
 /// The refusal of the other side's certificate. The message calls that side "it".
 #[derive(Clone)]
-pub(super) struct Refusal {
+pub(super) struct TlsRefusal {
     alert: Alert,
-    words: String,
+    message: String,
 }
 
 /// The alerts that Go sends for a certificate.
@@ -21,20 +21,20 @@ pub(super) enum Alert {
     BadCertificate,
 }
 
-impl Refusal {
-    pub(super) fn new(alert: Alert, words: impl Into<String>) -> Refusal {
-        Refusal { alert, words: words.into() }
+impl TlsRefusal {
+    pub(super) fn new(alert: Alert, message: impl Into<String>) -> TlsRefusal {
+        TlsRefusal { alert, message: message.into() }
     }
 
-    pub(super) fn bad(words: impl Into<String>) -> Refusal {
-        Refusal::new(Alert::BadCertificate, words)
+    pub(super) fn bad(message: impl Into<String>) -> TlsRefusal {
+        TlsRefusal::new(Alert::BadCertificate, message)
     }
 
-    pub(super) fn unknown_issuer(issuer: &str) -> Refusal {
-        let words = format!(
+    pub(super) fn unknown_issuer(issuer: &str) -> TlsRefusal {
+        let message = format!(
             "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted CA"
         );
-        Refusal::new(Alert::UnknownCa, words)
+        TlsRefusal::new(Alert::UnknownCa, message)
     }
 
     /// An error for which rustls sends the right alert. It cannot carry the message.
@@ -53,35 +53,35 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for TlsRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words)
+        f.write_str(&self.message)
     }
 }
 
 // rustls displays a foreign error by its `Debug`.
-impl fmt::Debug for Refusal {
+impl fmt::Debug for TlsRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words)
+        f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for TlsRefusal {}
 
 /// Replaces an error of rustls, which prints most causes as Rust identifiers, by a readable one. Other errors pass unchanged.
 pub fn explain(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(reason) => io::Error::new(error.kind(), words(reason)),
+        Some(reason) => io::Error::new(error.kind(), message(reason)),
         None => error,
     }
 }
 
-fn words(error: &Error) -> String {
+fn message(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "it presents no certificate, but one is required".to_owned(),
-        Error::AlertReceived(alert) => format!("it refuses this member's certificate or settings: {}", told(*alert)),
+        Error::AlertReceived(alert) => format!("it refuses this member's certificate or settings: {}", alert_message(*alert)),
         Error::InvalidCertificate(CertificateError::Other(refusal)) => refusal.to_string(),
-        Error::InvalidCertificate(reason) => format!("its certificate is refused: {}", spaced(reason)),
+        Error::InvalidCertificate(reason) => format!("its certificate is refused: {}", variant_words(reason)),
         Error::PeerIncompatible(
             PeerIncompatible::Tls12NotOffered
             | PeerIncompatible::Tls12NotOfferedOrEnabled
@@ -93,9 +93,9 @@ fn words(error: &Error) -> String {
         Error::PeerIncompatible(PeerIncompatible::NoKxGroupsInCommon | PeerIncompatible::NoCipherSuitesInCommon) => {
             "it offers no cipher suite that is allowed, or no key exchange with X25519, P-256 or P-384".to_owned()
         }
-        Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", spaced(reason)),
-        Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", spaced(reason)),
-        Error::InvalidMessage(reason) => format!("it sends something that is not valid TLS: {}", spaced(reason)),
+        Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", variant_words(reason)),
+        Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", variant_words(reason)),
+        Error::InvalidMessage(reason) => format!("it sends something that is not valid TLS: {}", variant_words(reason)),
         Error::InappropriateMessage { .. } | Error::InappropriateHandshakeMessage { .. } => {
             "it sends a TLS message out of order".to_owned()
         }
@@ -104,8 +104,8 @@ fn words(error: &Error) -> String {
 }
 
 /// Go's message for an alert from the other side, which operators search for.
-pub fn told(alert: AlertDescription) -> String {
-    let words = match alert {
+pub fn alert_message(alert: AlertDescription) -> String {
+    let message = match alert {
         AlertDescription::UnknownCA => "unknown certificate authority",
         AlertDescription::CertificateExpired => "expired certificate",
         AlertDescription::CertificateRevoked => "revoked certificate",
@@ -115,19 +115,19 @@ pub fn told(alert: AlertDescription) -> String {
         AlertDescription::DecryptError => "error decrypting message",
         AlertDescription::ProtocolVersion => "protocol version not supported",
         AlertDescription::InsufficientSecurity => "insufficient security level",
-        other => &spaced(&other),
+        other => &variant_words(&other),
     };
-    format!("remote error: tls: {words}")
+    format!("remote error: tls: {message}")
 }
 
 /// Splits the name of a variant such as `BadCertificate` into lower-case words, and drops its fields.
-fn spaced(variant: &impl fmt::Debug) -> String {
-    let mut words = String::new();
-    for letter in format!("{variant:?}").chars().take_while(char::is_ascii_alphanumeric) {
-        if letter.is_ascii_uppercase() && !words.is_empty() {
-            words.push(' ');
+fn variant_words(variant: &impl fmt::Debug) -> String {
+    let mut message = String::new();
+    for character in format!("{variant:?}").chars().take_while(char::is_ascii_alphanumeric) {
+        if character.is_ascii_uppercase() && !message.is_empty() {
+            message.push(' ');
         }
-        words.push(letter.to_ascii_lowercase());
+        message.push(character.to_ascii_lowercase());
     }
-    words
+    message
 }

@@ -10,34 +10,34 @@ use super::{Certificate, asn1};
 
 /// The CRLs of one file.
 #[derive(Default, Debug)]
-pub(super) struct Revoked(Vec<List>);
+pub(super) struct CrlSet(Vec<Crl>);
 
 #[derive(Debug)]
-struct List {
+struct Crl {
     issuer: Vec<u8>,
     serials: HashSet<Vec<u8>>,
 }
 
-impl Revoked {
+impl CrlSet {
     /// Reads CRLs in DER or PEM.
     ///
     /// # Errors
     /// A message fragment about the file. A corrupt CRL is never skipped, since that would admit revoked certificates.
-    pub(super) fn parse(file: &[u8]) -> Result<Revoked, String> {
+    pub(super) fn parse(file: &[u8]) -> Result<CrlSet, String> {
         let lists = match from_der(file) {
             Some(lists) => Some(lists),
             None => {
                 let pem = Pem::parse(file)?;
-                if let Some(damage) = pem.damaged.first() {
-                    return Err(format!("{damage}; write the CRL again"));
+                if let Some(problem) = pem.corrupt.first() {
+                    return Err(format!("{problem}; write the CRL again"));
                 }
                 let blocks = pem.blocks.iter().filter(|block| block.label.ends_with("CRL"));
-                blocks.map(|block| List::parse(asn1::first(&block.der)?)).collect()
+                blocks.map(|block| Crl::parse(asn1::first(&block.der)?)).collect()
             }
         };
         let lists = lists.filter(|lists| !lists.is_empty());
         lists
-            .map(Revoked)
+            .map(CrlSet)
             .ok_or_else(|| "is not a certificate revocation list (CRL); write one with `openssl ca -gencrl`".to_owned())
     }
 
@@ -49,19 +49,19 @@ impl Revoked {
 }
 
 /// Parses one CRL in DER, or several concatenated ones. `None` if the file is something else.
-fn from_der(file: &[u8]) -> Option<Vec<List>> {
+fn from_der(file: &[u8]) -> Option<Vec<Crl>> {
     let mut reader = SliceReader::new(file).ok()?;
-    let mut lists = vec![List::parse(reader.decode().ok()?)?];
+    let mut lists = vec![Crl::parse(reader.decode().ok()?)?];
     while Tag::peek(&reader).is_ok_and(|tag| tag == Tag::Sequence) {
-        lists.push(List::parse(reader.decode().ok()?)?);
+        lists.push(Crl::parse(reader.decode().ok()?)?);
     }
     // etcd ignores trailing bytes. Here they must not be another CRL in PEM.
     let rest = reader.read_slice(reader.remaining_len()).ok()?;
     (!rest.contains(&b'-')).then_some(lists)
 }
 
-impl List {
-    fn parse(list: AnyRef<'_>) -> Option<List> {
+impl Crl {
+    fn parse(list: AnyRef<'_>) -> Option<Crl> {
         let fields = asn1::fields(*asn1::fields(list)?.first()?)?;
         // Version 1 has no field for its version.
         let versions = usize::from(fields.first()?.tag() == Tag::Integer);
@@ -71,6 +71,6 @@ impl List {
         let serial =
             |entry| Some(asn1::trimmed(asn1::contents(*asn1::fields(entry)?.first()?, Tag::Integer)?).to_vec());
         let serials = entries.map_or(Some(Vec::new()), |entries| asn1::fields(*entries))?.into_iter().map(serial);
-        Some(List { issuer: issuer.to_der().ok()?, serials: serials.collect::<Option<_>>()? })
+        Some(Crl { issuer: issuer.to_der().ok()?, serials: serials.collect::<Option<_>>()? })
     }
 }

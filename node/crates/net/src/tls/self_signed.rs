@@ -10,43 +10,43 @@ use kuorum_config::{CertificateFiles, SelfSigned};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
 use time::{Duration, OffsetDateTime};
 
-use super::chain::check_alone;
-use super::files::{Identity, Warnings};
+use super::chain::check_certificate;
+use super::files::{TlsIdentity, TlsWarnings};
 
 /// etcd's file names.
 const CERTIFICATE_FILE: &str = "cert.pem";
 const KEY_FILE: &str = "key.pem";
 
 /// A certificate and its key, in PEM.
-pub(super) struct Made {
+pub(super) struct GeneratedCertificate {
     certificate: String,
     key: String,
     /// Whether it was loaded from the data directory.
-    is_kept: bool,
+    is_saved: bool,
 }
 
-impl Made {
+impl GeneratedCertificate {
     /// Loads the saved certificate if it is still valid and usable, or generates a new one.
     ///
     /// # Errors
     /// When a host is not a valid SAN.
-    pub(super) fn find_or_make(rules: &SelfSigned) -> Result<Made, String> {
-        let read = |file| fs::read_to_string(rules.dir.join(file)).ok();
+    pub(super) fn load_or_generate(settings: &SelfSigned) -> Result<GeneratedCertificate, String> {
+        let read = |file| fs::read_to_string(settings.dir.join(file)).ok();
         if let (Some(certificate), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
-            let found = Made { certificate, key, is_kept: true };
+            let found = GeneratedCertificate { certificate, key, is_saved: true };
             let now_unix_s = OffsetDateTime::now_utc().unix_timestamp();
-            if found.identity().is_ok_and(|own| check_alone(&own.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
+            if found.identity().is_ok_and(|own| check_certificate(&own.leaf, CERTIFICATE_FILE, now_unix_s).is_ok()) {
                 return Ok(found);
             }
         }
-        Made::new(rules)
-            .map_err(|error| format!("cannot generate a certificate for {}: {error}", rules.hosts.join(", ")))
+        GeneratedCertificate::new(settings)
+            .map_err(|error| format!("cannot generate a certificate for {}: {error}", settings.hosts.join(", ")))
     }
 
-    fn new(rules: &SelfSigned) -> Result<Made, rcgen::Error> {
-        let mut parameters = CertificateParams::new(rules.hosts.clone())?;
+    fn new(settings: &SelfSigned) -> Result<GeneratedCertificate, rcgen::Error> {
+        let mut parameters = CertificateParams::new(settings.hosts.clone())?;
         parameters.not_before = OffsetDateTime::now_utc();
-        let days = i64::try_from(rules.years).unwrap_or(i64::MAX).saturating_mul(365);
+        let days = i64::try_from(settings.years).unwrap_or(i64::MAX).saturating_mul(365);
         // On overflow the library's default stays, which is far in the future.
         if let Some(until) = parameters.not_before.checked_add(Duration::seconds(days.saturating_mul(24 * 60 * 60))) {
             parameters.not_after = until;
@@ -57,22 +57,22 @@ impl Made {
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
         let certificate = parameters.self_signed(&key)?;
-        Ok(Made { certificate: certificate.pem(), key: key.serialize_pem(), is_kept: false })
+        Ok(GeneratedCertificate { certificate: certificate.pem(), key: key.serialize_pem(), is_saved: false })
     }
 
     /// # Errors
     /// When the certificate or the key is unusable.
-    pub(super) fn identity(&self) -> Result<Identity, String> {
+    pub(super) fn identity(&self) -> Result<TlsIdentity, String> {
         let files = CertificateFiles { certificate: CERTIFICATE_FILE.into(), key: KEY_FILE.into() };
-        Identity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut Warnings::new())
+        TlsIdentity::parse(&files, self.certificate.as_bytes(), self.key.as_bytes(), &mut TlsWarnings::new())
     }
 
     /// Saves the certificate and the key in a directory, unless they were loaded from there.
     ///
     /// # Errors
     /// A message that names the file.
-    pub(super) fn keep(&self, dir: &Path) -> Result<(), String> {
-        if self.is_kept {
+    pub(super) fn save(&self, dir: &Path) -> Result<(), String> {
+        if self.is_saved {
             return Ok(());
         }
         let write = |file: &str, text: &str, mode| {

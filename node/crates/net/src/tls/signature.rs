@@ -252,7 +252,7 @@ fn rsa_by_crate(key: RsaPublicKeyComponents<&[u8]>, algorithm: Algorithm, messag
     let [modulus, exponent] = [key.n, key.e].map(BoxedUint::from_be_slice_vartime);
     let parsed = rsa::PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS_MIN..=RSA_BITS_MAX);
     let Some(key) = parsed.ok().filter(|_| signature.len() == key.n.len()) else { return false };
-    let verdict = match algorithm {
+    let result = match algorithm {
         Algorithm::RsaPkcs1(Hash::Sha256) => key.pkcs1v15_verify::<Sha256>(message, signature),
         Algorithm::RsaPkcs1(Hash::Sha384) => key.pkcs1v15_verify::<Sha384>(message, signature),
         Algorithm::RsaPkcs1(Hash::Sha512) => key.pkcs1v15_verify::<Sha512>(message, signature),
@@ -261,5 +261,5 @@ fn rsa_by_crate(key: RsaPublicKeyComponents<&[u8]>, algorithm: Algorithm, messag
         Algorithm::RsaPss(Hash::Sha512) => key.pss_verify::<Sha512>(message, signature),
         Algorithm::Ecdsa(_) | Algorithm::Ed25519 | Algorithm::Refused(_) => return false,
     };
-    verdict.is_ok()
+    result.is_ok()
 }

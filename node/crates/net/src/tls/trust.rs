@@ -10,48 +10,48 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion, SignatureScheme};
 
-use super::chain::{Pool, Search, Side};
-use super::files::{Contents, Unparsable, Warnings};
-use super::refusal::{Alert, Refusal};
-use super::revoked::Revoked;
+use super::chain::{CertificatePool, PathBuilder, TlsSide};
+use super::files::{TlsFiles, Unparsable, TlsWarnings};
+use super::refusal::{Alert, TlsRefusal};
+use super::crl::CrlSet;
 use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
-use super::{Certificate, Shown};
+use super::{Certificate, ClientCertificate};
 
 /// The most bytes of CA names in a handshake. Java refuses messages above 32 KiB, and Go those above 64 KiB.
 const CA_NAMES_BYTES_MAX: usize = 32_000;
 
 /// The OS's CAs, for connections without a CA file. Go also skips those that it cannot parse.
-static SYSTEM: LazyLock<Pool> = LazyLock::new(|| {
+static SYSTEM_CAS: LazyLock<CertificatePool> = LazyLock::new(|| {
     rustls_native_certs::load_native_certs().certs.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
 });
 
 /// The rules by which a certificate is checked.
 #[derive(Debug)]
-pub(super) struct Trust {
+pub(super) struct TrustPolicy {
     /// `None` without a CA file.
-    roots: Option<Pool>,
+    roots: Option<CertificatePool>,
     /// The subjects of the CA file. A client with several certificates chooses by them.
     ca_names: Vec<DistinguishedName>,
-    revoked: Revoked,
-    names: Vec<String>,
-    hosts: Vec<String>,
-    believes_anyone: bool,
+    revoked: CrlSet,
+    allowed_cns: Vec<String>,
+    allowed_hostnames: Vec<String>,
+    insecure_skip_verify: bool,
 }
 
-impl Trust {
+impl TrustPolicy {
     /// # Errors
     /// A message that names the file, and what is wrong with it.
-    pub(super) fn new(contents: &Contents, rules: &SecurityConfig, warnings: &mut Warnings) -> Result<Trust, String> {
-        let is_served = rules.own.is_some() || rules.self_signed.is_some();
+    pub(super) fn new(contents: &TlsFiles, settings: &SecurityConfig, warnings: &mut TlsWarnings) -> Result<TrustPolicy, String> {
+        let is_served = settings.own.is_some() || settings.self_signed.is_some();
         let unparsable = if is_served { Unparsable::Refused } else { Unparsable::Skipped };
         let roots =
-            rules.authorities.as_ref().map(|path| contents.authorities(path, unparsable, warnings)).transpose()?;
+            settings.authorities.as_ref().map(|path| contents.ca_certificates(path, unparsable, warnings)).transpose()?;
         let mut seen = HashSet::new();
         let mut subjects: Vec<&[u8]> = roots.iter().flatten().map(|root| &root.subject.der[..]).collect();
         subjects.retain(|subject| seen.insert(*subject));
         // Each name has two bytes for its length. With only a part of the list, clients of the other CAs would send nothing.
         if subjects.iter().map(|subject| subject.len() + 2).sum::<usize>() > CA_NAMES_BYTES_MAX {
-            warnings.extend(rules.authorities.iter().filter(|_| is_served).map(|path| {
+            warnings.extend(settings.authorities.iter().filter(|_| is_served).map(|path| {
                 let (path, count) = (path.display(), subjects.len());
                 format!(
                     "{path}: the names of its {count} CAs do not fit into a handshake; all are trusted, none is named"
@@ -59,13 +59,13 @@ impl Trust {
             }));
             subjects.clear();
         }
-        Ok(Trust {
+        Ok(TrustPolicy {
             ca_names: subjects.into_iter().map(|subject| subject.to_vec().into()).collect(),
-            roots: roots.map(Pool::from_iter),
-            revoked: rules.revoked.as_ref().map(|path| contents.revoked(path)).transpose()?.unwrap_or_default(),
-            names: rules.names.clone(),
-            hosts: rules.hosts.clone(),
-            believes_anyone: rules.believes_anyone,
+            roots: roots.map(CertificatePool::from_iter),
+            revoked: settings.revoked.as_ref().map(|path| contents.revoked(path)).transpose()?.unwrap_or_default(),
+            allowed_cns: settings.names.clone(),
+            allowed_hostnames: settings.hosts.clone(),
+            insecure_skip_verify: settings.believes_anyone,
         })
     }
 
@@ -78,44 +78,44 @@ impl Trust {
     fn check(
         &self,
         (leaf, others): (&Certificate, &[CertificateDer<'_>]),
-        roots: Option<&Pool>,
-        side: Side,
+        roots: Option<&CertificatePool>,
+        side: TlsSide,
         now: UnixTime,
-    ) -> Result<(), Refusal> {
-        let others = others.iter().map(|der| parse_sent(der, "a certificate of its chain"));
+    ) -> Result<(), TlsRefusal> {
+        let others = others.iter().map(|der| parse_presented(der, "a certificate of its chain"));
         let others = others.collect::<Result<Vec<_>, _>>()?;
         let revoked = std::iter::once(leaf).chain(&others).find(|sent| self.revoked.contains(sent));
         let revoked = revoked.map(|sent| format!("its certificate was revoked: the CRL lists {:?}", sent.subject.text));
-        let roots = roots.unwrap_or_else(|| &*SYSTEM);
+        let roots = roots.unwrap_or_else(|| &*SYSTEM_CAS);
         if roots.is_empty() {
-            return Err(Refusal::new(Alert::UnknownCa, "the system has no CA certificates; name a CA file"));
+            return Err(TlsRefusal::new(Alert::UnknownCa, "the system has no CA certificates; name a CA file"));
         }
         let now_unix_s = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        Search::new(roots, &Pool::from_iter(others), side, now_unix_s).verify(leaf)?;
-        if let Some(words) = revoked {
-            return Err(Refusal::new(Alert::Revoked, words));
+        PathBuilder::new(roots, &CertificatePool::from_iter(others), side, now_unix_s).verify(leaf)?;
+        if let Some(reason) = revoked {
+            return Err(TlsRefusal::new(Alert::Revoked, reason));
         }
-        let is_allowed = (self.names.is_empty() && self.hosts.is_empty())
-            || self.names.contains(&leaf.subject.common_name)
-            || self.hosts.iter().any(|host| leaf.names().match_host(host));
+        let is_allowed = (self.allowed_cns.is_empty() && self.allowed_hostnames.is_empty())
+            || self.allowed_cns.contains(&leaf.subject.common_name)
+            || self.allowed_hostnames.iter().any(|host| leaf.names().match_host(host));
         if is_allowed {
             return Ok(());
         }
         // The start of the message is etcd's.
-        let allowed = [&self.names[..], &self.hosts].concat().join(", ");
-        Err(Refusal::bad(format!(
+        let allowed = [&self.allowed_cns[..], &self.allowed_hostnames].concat().join(", ");
+        Err(TlsRefusal::bad(format!(
             "client certificate authentication failed: it carries no name that is allowed ({allowed})"
         )))
     }
 }
 
 /// Parses a certificate of a handshake. The error calls it `name`.
-fn parse_sent(der: &[u8], name: &str) -> Result<Certificate, Refusal> {
+fn parse_presented(der: &[u8], name: &str) -> Result<Certificate, TlsRefusal> {
     let certificate =
-        Certificate::parse(der).map_err(|flaw| Refusal::bad(format!("{name} can't be parsed: {flaw}")))?;
+        Certificate::parse(der).map_err(|flaw| TlsRefusal::bad(format!("{name} can't be parsed: {flaw}")))?;
     match certificate.key.rsa_bits() {
         ..=RSA_BITS_SENT_MAX => Ok(certificate),
-        bits => Err(Refusal::bad(format!("{name} has an RSA key of {bits} bits; the most is {RSA_BITS_SENT_MAX}"))),
+        bits => Err(TlsRefusal::bad(format!("{name} has an RSA key of {bits} bits; the most is {RSA_BITS_SENT_MAX}"))),
     }
 }
 
@@ -126,27 +126,27 @@ fn check_handshake(
     certificate: &[u8],
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = parse_sent(certificate, "its certificate").map_err(Refusal::into_error)?.key;
+    let key = parse_presented(certificate, "its certificate").map_err(TlsRefusal::into_error)?.key;
     let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);
     let algorithm = algorithm.filter(|algorithm| version == ProtocolVersion::TLSv1_2 || key.fits_tls13(*algorithm));
     if algorithm.is_some_and(|algorithm| key.verifies(algorithm, message, signed.signature())) {
         return Ok(HandshakeSignatureValid::assertion());
     }
-    let words = match key.flaw() {
+    let reason = match key.flaw() {
         Some(flaw) => format!("its certificate has {flaw}"),
         None => "it has not signed the handshake with the key of its certificate".to_owned(),
     };
-    Err(Refusal::bad(words).into_error())
+    Err(TlsRefusal::bad(reason).into_error())
 }
 
 /// Verifies the client certificate of an incoming connection.
 #[derive(Debug)]
-pub(super) struct Caller {
-    pub(super) trust: Arc<Trust>,
-    pub(super) shown: Shown,
+pub(super) struct ClientVerifier {
+    pub(super) trust: Arc<TrustPolicy>,
+    pub(super) presented: ClientCertificate,
 }
 
-impl ClientCertVerifier for Caller {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.trust.ca_names
     }
@@ -157,11 +157,11 @@ impl ClientCertVerifier for Caller {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let leaf = parse_sent(certificate, "its certificate");
-        let verdict = leaf.and_then(|leaf| {
-            self.trust.check((self.shown.note(leaf), others), self.trust.roots.as_ref(), Side::Client, now)
+        let leaf = parse_presented(certificate, "its certificate");
+        let result = leaf.and_then(|leaf| {
+            self.trust.check((self.presented.record(leaf), others), self.trust.roots.as_ref(), TlsSide::Client, now)
         });
-        verdict.map(|()| ClientCertVerified::assertion()).map_err(|refusal| self.shown.refuse(refusal))
+        result.map(|()| ClientCertVerified::assertion()).map_err(|refusal| self.presented.refuse(refusal))
     }
 
     fn verify_tls12_signature(
@@ -189,29 +189,29 @@ impl ClientCertVerifier for Caller {
 
 /// Verifies the server certificate of an outgoing connection.
 #[derive(Debug)]
-pub(super) struct Called {
-    pub(super) trust: Arc<Trust>,
+pub(super) struct ServerVerifier {
+    pub(super) trust: Arc<TrustPolicy>,
     /// Trust the OS's CAs in addition to those of the CA file.
-    pub(super) keeps_system_cas: bool,
+    pub(super) trusts_system_cas: bool,
 }
 
-impl Called {
-    fn check(&self, leaf: &[u8], others: &[CertificateDer<'_>], host: &str, now: UnixTime) -> Result<(), Refusal> {
-        let leaf = parse_sent(leaf, "its certificate")?;
-        let check = |roots| self.trust.check((&leaf, others), roots, Side::Server, now);
+impl ServerVerifier {
+    fn check(&self, leaf: &[u8], others: &[CertificateDer<'_>], host: &str, now: UnixTime) -> Result<(), TlsRefusal> {
+        let leaf = parse_presented(leaf, "its certificate")?;
+        let check = |roots| self.trust.check((&leaf, others), roots, TlsSide::Server, now);
         match check(self.trust.roots.as_ref()) {
-            Err(refusal) if !self.keeps_system_cas || check(None).is_err() => return Err(refusal),
+            Err(refusal) if !self.trusts_system_cas || check(None).is_err() => return Err(refusal),
             _ => {}
         }
         match leaf.names().match_host(host) {
             true => Ok(()),
             // The message is Go's.
-            false => Err(Refusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts()))),
+            false => Err(TlsRefusal::bad(format!("x509: certificate is valid for {}, not {host}", leaf.names().hosts()))),
         }
     }
 }
 
-impl ServerCertVerifier for Called {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -220,8 +220,8 @@ impl ServerCertVerifier for Called {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.trust.believes_anyone {
-            self.check(certificate, others, &host.to_str(), now).map_err(Refusal::into_error)?;
+        if !self.trust.insecure_skip_verify {
+            self.check(certificate, others, &host.to_str(), now).map_err(TlsRefusal::into_error)?;
         }
         Ok(ServerCertVerified::assertion())
     }

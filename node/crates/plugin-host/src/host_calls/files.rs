@@ -3,33 +3,33 @@
 use wasmtime::component::Resource;
 
 use crate::bindings::kuorum::policy::files::{Entry, FsError, Host, HostWriter};
-use crate::instance::State;
-use crate::outside::Directory;
+use crate::instance::HostState;
+use crate::external::GrantedDirectory;
 
 /// A file that is being written. `None` once it is committed.
 #[expect(unreachable_pub, reason = "the generated code exports it again, from a module that nobody else sees")]
-pub struct Writer(Option<crate::outside::Writer>);
+pub struct Writer(Option<crate::external::Writer>);
 
 /// The overhead that is charged for each entry of a listing.
 const ENTRY_BYTES: usize = 32;
 
 type FsResult<T> = wasmtime::Result<Result<T, FsError>>;
 
-impl State {
+impl HostState {
     /// Runs an operation in a granted directory. It is denied if there is no such grant.
     fn in_directory<T>(
         &mut self,
         grant: &str,
         path: &str,
-        work: impl FnOnce(&Directory) -> Result<T, FsError>,
+        work: impl FnOnce(&GrantedDirectory) -> Result<T, FsError>,
     ) -> FsResult<T> {
         self.count_host_call(grant.len() + path.len())?;
-        let done = self.outside(|state| state.plugin.reach.directory(grant).map(work))?;
-        Ok(self.told(path, done.flatten().unwrap_or(Err(FsError::Denied))))
+        let done = self.external_io(|state| state.plugin.access.directory(grant).map(work))?;
+        Ok(self.logged(path, done.flatten().unwrap_or(Err(FsError::Denied))))
     }
 
     /// Logs an error that an operator can do something about.
-    fn told<T>(&self, path: &str, done: Result<T, FsError>) -> Result<T, FsError> {
+    fn logged<T>(&self, path: &str, done: Result<T, FsError>) -> Result<T, FsError> {
         let problem = match &done {
             Ok(_) | Err(FsError::NotFound | FsError::Exists) => return done,
             Err(FsError::Denied) => "it is not granted, or not allowed there",
@@ -37,12 +37,12 @@ impl State {
             Err(FsError::TooLarge) => "it is too large",
             Err(FsError::Io) => "the disk fails",
         };
-        self.tell_trouble("a plugin can't use a file", &format!("{path:?}: {problem}"));
+        self.log_io_error("a plugin can't use a file", &format!("{path:?}: {problem}"));
         done
     }
 }
 
-impl Host for State {
+impl Host for HostState {
     fn create(&mut self, grant: String, path: String) -> FsResult<Resource<Writer>> {
         match self.in_directory(&grant, &path, |directory| directory.create(&path))? {
             // The resource table is bounded. Exceeding it traps the plugin.
@@ -53,13 +53,13 @@ impl Host for State {
 
     fn read(&mut self, grant: String, path: String, offset: u64, max: u32) -> FsResult<Vec<u8>> {
         let read = self.in_directory(&grant, &path, |directory| directory.read(&path, offset, max))?;
-        self.count_handed(read.as_ref().map_or(0, Vec::len))?;
+        self.count_copied(read.as_ref().map_or(0, Vec::len))?;
         Ok(read)
     }
 
     fn list_entries(&mut self, grant: String, under: String) -> FsResult<Vec<Entry>> {
         let entries = self.in_directory(&grant, &under, |directory| directory.list(&under))?;
-        self.count_handed(entries.iter().flatten().map(|entry| entry.path.len() + ENTRY_BYTES).sum())?;
+        self.count_copied(entries.iter().flatten().map(|entry| entry.path.len() + ENTRY_BYTES).sum())?;
         Ok(entries)
     }
 
@@ -68,22 +68,22 @@ impl Host for State {
     }
 }
 
-impl HostWriter for State {
+impl HostWriter for HostState {
     fn append(&mut self, writer: Resource<Writer>, chunk: Vec<u8>) -> FsResult<()> {
         self.count_host_call(chunk.len())?;
-        let append = |state: &mut State| -> FsResult<()> {
+        let append = |state: &mut HostState| -> FsResult<()> {
             let file = state.writers.get_mut(&writer)?.0.as_mut();
             Ok(file.map_or(Err(FsError::Denied), |file| file.append(&chunk)))
         };
-        let done = self.outside(append)?.unwrap_or(Ok(Err(FsError::Denied)))?;
-        Ok(self.told("a file that is written", done))
+        let done = self.external_io(append)?.unwrap_or(Ok(Err(FsError::Denied)))?;
+        Ok(self.logged("a file that is written", done))
     }
 
     fn commit(&mut self, writer: Resource<Writer>) -> FsResult<()> {
         self.count_host_call(0)?;
         let Some(file) = self.writers.get_mut(&writer)?.0.take() else { return Ok(Err(FsError::Denied)) };
-        let done = self.outside(|_| file.commit())?.unwrap_or(Err(FsError::Denied));
-        Ok(self.told("a file that is written", done))
+        let done = self.external_io(|_| file.commit())?.unwrap_or(Err(FsError::Denied));
+        Ok(self.logged("a file that is written", done))
     }
 
     fn drop(&mut self, writer: Resource<Writer>) -> wasmtime::Result<()> {

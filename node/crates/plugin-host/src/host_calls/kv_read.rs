@@ -4,8 +4,8 @@ use kuorum_base::bounds::KEY_BYTES_MAX;
 
 use super::super::admission::ReadKey;
 use crate::bindings::kuorum::policy::kv_read::{Host, Kv, ReadError};
-use crate::instance::{CallKind, State};
-use crate::kv::{KvError, KvRow};
+use crate::instance::{CallKind, HostState};
+use crate::kv::{KvError, KvPair};
 
 /// The limits of an admission call's read set, in keys and bytes. It is proposed with the write, and validated in apply.
 const READ_SET_MAX: usize = 64;
@@ -15,12 +15,12 @@ const KV_VALUE_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES_MAX: usize = 4 << 20;
 const SCAN_KEYS_MAX: usize = 1_000;
 /// Keys that a scan reads between two checks of its budget. With the largest values that is about 24 MiB.
-const SCAN_PIECE: usize = 16;
+const SCAN_BATCH: usize = 16;
 
-impl State {
+impl HostState {
     fn is_granted(&self, key: &[u8]) -> bool {
         // Only these kinds of call have a revision to read at.
-        matches!(self.call.kind, CallKind::Admission | CallKind::Rare) && self.plugin.grants.cover(key)
+        matches!(self.call.kind, CallKind::Admission | CallKind::Periodic) && self.plugin.grants.cover(key)
     }
 
     fn may_read(&self) -> bool {
@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Whether the key is in the read set already, or fits into it.
-    fn may_remember(&self, key: &[u8]) -> bool {
+    fn fits_read_set(&self, key: &[u8]) -> bool {
         let reads = &self.call.reads;
         let bytes: usize = reads.iter().map(|read| read.key.len()).sum();
         reads.len() < READ_SET_MAX && bytes + key.len() <= READ_SET_BYTES_MAX
@@ -36,23 +36,23 @@ impl State {
     }
 
     /// Charges a KV pair to the call's budget, and converts it for the plugin.
-    fn take(&mut self, row: KvRow) -> Result<Kv, ReadError> {
-        self.call.read_bytes += row.key.len() + row.value.len();
+    fn charge(&mut self, pair: KvPair) -> Result<Kv, ReadError> {
+        self.call.read_bytes += pair.key.len() + pair.value.len();
         if !self.may_read() {
             return Err(ReadError::Budget);
         }
         Ok(Kv {
-            key: row.key.to_vec(),
-            value: row.value.to_vec(),
-            create_revision: row.create_revision,
-            mod_revision: row.mod_revision,
-            version: row.version,
-            lease: row.lease,
+            key: pair.key.to_vec(),
+            value: pair.value.to_vec(),
+            create_revision: pair.create_revision,
+            mod_revision: pair.mod_revision,
+            version: pair.version,
+            lease: pair.lease,
         })
     }
 
     /// Adds the key to the read set.
-    fn remember(&mut self, key: &[u8], mod_revision: i64) {
+    fn add_to_read_set(&mut self, key: &[u8], mod_revision: i64) {
         let reads = &mut self.call.reads;
         if !reads.iter().any(|read| read.key[..] == *key) {
             reads.push(ReadKey { key: key.to_vec(), mod_revision });
@@ -68,7 +68,7 @@ fn read_error(error: KvError) -> wasmtime::Result<ReadError> {
     }
 }
 
-impl Host for State {
+impl Host for HostState {
     fn get(&mut self, key: Vec<u8>) -> wasmtime::Result<Result<Option<Kv>, ReadError>> {
         self.count_host_call(key.len())?;
         if !self.is_granted(&key) {
@@ -79,22 +79,22 @@ impl Host for State {
             return Ok(Ok(None));
         }
         // Checked first, since a read costs time even if its result is discarded.
-        let is_remembered = self.call.kind == CallKind::Admission;
-        if !self.may_read() || is_remembered && !self.may_remember(&key) {
+        let has_read_set = self.call.kind == CallKind::Admission;
+        if !self.may_read() || has_read_set && !self.fits_read_set(&key) {
             return Ok(Err(ReadError::Budget));
         }
-        let row = match self.plugin.reader.get(&key, self.call.revision) {
-            Ok(row) => row,
+        let pair = match self.plugin.reader.get(&key, self.call.revision) {
+            Ok(pair) => pair,
             Err(error) => return read_error(error).map(Err),
         };
-        if is_remembered {
-            self.remember(&key, row.as_ref().map_or(0, |row| row.mod_revision));
+        if has_read_set {
+            self.add_to_read_set(&key, pair.as_ref().map_or(0, |pair| pair.mod_revision));
         }
-        if let Some(row) = row.as_ref().filter(|row| row.value.len() > KV_VALUE_BYTES_MAX) {
-            self.call.read_bytes += row.value.len();
+        if let Some(pair) = pair.as_ref().filter(|pair| pair.value.len() > KV_VALUE_BYTES_MAX) {
+            self.call.read_bytes += pair.value.len();
             return Ok(Err(ReadError::TooLarge));
         }
-        Ok(row.map(|row| self.take(row)).transpose())
+        Ok(pair.map(|pair| self.charge(pair)).transpose())
     }
 
     fn scan(
@@ -113,14 +113,14 @@ impl Host for State {
         let mut kvs: Vec<Kv> = Vec::new();
         let mut after = after;
         while kvs.len() < limit {
-            let piece = SCAN_PIECE.min(limit - kvs.len());
-            let rows = match self.plugin.reader.scan(&prefix, after.as_deref(), piece, keys_only, self.call.revision) {
-                Ok(rows) => rows,
+            let batch = SCAN_BATCH.min(limit - kvs.len());
+            let pairs = match self.plugin.reader.scan(&prefix, after.as_deref(), batch, keys_only, self.call.revision) {
+                Ok(pairs) => pairs,
                 Err(error) => return read_error(error).map(Err),
             };
-            let is_last = rows.len() < piece;
-            for row in rows {
-                match self.take(row) {
+            let is_last = pairs.len() < batch;
+            for pair in pairs {
+                match self.charge(pair) {
                     Ok(kv) => kvs.push(kv),
                     Err(error) => return Ok(Err(error)),
                 }

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use kuorum_base::trace::{self, Caller, Field};
+use kuorum_base::logging::{self, Caller, Field};
 use parking_lot::Mutex;
 
 use super::bytes_of;
 use crate::bindings::kuorum::policy::log::{Host, Level};
 use crate::engine;
-use crate::instance::{Plugin, State};
+use crate::instance::{RevisionShared, HostState};
 
 const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
@@ -17,42 +17,42 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
 /// A subscriber to the log lines of plugins. It also gets those below the node's log level.
-pub trait LineListener: Send + Sync {
+pub trait PluginLogListener: Send + Sync {
     fn is_listening(&self) -> bool;
-    fn hear(&self, plugin: &str, revision: u64, level: &'static str, text: String);
+    fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String);
 }
 
 /// Rate-limits a plugin's log lines per second.
 // A lock, since several threads call the same plugin. It is held for one comparison.
 #[derive(Default)]
-pub(crate) struct LogBudget(Mutex<Option<Second>>);
+pub(crate) struct LogRateLimit(Mutex<Option<RateWindow>>);
 
-struct Second {
+struct RateWindow {
     began: Instant,
     lines: u32,
 }
 
-impl LogBudget {
+impl LogRateLimit {
     /// Takes a line from the budget. Returns false if none is left.
     fn take(&self, now: Instant) -> bool {
-        let mut second = self.0.lock();
-        match &mut *second {
-            Some(Second { began, lines }) if now.saturating_duration_since(*began) < Duration::from_secs(1) => {
+        let mut window = self.0.lock();
+        match &mut *window {
+            Some(RateWindow { began, lines }) if now.saturating_duration_since(*began) < Duration::from_secs(1) => {
                 *lines += 1;
                 *lines <= LINES_PER_SECOND_MAX
             }
             other => {
-                *other = Some(Second { began: now, lines: 1 });
+                *other = Some(RateWindow { began: now, lines: 1 });
                 true
             }
         }
     }
 }
 
-impl Plugin {
+impl RevisionShared {
     /// Takes a line from the plugin's rate limit. Returns false, and counts a dropped line, if none is left.
     pub(crate) fn may_log(&self) -> bool {
-        let may = self.lines.take(engine::now());
+        let may = self.log_limit.take(engine::now());
         if !may {
             self.counts.lines_dropped.increment(1);
         }
@@ -60,19 +60,19 @@ impl Plugin {
     }
 }
 
-impl Host for State {
+impl Host for HostState {
     fn write(&mut self, level: Level, message: String, fields: Vec<(String, String)>) -> wasmtime::Result<()> {
         self.count_host_call(message.len() + bytes_of(&fields))?;
         let (level, level_text) = match level {
-            Level::Trace => (trace::Level::Debug, "trace"),
-            Level::Debug => (trace::Level::Debug, "debug"),
-            Level::Info => (trace::Level::Info, "info"),
-            Level::Warn => (trace::Level::Warn, "warn"),
-            Level::Error => (trace::Level::Error, "error"),
+            Level::Trace => (logging::Level::Debug, "trace"),
+            Level::Debug => (logging::Level::Debug, "debug"),
+            Level::Info => (logging::Level::Info, "info"),
+            Level::Warn => (logging::Level::Warn, "warn"),
+            Level::Error => (logging::Level::Error, "error"),
         };
         let plugin = &self.plugin;
         let listener = plugin.listener.as_ref().filter(|listener| listener.is_listening());
-        if !trace::is_enabled(level) && listener.is_none() {
+        if !logging::is_enabled(level) && listener.is_none() {
             return Ok(());
         }
         if !plugin.may_log() {
@@ -80,30 +80,30 @@ impl Host for State {
         }
         let mut bytes_left = LINE_BYTES_MAX;
         // Each text stays on one line, in the console too.
-        let fit = |text: &str| text.replace(char::is_control, " ");
-        let message = fit(cut(&message, &mut bytes_left));
+        let sanitize = |text: &str| text.replace(char::is_control, " ");
+        let message = sanitize(cut(&message, &mut bytes_left));
         let (name, number) = (plugin.name.as_str(), plugin.number);
         let mut shown = vec![Field::new("plugin", &name), Field::new("revision", &number)];
         let fields: Vec<(String, String)> = fields
             .iter()
             .take(FIELDS_MAX)
-            .map(|(name, value)| (own_name(&fit(cut(name, &mut bytes_left))), fit(cut(value, &mut bytes_left))))
+            .map(|(name, value)| (safe_field_name(&sanitize(cut(name, &mut bytes_left))), sanitize(cut(value, &mut bytes_left))))
             .collect();
         if let Some(listener) = listener {
             let fields = fields.iter().map(|(name, value)| format!(" {name}={value}"));
-            listener.hear(name, number, level_text, format!("{message}{}", fields.collect::<String>()));
+            listener.on_line(name, number, level_text, format!("{message}{}", fields.collect::<String>()));
         }
-        if !trace::is_enabled(level) {
+        if !logging::is_enabled(level) {
             return Ok(());
         }
         shown.extend(fields.iter().map(|(name, value)| Field::new(name, value)));
-        trace::write(level, Caller { file: file!(), line: line!() }, &message, &shown);
+        logging::write(level, Caller { file: file!(), line: line!() }, &message, &shown);
         Ok(())
     }
 }
 
 /// Prefixes a plugin's field name if it could be mistaken for one of the member's.
-fn own_name(name: &str) -> String {
+fn safe_field_name(name: &str) -> String {
     // The logger strips quotes from names, and some log parsers ignore case.
     let name = name.trim_matches('"');
     let is_reserved = RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name));
@@ -122,8 +122,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_holds_so_many_lines() {
-        let (budget, now) = (LogBudget::default(), engine::now());
+    fn lines_are_limited_per_second() {
+        let (budget, now) = (LogRateLimit::default(), engine::now());
         let taken = (0..3 * LINES_PER_SECOND_MAX).filter(|_| budget.take(now)).count();
         assert_eq!(taken, LINES_PER_SECOND_MAX as usize);
         assert!(budget.take(now + Duration::from_secs(1)));
@@ -131,12 +131,12 @@ mod tests {
 
     #[test]
     fn a_field_can_not_pass_for_one_of_the_member() {
-        let names = ["level", "\"Msg\"", "levels", "key"].map(own_name);
+        let names = ["level", "\"Msg\"", "levels", "key"].map(safe_field_name);
         assert_eq!(names, ["plugin-level", "plugin-Msg", "levels", "key"]);
     }
 
     #[test]
-    fn a_line_is_cut_between_letters() {
+    fn a_line_is_cut_at_a_character_boundary() {
         let mut left = 4;
         assert_eq!(cut("ab", &mut left), "ab");
         assert_eq!(cut("aé", &mut left), "a");

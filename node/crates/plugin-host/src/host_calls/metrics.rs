@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use kuorum_base::metrics::{self, UserKind, UserSeries};
+use kuorum_base::metrics::{self, CustomMetricKind, CustomSeries};
 use parking_lot::Mutex;
 
 use super::bytes_of;
 use crate::bindings::kuorum::policy::metrics::Host;
-use crate::instance::State;
+use crate::instance::HostState;
 
 /// Series of one plugin. Further ones are refused, and that is counted.
 const SERIES_MAX: usize = 64;
@@ -20,14 +20,14 @@ type Labels = Vec<(String, String)>;
 /// The series of one plugin.
 // A lock, since several threads call the same plugin. It is held for one lookup among at most 64 series.
 #[derive(Default)]
-pub(crate) struct UserMetrics(Mutex<HashMap<(String, Labels), UserSeries>>);
+pub(crate) struct UserMetrics(Mutex<HashMap<(String, Labels), CustomSeries>>);
 
 impl UserMetrics {
     /// Updates a series, creating it if the limit allows. Returns false if the series is refused.
-    fn record(&self, kind: UserKind, plugin: &str, key: (String, Labels), moved: impl FnOnce(&UserSeries)) -> bool {
+    fn record(&self, kind: CustomMetricKind, plugin: &str, key: (String, Labels), update: impl FnOnce(&CustomSeries)) -> bool {
         let mut table = self.0.lock();
         if let Some(series) = table.get(&key) {
-            moved(series);
+            update(series);
             return series.kind() == kind;
         }
         let (name, labels) = &key;
@@ -38,7 +38,7 @@ impl UserMetrics {
         let Some(series) = metrics::get().plugin_user(kind, name, labels) else {
             return false;
         };
-        moved(&series);
+        update(&series);
         table.insert(key, series);
         true
     }
@@ -47,12 +47,12 @@ impl UserMetrics {
 fn is_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len())
         && !text.as_bytes()[0].is_ascii_digit()
-        && text.bytes().all(|letter| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'_')
+        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }
 
 /// Whether a series name is valid. The excluded suffixes are those of a histogram's own series.
 fn is_series(name: &str) -> bool {
-    is_name(name) && !["_bucket", "_count", "_sum"].iter().any(|ending| name.ends_with(ending))
+    is_name(name) && !["_bucket", "_count", "_sum"].iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Whether these labels are valid. One invalid or duplicate label would make the whole `/metrics` response unparsable.
@@ -67,27 +67,27 @@ fn are_labels(labels: &Labels) -> bool {
     labels.len() <= LABELS_MAX && labels.iter().all(is_label) && (0..labels.len()).all(is_first)
 }
 
-impl State {
+impl HostState {
     fn record(
         &mut self,
-        kind: UserKind,
+        kind: CustomMetricKind,
         name: String,
         labels: Labels,
-        moved: impl FnOnce(&UserSeries),
+        update: impl FnOnce(&CustomSeries),
     ) -> wasmtime::Result<()> {
         self.count_host_call(name.len() + bytes_of(&labels))?;
         let plugin = &self.plugin;
-        if !plugin.user_metrics.record(kind, &plugin.name, (name, labels), moved) {
+        if !plugin.user_metrics.record(kind, &plugin.name, (name, labels), update) {
             plugin.counts.series_refused.increment(1);
         }
         Ok(())
     }
 }
 
-impl Host for State {
+impl Host for HostState {
     fn count(&mut self, name: String, labels: Labels, by: u64) -> wasmtime::Result<()> {
-        self.record(UserKind::Counter, name, labels, |series| {
-            if let UserSeries::Counter(counter) = series {
+        self.record(CustomMetricKind::Counter, name, labels, |series| {
+            if let CustomSeries::Counter(counter) = series {
                 counter.increment(by);
             }
         })
@@ -95,8 +95,8 @@ impl Host for State {
 
     #[expect(clippy::cast_precision_loss, reason = "a gauge is shown as a float")]
     fn gauge(&mut self, name: String, labels: Labels, value: i64) -> wasmtime::Result<()> {
-        self.record(UserKind::Gauge, name, labels, |series| {
-            if let UserSeries::Gauge(gauge) = series {
+        self.record(CustomMetricKind::Gauge, name, labels, |series| {
+            if let CustomSeries::Gauge(gauge) = series {
                 gauge.set(value as f64);
             }
         })
@@ -104,8 +104,8 @@ impl Host for State {
 
     #[expect(clippy::cast_precision_loss, reason = "a histogram counts floats")]
     fn observe_us(&mut self, name: String, labels: Labels, value: u64) -> wasmtime::Result<()> {
-        self.record(UserKind::Histogram, name, labels, |series| {
-            if let UserSeries::Histogram(histogram) = series {
+        self.record(CustomMetricKind::Histogram, name, labels, |series| {
+            if let CustomSeries::Histogram(histogram) = series {
                 histogram.record(value as f64);
             }
         })
@@ -117,10 +117,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plugin_has_so_many_series_and_their_names_are_in_order() {
+    fn series_are_limited_and_their_names_validated() {
         let table = UserMetrics::default();
         let record = |name: &str, labels: Labels| {
-            table.record(UserKind::Counter, "series-test", (name.to_owned(), labels), |_| ())
+            table.record(CustomMetricKind::Counter, "series-test", (name.to_owned(), labels), |_| ())
         };
         let label = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
         assert!(!record("Series", Vec::new()));

@@ -1,11 +1,11 @@
 //! The servers and directories that a manifest requests, and the check that grants match them.
 
-use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
+use kuorum_base::bounds::GRANTS_MAX;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Deserialize;
 
 use super::{Manifest, check_name};
-use crate::outside::Place;
+use crate::external::BaseUrl;
 
 /// The methods that a plugin may request. CONNECT would open a tunnel, and TRACE would reflect credentials.
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
@@ -13,7 +13,7 @@ const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 /// A server that a plugin requests. The operator's grant decides the fields that are missing here.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ServerAsked {
+pub struct RequestedServer {
     /// The name that the plugin uses in its requests.
     pub name: String,
     pub methods: Vec<String>,
@@ -31,58 +31,58 @@ pub struct ServerAsked {
 /// A directory that a plugin requests.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DirectoryAsked {
+pub struct RequestedDirectory {
     /// The name that the plugin uses for it.
     pub name: String,
 }
 
 impl Manifest {
-    pub(super) fn check_outside(&self) -> Result<(), String> {
+    pub(super) fn check_external(&self) -> Result<(), String> {
         for (table, count) in [("http", self.http.len()), ("files", self.files.len())] {
-            if count > OUTSIDE_GRANTS_MAX {
-                return Err(format!("there are {count} tables [[{table}]], {OUTSIDE_GRANTS_MAX} at most"));
+            if count > GRANTS_MAX {
+                return Err(format!("there are {count} tables [[{table}]], {GRANTS_MAX} at most"));
             }
         }
-        self.http.iter().try_for_each(ServerAsked::check)?;
+        self.http.iter().try_for_each(RequestedServer::check)?;
         self.files
             .iter()
-            .try_for_each(|asked| check_name(&asked.name).map_err(|problem| format!("files: {problem}")))?;
-        let twice = first_twice(self.http.iter().map(|asked| &asked.name));
-        match twice.or_else(|| first_twice(self.files.iter().map(|asked| &asked.name))) {
+            .try_for_each(|requested| check_name(&requested.name).map_err(|problem| format!("files: {problem}")))?;
+        let duplicate = first_duplicate(self.http.iter().map(|requested| &requested.name));
+        match duplicate.or_else(|| first_duplicate(self.files.iter().map(|requested| &requested.name))) {
             Some(name) => Err(format!("{name:?} is asked for twice")),
             None => Ok(()),
         }
     }
 
     /// Checks that the manifest requests every granted server and directory. The error is one sentence.
-    pub fn allow_outside(&self, granted: &PluginOutside) -> Result<(), String> {
+    pub fn allow_external(&self, granted: &PluginOutside) -> Result<(), String> {
         for grant in &granted.http {
-            let asked = self.http.iter().find(|asked| asked.name == grant.name);
-            let asked = asked.ok_or_else(|| format!("the plugin asks for no server {:?}", grant.name))?;
-            asked.admits(&Place::parse(&grant.url)?)?;
+            let requested = self.http.iter().find(|requested| requested.name == grant.name);
+            let requested = requested.ok_or_else(|| format!("the plugin asks for no server {:?}", grant.name))?;
+            requested.admits(&BaseUrl::parse(&grant.url)?)?;
         }
         for grant in &granted.files {
-            if !self.files.iter().any(|asked| asked.name == grant.name) {
+            if !self.files.iter().any(|requested| requested.name == grant.name) {
                 return Err(format!("the plugin asks for no directory {:?}", grant.name));
             }
         }
-        let twice = first_twice(granted.http.iter().map(|grant| &grant.name));
-        match twice.or_else(|| first_twice(granted.files.iter().map(|grant| &grant.name))) {
+        let duplicate = first_duplicate(granted.http.iter().map(|grant| &grant.name));
+        match duplicate.or_else(|| first_duplicate(granted.files.iter().map(|grant| &grant.name))) {
             Some(name) => Err(format!("{name:?} is granted twice")),
             None => Ok(()),
         }
     }
 
     /// The names of the requested servers and directories that are not granted.
-    pub fn outside_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
-        let servers = self.http.iter().map(|asked| asked.name.as_str());
+    pub fn external_not_granted(&self, granted: &PluginOutside) -> Vec<&str> {
+        let servers = self.http.iter().map(|requested| requested.name.as_str());
         let servers = servers.filter(|name| !granted.http.iter().any(|grant| grant.name == *name));
-        let directories = self.files.iter().map(|asked| asked.name.as_str());
+        let directories = self.files.iter().map(|requested| requested.name.as_str());
         servers.chain(directories.filter(|name| !granted.files.iter().any(|grant| grant.name == *name))).collect()
     }
 }
 
-fn first_twice<'a>(names: impl Iterator<Item = &'a String> + Clone) -> Option<&'a String> {
+fn first_duplicate<'a>(names: impl Iterator<Item = &'a String> + Clone) -> Option<&'a String> {
     names
         .clone()
         .enumerate()
@@ -90,41 +90,41 @@ fn first_twice<'a>(names: impl Iterator<Item = &'a String> + Clone) -> Option<&'
         .map(|(_, name)| name)
 }
 
-impl ServerAsked {
+impl RequestedServer {
     fn check(&self) -> Result<(), String> {
         check_name(&self.name).map_err(|problem| format!("http: {problem}"))?;
-        let told = |problem: String| format!("the server {:?}: {problem}", self.name);
+        let describe = |problem: String| format!("the server {:?}: {problem}", self.name);
         if self.methods.is_empty() {
-            return Err(told("methods is empty".to_owned()));
+            return Err(describe("methods is empty".to_owned()));
         }
         if let Some(other) = self.methods.iter().find(|method| !METHODS.contains(&method.as_str())) {
-            return Err(told(format!("methods may have {}, not {other:?}", METHODS.join(", "))));
+            return Err(describe(format!("methods may have {}, not {other:?}", METHODS.join(", "))));
         }
         let (scheme, host) = (self.scheme.as_deref().unwrap_or("https"), self.host.as_deref().unwrap_or("host"));
         let path = self.path_prefix.as_deref().unwrap_or_default();
-        let place = Place::parse(&format!("{scheme}://{host}{path}")).map_err(told)?;
-        match is_host(host, &place) {
+        let base_url = BaseUrl::parse(&format!("{scheme}://{host}{path}")).map_err(describe)?;
+        match is_host(host, &base_url) {
             true => Ok(()),
-            false => Err(told(format!("{host:?} is no host"))),
+            false => Err(describe(format!("{host:?} is no host"))),
         }
     }
 
     /// Checks that a granted URL meets the manifest's constraints.
-    fn admits(&self, place: &Place) -> Result<(), String> {
-        let told = |what: &str, asked: &str| Err(format!("the server {:?} must have the {what} {asked}", self.name));
+    fn admits(&self, base_url: &BaseUrl) -> Result<(), String> {
+        let describe = |what: &str, requested: &str| Err(format!("the server {:?} must have the {what} {requested}", self.name));
         match self {
-            ServerAsked { scheme: Some(scheme), .. } if scheme != place.scheme() => told("scheme", scheme),
-            ServerAsked { host: Some(host), .. } if !is_host(host, place) => told("host", host),
-            ServerAsked { port: Some(port), .. } if *port != place.port() => told("port", &port.to_string()),
-            ServerAsked { path_prefix: Some(prefix), .. } if !place.is_below(prefix) => told("path", prefix),
+            RequestedServer { scheme: Some(scheme), .. } if scheme != base_url.scheme() => describe("scheme", scheme),
+            RequestedServer { host: Some(host), .. } if !is_host(host, base_url) => describe("host", host),
+            RequestedServer { port: Some(port), .. } if *port != base_url.port() => describe("port", &port.to_string()),
+            RequestedServer { path_prefix: Some(prefix), .. } if !base_url.is_below(prefix) => describe("path", prefix),
             _ => Ok(()),
         }
     }
 }
 
 /// Compares hosts. An IPv6 address may be in brackets.
-fn is_host(host: &str, place: &Place) -> bool {
-    host.trim_matches(['[', ']']).eq_ignore_ascii_case(place.host())
+fn is_host(host: &str, base_url: &BaseUrl) -> bool {
+    host.trim_matches(['[', ']']).eq_ignore_ascii_case(base_url.host())
 }
 
 #[cfg(test)]
@@ -145,27 +145,27 @@ mod tests {
     fn a_grant_fits_what_was_asked_for() {
         let open =
             manifest("[[http]]\nname = \"store\"\nmethods = [\"GET\"]\n[[files]]\nname = \"backups\"\n").unwrap();
-        open.allow_outside(&http("store", "https://s3.example/bucket")).unwrap();
+        open.allow_external(&http("store", "https://s3.example/bucket")).unwrap();
         let directory = PluginFilesGrant { name: "backups".to_owned(), directory: "archive".to_owned() };
         let files = PluginOutside { http: Vec::new(), files: vec![directory.clone()] };
-        open.allow_outside(&files).unwrap();
-        assert_eq!(open.outside_not_granted(&files), ["store"]);
-        let twice = PluginOutside { http: Vec::new(), files: vec![directory.clone(), directory] };
-        assert_eq!(open.allow_outside(&twice).unwrap_err(), "\"backups\" is granted twice");
-        let other = open.allow_outside(&http("other", "https://s3.example")).unwrap_err();
+        open.allow_external(&files).unwrap();
+        assert_eq!(open.external_not_granted(&files), ["store"]);
+        let duplicate = PluginOutside { http: Vec::new(), files: vec![directory.clone(), directory] };
+        assert_eq!(open.allow_external(&duplicate).unwrap_err(), "\"backups\" is granted twice");
+        let other = open.allow_external(&http("other", "https://s3.example")).unwrap_err();
         assert_eq!(other, "the plugin asks for no server \"other\"");
 
         let table = "[[http]]\nname = \"hook\"\nmethods = [\"POST\"]\nscheme = \"https\"\nhost = \"api.example\"\nport = 8443\n\
                      path_prefix = \"/v1\"\n";
         let closed = manifest(table).unwrap();
-        closed.allow_outside(&http("hook", "https://API.example.:8443/v1/alerts")).unwrap();
+        closed.allow_external(&http("hook", "https://API.example.:8443/v1/alerts")).unwrap();
         for (url, what) in [
             ("http://api.example:8443/v1", "scheme https"),
             ("https://api.example.evil:8443/v1", "host api.example"),
             ("https://api.example/v1", "port 8443"),
             ("https://api.example:8443/v10", "path /v1"),
         ] {
-            let refused = closed.allow_outside(&http("hook", url)).unwrap_err();
+            let refused = closed.allow_external(&http("hook", url)).unwrap_err();
             assert_eq!(refused, format!("the server \"hook\" must have the {what}"));
         }
     }

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::client::{Trouble, header};
-use super::server::Server;
+use super::client::{HttpFailure, header};
+use super::server::GrantedServer;
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// Prefetched ranges in flight per download. With 1 MiB each and a round trip of 30 ms, that allows 280 MB a second.
@@ -17,24 +17,24 @@ pub(super) const PIECES_MAX: usize = 8;
 /// Threads that prefetch from one server, for all instances. Those of a dropped download count until they end.
 const THREADS_MAX: usize = 4 * PIECES_MAX;
 
-type Outcome = Result<Response, Trouble>;
+type HttpOutcome = Result<Response, HttpFailure>;
 
 /// An instance's current download, if any.
 #[derive(Default)]
-pub(crate) struct ReadAhead(Option<Download>);
+pub(crate) struct ReadAhead(Option<RangeDownload>);
 
-struct Download {
-    /// The last request, without its `Range` header.
+struct RangeDownload {
+    /// The last request, without its `ByteRange` header.
     request: Request,
     /// The last range that the plugin asked for.
-    last: Range,
+    last: ByteRange,
     /// How many pieces to prefetch. It grows with each piece, so that reading the head of an object wastes little.
     window: usize,
-    pending: VecDeque<(Range, JoinHandle<Outcome>)>,
+    pending: VecDeque<(ByteRange, JoinHandle<HttpOutcome>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Range {
+struct ByteRange {
     start: u64,
     /// Exclusive.
     end: u64,
@@ -42,19 +42,19 @@ struct Range {
 
 impl ReadAhead {
     /// Sends a request, or returns its prefetched response.
-    pub(crate) fn send(&mut self, server: &Arc<Server>, request: &Request) -> Outcome {
+    pub(crate) fn send(&mut self, server: &Arc<GrantedServer>, request: &Request) -> HttpOutcome {
         let before = self.0.take();
         let Some((bare, range)) = split(request) else { return server.send(request) };
-        let is_same_object = |download: &Download| {
+        let is_same_object = |download: &RangeDownload| {
             let Request { grant, path, headers, .. } = &download.request;
             (grant, path, headers) == (&bare.grant, &bare.path, &bare.headers)
         };
         let mut download = match before.filter(is_same_object) {
             Some(retried) if retried.last == range => retried,
             Some(next) if next.last.end == range.start => {
-                Download { last: range, window: (2 * next.window).clamp(2, PIECES_MAX), ..next }
+                RangeDownload { last: range, window: (2 * next.window).clamp(2, PIECES_MAX), ..next }
             }
-            _ => Download { request: bare, last: range, window: 0, pending: VecDeque::new() },
+            _ => RangeDownload { request: bare, last: range, window: 0, pending: VecDeque::new() },
         };
         // A network failure resets the window, since the link may be too slow for parallel requests.
         let response = download.take(range).unwrap_or_else(|| server.send(request))?;
@@ -66,9 +66,9 @@ impl ReadAhead {
     }
 }
 
-impl Download {
+impl RangeDownload {
     /// Waits for a prefetched range. `None` if it is not in flight.
-    fn take(&mut self, range: Range) -> Option<Outcome> {
+    fn take(&mut self, range: ByteRange) -> Option<HttpOutcome> {
         let (next, _) = self.pending.front()?;
         if *next == range {
             return self.pending.pop_front()?.1.join().ok();
@@ -79,7 +79,7 @@ impl Download {
         None
     }
 
-    fn prefetch(&mut self, server: &Arc<Server>, object_bytes: u64) {
+    fn prefetch(&mut self, server: &Arc<GrantedServer>, object_bytes: u64) {
         let piece_bytes = self.last.end - self.last.start;
         // Each thread holds a reference to the server.
         while self.pending.len() < self.window && Arc::strong_count(server) <= THREADS_MAX {
@@ -90,16 +90,16 @@ impl Download {
             let thread = std::thread::Builder::new().name("read-ahead".to_owned());
             // Without a thread the piece is fetched when the plugin asks for it.
             let Ok(thread) = thread.spawn(move || server.send(&request)) else { return };
-            self.pending.push_back((Range { start, end }, thread));
+            self.pending.push_back((ByteRange { start, end }, thread));
         }
     }
 }
 
 /// Splits a GET of one range into the range and the rest. `None` for all other requests.
-fn split(request: &Request) -> Option<(Request, Range)> {
+fn split(request: &Request) -> Option<(Request, ByteRange)> {
     let range = header(&request.headers, "range").filter(|_| request.method == "GET" && request.body.is_empty())?;
     let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
-    let range = Range { start: first.parse().ok()?, end: last.parse::<u64>().ok()?.checked_add(1)? };
+    let range = ByteRange { start: first.parse().ok()?, end: last.parse::<u64>().ok()?.checked_add(1)? };
     let mut bare = request.clone();
     bare.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("range"));
     (range.start < range.end).then_some((bare, range))

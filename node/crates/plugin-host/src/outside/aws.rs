@@ -11,11 +11,11 @@ use std::sync::Arc;
 use kuorum_base::clock;
 use serde::Deserialize;
 
-use self::temporary::{Issuer, Temporary};
-use super::Variables;
-use super::client::Trouble;
+use self::temporary::{KeyIssuer, TemporaryKeys};
+use super::EnvLookup;
+use super::client::HttpFailure;
 use super::credentials::Credential;
-use super::signature::{AccessKey, Scope, Unsigned};
+use super::sigv4::{AccessKey, CredentialScope, UnsignedRequest};
 use crate::bindings::kuorum::policy::outbound_http::Response;
 
 const SOURCES: &str = r#"from = "environment", "web-identity" or "container""#;
@@ -26,7 +26,7 @@ const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "InvalidToke
 /// The table as it is written. It has no `Debug`, so that no secret gets into a log.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(super) struct Aws {
+pub(super) struct AwsConfig {
     from: Option<String>,
     access_key_id: Option<String>,
     secret_access_key: Option<String>,
@@ -42,7 +42,7 @@ pub(super) struct Aws {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum KeySource {
     File,
     Environment,
     WebIdentity,
@@ -50,22 +50,22 @@ enum Source {
 }
 
 /// Signs requests with SigV4, using the current access key.
-pub(super) struct Signer {
-    scope: Scope,
-    key: Key,
+pub(super) struct SigV4Signer {
+    scope: CredentialScope,
+    key: SigningKeySource,
 }
 
-enum Key {
+enum SigningKeySource {
     Fixed(Arc<AccessKey>),
-    Temporary(Box<Temporary>),
+    Temporary(Box<TemporaryKeys>),
 }
 
-impl Aws {
+impl AwsConfig {
     /// Checks that the fields fit together. The error is a sentence.
-    pub(super) fn check_form(&self) -> Result<(), String> {
-        use Source::{Container, File, WebIdentity};
+    pub(super) fn validate(&self) -> Result<(), String> {
+        use KeySource::{Container, File, WebIdentity};
         let source = self.source()?;
-        let fields: [(&str, bool, &[Source]); 6] = [
+        let fields: [(&str, bool, &[KeySource]); 6] = [
             ("access_key_id", self.access_key_id.is_some(), &[File]),
             ("secret_access_key", self.secret_access_key.is_some(), &[File]),
             ("session_token", self.session_token.is_some(), &[File]),
@@ -98,60 +98,60 @@ impl Aws {
         self.secret_access_key.is_some()
     }
 
-    fn source(&self) -> Result<Source, String> {
+    fn source(&self) -> Result<KeySource, String> {
         match self.from.as_deref() {
-            None => Ok(Source::File),
-            Some("environment") => Ok(Source::Environment),
-            Some("web-identity") => Ok(Source::WebIdentity),
-            Some("container") => Ok(Source::Container),
+            None => Ok(KeySource::File),
+            Some("environment") => Ok(KeySource::Environment),
+            Some("web-identity") => Ok(KeySource::WebIdentity),
+            Some("container") => Ok(KeySource::Container),
             Some(_) => Err(format!("aws takes {SOURCES}; {NO_IMDS}")),
         }
     }
 
     /// Resolves the key source without sending a request. `entry` holds this table. The error is a sentence.
-    pub(super) fn signer(&self, entry: &Credential, variables: Variables<'_>) -> Result<Signer, String> {
+    pub(super) fn signer(&self, entry: &Credential, env: EnvLookup<'_>) -> Result<SigV4Signer, String> {
         let region =
-            self.region.clone().or_else(|| variables("AWS_REGION")).or_else(|| variables("AWS_DEFAULT_REGION"));
+            self.region.clone().or_else(|| env("AWS_REGION")).or_else(|| env("AWS_DEFAULT_REGION"));
         let region = region.ok_or("its credentials have no aws.region, and AWS_REGION is not set")?;
-        let temporary = |issuer| Temporary::new(issuer, entry, variables).map(Box::new).map(Key::Temporary);
+        let temporary = |issuer| TemporaryKeys::new(issuer, entry, env).map(Box::new).map(SigningKeySource::Temporary);
         let key = match self.source()? {
-            Source::File => Key::Fixed(Arc::new(AccessKey {
+            KeySource::File => SigningKeySource::Fixed(Arc::new(AccessKey {
                 id: self.access_key_id.clone().unwrap_or_default(),
                 secret: self.secret_access_key.clone().unwrap_or_default(),
                 session_token: self.session_token.clone(),
             })),
-            Source::Environment => Key::Fixed(Arc::new(AccessKey {
-                id: required("AWS_ACCESS_KEY_ID", variables)?,
-                secret: required("AWS_SECRET_ACCESS_KEY", variables)?,
-                session_token: variables("AWS_SESSION_TOKEN"),
+            KeySource::Environment => SigningKeySource::Fixed(Arc::new(AccessKey {
+                id: required("AWS_ACCESS_KEY_ID", env)?,
+                secret: required("AWS_SECRET_ACCESS_KEY", env)?,
+                session_token: env("AWS_SESSION_TOKEN"),
             })),
-            Source::WebIdentity => temporary(Issuer::sts(self, &region, variables)?)?,
-            Source::Container => temporary(Issuer::container(self, variables)?)?,
+            KeySource::WebIdentity => temporary(KeyIssuer::sts(self, &region, env)?)?,
+            KeySource::Container => temporary(KeyIssuer::container(self, env)?)?,
         };
-        Ok(Signer { scope: Scope { region, service: self.service.clone().unwrap_or_else(|| "s3".to_owned()) }, key })
+        Ok(SigV4Signer { scope: CredentialScope { region, service: self.service.clone().unwrap_or_else(|| "s3".to_owned()) }, key })
     }
 }
 
-fn required(name: &str, variables: Variables<'_>) -> Result<String, String> {
-    variables(name).ok_or_else(|| format!("its credentials need the environment variable {name}, which is not set"))
+fn required(name: &str, env: EnvLookup<'_>) -> Result<String, String> {
+    env(name).ok_or_else(|| format!("its credentials need the environment variable {name}, which is not set"))
 }
 
-impl Signer {
+impl SigV4Signer {
     /// Returns the SigV4 headers for a request. May have to fetch a key first.
-    pub(super) fn sign(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, Trouble> {
+    pub(super) fn sign(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, HttpFailure> {
         let key = match &self.key {
-            Key::Fixed(key) => Arc::clone(key),
-            Key::Temporary(temporary) => temporary.key()?,
+            SigningKeySource::Fixed(key) => Arc::clone(key),
+            SigningKeySource::Temporary(temporary) => temporary.key()?,
         };
         Ok(key.sign(&self.scope, request, clock::unix_ms()))
     }
 
     /// Discards a temporary key that the server reports as expired, whatever this member's clock says.
-    pub(super) fn note(&self, response: &Response) {
-        if let (Key::Temporary(temporary), 400 | 401 | 403) = (&self.key, response.status)
+    pub(super) fn observe(&self, response: &Response) {
+        if let (SigningKeySource::Temporary(temporary), 400 | 401 | 403) = (&self.key, response.status)
             && element(&String::from_utf8_lossy(&response.body), "Code").is_some_and(|code| EXPIRED.contains(&code))
         {
-            temporary.forget();
+            temporary.invalidate();
         }
     }
 }

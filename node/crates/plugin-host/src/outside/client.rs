@@ -7,15 +7,15 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kuorum_config::SecurityConfig;
-use kuorum_net::tls::{self, Credentials};
+use kuorum_net::tls::{self, TlsCredentials};
 use rustls::ClientConfig;
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::Connector as _;
 use ureq::{Agent, AsSendBody, Proxy, ProxyProtocol, http};
 
-use super::ahead::PIECES_MAX;
+use super::read_ahead::PIECES_MAX;
 use super::https;
-use super::place::{Place, Target};
+use super::base_url::{BaseUrl, RequestTarget};
 use super::proxy::AbsoluteForm;
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 
@@ -25,7 +25,7 @@ const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 const RESPONSE_HEADER_BYTES_MAX: usize = 32 << 10;
 
 /// Connections to a server.
-pub(super) struct Client {
+pub(super) struct HttpClient {
     agent: Agent,
     /// Scheme, host and port that are connected to. For plain HTTP through a proxy they are the proxy's.
     origin: String,
@@ -36,7 +36,7 @@ pub(super) struct Client {
 }
 
 /// The proxy, CAs and timeout for a server.
-pub(super) struct Route<'a> {
+pub(super) struct HttpRoute<'a> {
     pub(super) proxy: Option<Proxy>,
     /// CAs in PEM. They replace the OS's trust store.
     pub(super) ca_file: Option<&'a Path>,
@@ -47,7 +47,7 @@ pub(super) struct Route<'a> {
 
 /// Why a request got no response.
 #[derive(Debug)]
-pub(crate) struct Trouble {
+pub(crate) struct HttpFailure {
     /// The error kind, which is all that the plugin learns.
     pub error: HttpError,
     /// A sentence for the operator.
@@ -56,16 +56,16 @@ pub(crate) struct Trouble {
     pub(crate) lacks_credentials: bool,
 }
 
-impl Trouble {
-    pub(crate) fn denied(text: impl Into<String>) -> Trouble {
-        Trouble { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
+impl HttpFailure {
+    pub(crate) fn denied(text: impl Into<String>) -> HttpFailure {
+        HttpFailure { error: HttpError::Denied, text: text.into(), lacks_credentials: false }
     }
 }
 
-impl Client {
+impl HttpClient {
     /// Builds the client without connecting. The error is a sentence.
-    pub(super) fn new(place: &Place, route: &Route<'_>) -> Result<Client, String> {
-        let is_https = place.scheme() == "https";
+    pub(super) fn new(base_url: &BaseUrl, route: &HttpRoute<'_>) -> Result<HttpClient, String> {
+        let is_https = base_url.scheme() == "https";
         let is_proxy_https = route.proxy.as_ref().is_some_and(|proxy| proxy.protocol() == ProxyProtocol::Https);
         let connector = https::connector((is_https || is_proxy_https).then(|| tls_config(route)).transpose()?);
         let config = Agent::config_builder()
@@ -80,21 +80,21 @@ impl Client {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_global(Some(route.timeout))
             .build();
-        let origin = format!("{}://{}", place.scheme(), place.authority());
+        let origin = format!("{}://{}", base_url.scheme(), base_url.authority());
         let via = route.proxy.as_ref().map(|proxy| format!(", through the proxy {}:{}", proxy.host(), proxy.port()));
         let via = via.unwrap_or_default();
         let Some(proxy) = route.proxy.as_ref().filter(|_| !is_https) else {
             let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-            return Ok(Client { agent, origin, headers: Vec::new(), via });
+            return Ok(HttpClient { agent, origin, headers: Vec::new(), via });
         };
-        let mut headers = vec![("host".to_owned(), place.authority())];
+        let mut headers = vec![("host".to_owned(), base_url.authority())];
         if let Some(user) = proxy.username() {
             let login = STANDARD.encode(format!("{user}:{}", proxy.password().unwrap_or_default()));
             headers.push(("proxy-authorization".to_owned(), format!("Basic {login}")));
         }
         let connector = connector.chain(AbsoluteForm(origin));
         let scheme = if is_proxy_https { "https" } else { "http" };
-        Ok(Client {
+        Ok(HttpClient {
             agent: Agent::with_parts(config, connector, DefaultResolver::default()),
             origin: format!("{scheme}://{}:{}", proxy.host(), proxy.port()),
             headers,
@@ -111,11 +111,11 @@ impl Client {
     pub(super) fn send(
         &self,
         method: &str,
-        target: &Target,
+        target: &RequestTarget,
         headers: &[(String, String)],
         body: &[u8],
-    ) -> Result<Response, Trouble> {
-        let Target { path, query } = target;
+    ) -> Result<Response, HttpFailure> {
+        let RequestTarget { path, query } = target;
         let mark = if query.is_empty() { "" } else { "?" };
         let mut built = http::Request::builder().method(method).uri(format!("{}{path}{mark}{query}", self.origin));
         for (name, value) in self.headers.iter().chain(headers) {
@@ -127,15 +127,15 @@ impl Client {
         }
     }
 
-    fn run(&self, request: http::Result<http::Request<impl AsSendBody>>) -> Result<Response, Trouble> {
-        let request = request.map_err(|error| Trouble::denied(error.to_string()))?;
-        let trouble = |error: ureq::Error| Trouble {
+    fn run(&self, request: http::Result<http::Request<impl AsSendBody>>) -> Result<Response, HttpFailure> {
+        let request = request.map_err(|error| HttpFailure::denied(error.to_string()))?;
+        let failure = |error: ureq::Error| HttpFailure {
             error: kind_of(&error),
-            text: format!("{}{}", words_of(error), self.via),
+            text: format!("{}{}", error_text(error), self.via),
             lacks_credentials: false,
         };
-        let mut response = self.agent.run(request).map_err(trouble)?;
-        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(trouble)?;
+        let mut response = self.agent.run(request).map_err(failure)?;
+        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX).read_to_vec().map_err(failure)?;
         let text = |(name, value): (&http::HeaderName, &http::HeaderValue)| {
             Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
         };
@@ -149,16 +149,16 @@ pub(super) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<
     headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
 }
 
-fn tls_config(route: &Route<'_>) -> Result<Arc<ClientConfig>, String> {
+fn tls_config(route: &HttpRoute<'_>) -> Result<Arc<ClientConfig>, String> {
     let rules = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
-    let credentials = Credentials::load(&rules).map_err(|words| format!("the CA file {words}"))?;
+    let credentials = TlsCredentials::load(&rules).map_err(|problem| format!("the CA file {problem}"))?;
     Ok(match route.keeps_system_cas {
-        true => credentials.for_called_with_system_cas(),
-        false => credentials.for_called(&[]),
+        true => credentials.for_outgoing_with_system_cas(),
+        false => credentials.for_outgoing(&[]),
     })
 }
 
-fn words_of(error: ureq::Error) -> String {
+fn error_text(error: ureq::Error) -> String {
     match error {
         ureq::Error::Io(io) => ureq::Error::Io(tls::explain(io)).to_string(),
         other => other.to_string(),

@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
 
-use super::aws::Aws;
-use super::place::Place;
+use super::aws::AwsConfig;
+use super::base_url::BaseUrl;
 use super::proxy;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -39,24 +39,24 @@ const READABLE_BY_ALL: u32 = 0o004;
 
 /// The credentials of this member. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Credentials(Arc<Kept>);
+pub(super) struct CredentialsFile(Arc<SharedFile>);
 
-struct Kept {
+struct SharedFile {
     path: PathBuf,
     // A lock, since plugins are prepared on one thread and called on another. It is held while a small file is read.
-    read: Mutex<Read>,
+    read: Mutex<LoadedFile>,
 }
 
-struct Read {
-    stamp: Stamp,
+struct LoadedFile {
+    version: FileVersion,
     /// The last version that failed to load, so that it is logged only once.
-    refused: Option<Stamp>,
+    refused: Option<FileVersion>,
     entries: BTreeMap<String, Arc<Credential>>,
 }
 
 /// Identifies a version of the file by inode, size and ctime.
 #[derive(PartialEq, Eq)]
-struct Stamp {
+struct FileVersion {
     file: (u64, u64),
     bytes: u64,
     changed: (i64, i64),
@@ -80,84 +80,84 @@ pub(super) struct Credential {
     #[serde(default)]
     bearer: Option<String>,
     #[serde(default)]
-    basic: Option<Login>,
+    basic: Option<BasicAuth>,
     #[serde(default)]
-    pub(super) aws: Option<Aws>,
+    pub(super) aws: Option<AwsConfig>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct Login {
+struct BasicAuth {
     user: String,
     password: String,
 }
 
-impl Credentials {
+impl CredentialsFile {
     /// Reads the file. The error names it.
-    pub(super) fn open(path: &Path) -> Result<Credentials, String> {
+    pub(super) fn open(path: &Path) -> Result<CredentialsFile, String> {
         let read = read(path)?;
-        Ok(Credentials(Arc::new(Kept { path: path.to_owned(), read: Mutex::new(read) })))
+        Ok(CredentialsFile(Arc::new(SharedFile { path: path.to_owned(), read: Mutex::new(read) })))
     }
 
     /// Returns an entry, after reloading the file if it has changed. The error is a sentence.
     pub(super) fn get(&self, name: &str) -> Result<Arc<Credential>, String> {
-        let Kept { path, read: kept } = &*self.0;
-        let mut kept = kept.lock();
-        if let Some(stamp) = fs::metadata(path).ok().map(|now| Stamp::of(&now)).filter(|now| *now != kept.stamp) {
+        let SharedFile { path, read: loaded } = &*self.0;
+        let mut loaded = loaded.lock();
+        if let Some(version) = fs::metadata(path).ok().map(|now| FileVersion::of(&now)).filter(|now| *now != loaded.version) {
             match read(path) {
-                Ok(read) => *kept = read,
-                Err(error) if kept.refused.as_ref() != Some(&stamp) => {
+                Ok(read) => *loaded = read,
+                Err(error) if loaded.refused.as_ref() != Some(&version) => {
                     warn!("plugin credentials are not reloaded; the previous ones stay in use", error = error);
-                    kept.refused = Some(stamp);
+                    loaded.refused = Some(version);
                 }
                 Err(_) => {}
             }
         }
-        kept.entries.get(name).cloned().ok_or_else(|| format!("{} has no entry {name:?}", path.display()))
+        loaded.entries.get(name).cloned().ok_or_else(|| format!("{} has no entry {name:?}", path.display()))
     }
 }
 
-impl Stamp {
-    fn of(file: &Metadata) -> Stamp {
-        Stamp { file: (file.dev(), file.ino()), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) }
+impl FileVersion {
+    fn of(file: &Metadata) -> FileVersion {
+        FileVersion { file: (file.dev(), file.ino()), bytes: file.len(), changed: (file.ctime(), file.ctime_nsec()) }
     }
 }
 
-fn read(path: &Path) -> Result<Read, String> {
-    let told = |problem: String| format!("the credentials of plugins in {}: {problem}", path.display());
-    let file = files::named::open(path).map_err(|error| told(error.to_string()))?;
-    let metadata = file.metadata().map_err(|error| told(error.to_string()))?;
+fn read(path: &Path) -> Result<LoadedFile, String> {
+    let describe = |problem: String| format!("the credentials of plugins in {}: {problem}", path.display());
+    let file = files::named::open(path).map_err(|error| describe(error.to_string()))?;
+    let metadata = file.metadata().map_err(|error| describe(error.to_string()))?;
     // The mode of a Kubernetes Secret says little: it is 0644 by default, and only the pod has the read-only mount.
     let is_mounted_read_only = fstatvfs(&file).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY));
     let mode = if is_mounted_read_only { 0 } else { metadata.mode() };
     if mode & WRITABLE_BY_OTHERS != 0 {
-        return Err(told("others can change the file; run chmod 600 on it, or mount it read-only".to_owned()));
+        return Err(describe("others can change the file; run chmod 600 on it, or mount it read-only".to_owned()));
     }
     if metadata.len() > FILE_BYTES_MAX {
-        return Err(told(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20)));
+        return Err(describe(format!("the file has more than {} MiB", FILE_BYTES_MAX >> 20)));
     }
     let mut bytes = Vec::new();
     let text = file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).and_then(|_| files::text::decode(&bytes));
-    let text = text.map_err(|error| told(error.to_string()))?;
-    let entries: BTreeMap<String, Credential> = toml::from_str(&text).map_err(|error| told(mistake(&text, &error)))?;
+    let text = text.map_err(|error| describe(error.to_string()))?;
+    let entries: BTreeMap<String, Credential> = toml::from_str(&text).map_err(|error| describe(describe_toml_error(&text, &error)))?;
     entries
         .iter()
-        .try_for_each(|(name, entry)| entry.check_form().map_err(|problem| told(format!("[{name}]: {problem}"))))?;
+        .try_for_each(|(name, entry)| entry.validate().map_err(|problem| describe(format!("[{name}]: {problem}"))))?;
     if mode & READABLE_BY_ALL != 0 && entries.values().any(Credential::has_secret) {
         warn!("every user of this machine can read the credentials of plugins", path = path.display().to_string());
     }
     let entries = entries.into_iter().map(|(name, entry)| (name, Arc::new(entry))).collect();
-    Ok(Read { stamp: Stamp::of(&metadata), refused: None, entries })
+    Ok(LoadedFile { version: FileVersion::of(&metadata), refused: None, entries })
 }
 
 /// Describes a parse error. The parser's own message may quote a secret value, so that part is left out.
-fn mistake(text: &str, error: &toml::de::Error) -> String {
+fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     let span = error.span().unwrap_or_default();
     let (before, marked) = (text.get(..span.start).unwrap_or_default(), text.get(span).unwrap_or_default());
     let line = before.matches('\n').count() + 1;
-    let words = error.message().lines().next().unwrap_or_default();
-    let is_of_value = words.starts_with("invalid type") || words.starts_with("invalid value");
-    if let Some((_, expected)) = words.rsplit_once(", expected ").filter(|_| is_of_value) {
+    let message = error.message().lines().next().unwrap_or_default();
+    let is_of_value = message.starts_with("invalid type") || message.starts_with("invalid value");
+    if let Some((_, expected)) = message.rsplit_once(", expected ").filter(|_| is_of_value) {
         let key =
             before.trim_end().strip_suffix('=').and_then(|key| key.trim_end().rsplit(['\n', ' ', '{', ',']).next());
         let expected = match expected {
@@ -167,9 +167,9 @@ fn mistake(text: &str, error: &toml::de::Error) -> String {
         };
         return format!("line {line}: {} must be {expected}", key.unwrap_or("the value"));
     }
-    let is_of_field = words.starts_with("unknown field") || words.starts_with("missing field");
-    match is_of_field || !(is_of_value || marked.len() > 1 && words.contains(marked)) {
-        true => format!("line {line}: {words}"),
+    let is_of_field = message.starts_with("unknown field") || message.starts_with("missing field");
+    match is_of_field || !(is_of_value || marked.len() > 1 && message.contains(marked)) {
+        true => format!("line {line}: {message}"),
         false => format!("line {line} is not valid TOML"),
     }
 }
@@ -185,10 +185,10 @@ pub(super) fn check_value(name: &str, value: &Option<String>) -> Result<(), Stri
 }
 
 impl Credential {
-    fn check_form(&self) -> Result<(), String> {
-        Place::parse(&self.server)?;
+    fn validate(&self) -> Result<(), String> {
+        BaseUrl::parse(&self.server)?;
         check_value("bearer", &self.bearer)?;
-        self.aws.iter().try_for_each(Aws::check_form)?;
+        self.aws.iter().try_for_each(AwsConfig::validate)?;
         if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
             proxy::parse("proxy", url)?;
         }
@@ -204,21 +204,21 @@ impl Credential {
         self.bearer.is_some()
             || self.basic.is_some()
             || has_proxy_login
-            || self.aws.as_ref().is_some_and(Aws::has_secret)
+            || self.aws.as_ref().is_some_and(AwsConfig::has_secret)
     }
 
     /// Checks that these credentials may be sent to a URL. The error is a sentence.
-    pub(super) fn check(&self, place: &Place) -> Result<(), String> {
-        match Place::parse(&self.server)?.is_same_server(place) {
+    pub(super) fn check(&self, base_url: &BaseUrl) -> Result<(), String> {
+        match BaseUrl::parse(&self.server)?.is_same_server(base_url) {
             true => Ok(()),
-            false => Err(format!("its credentials are for {}, and not for {}", self.server, place.authority())),
+            false => Err(format!("its credentials are for {}, and not for {}", self.server, base_url.authority())),
         }
     }
 
     /// The value of the header `Authorization`, for `bearer` and `basic`.
     pub(super) fn authorization(&self) -> Option<String> {
         let basic =
-            |Login { user, password }: &Login| format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+            |BasicAuth { user, password }: &BasicAuth| format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
         self.bearer.as_ref().map(|token| format!("Bearer {token}")).or_else(|| self.basic.as_ref().map(basic))
     }
 }
@@ -235,11 +235,11 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_the_file_counts_at_once_if_it_can_be_read() {
+    fn a_changed_file_is_reloaded_if_it_is_valid() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("credentials.toml");
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"one\"\n", 0o600);
-        let credentials = Credentials::open(&path).unwrap();
+        let credentials = CredentialsFile::open(&path).unwrap();
         let token = || credentials.get("a").unwrap().bearer.clone().unwrap();
         assert_eq!(token(), "one");
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"three\"\n", 0o640);
@@ -247,10 +247,10 @@ mod tests {
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"fo", 0o600);
         assert_eq!(token(), "three");
         assert!(credentials.get("b").err().unwrap().ends_with("has no entry \"b\""));
-        let place = |url: &str| Place::parse(url).unwrap();
-        credentials.get("a").unwrap().check(&place("https://a/bucket")).unwrap();
+        let base_url = |url: &str| BaseUrl::parse(url).unwrap();
+        credentials.get("a").unwrap().check(&base_url("https://a/bucket")).unwrap();
         for other in ["http://a", "https://a:444", "https://b"] {
-            assert!(credentials.get("a").unwrap().check(&place(other)).is_err(), "{other}");
+            assert!(credentials.get("a").unwrap().check(&base_url(other)).is_err(), "{other}");
         }
     }
 
@@ -270,14 +270,14 @@ mod tests {
         publish("..1", text("one").as_bytes());
         let path = dir.path().join("credentials.toml");
         symlink("..data/credentials.toml", &path).unwrap();
-        let credentials = Credentials::open(&path).unwrap();
+        let credentials = CredentialsFile::open(&path).unwrap();
         assert_eq!(credentials.get("a").unwrap().authorization().unwrap(), "Bearer one");
         publish("..2", &text("two").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>());
         assert_eq!(credentials.get("a").unwrap().authorization().unwrap(), "Bearer two");
     }
 
     #[test]
-    fn what_is_wrong_with_the_file_is_said_without_a_secret() {
+    fn errors_reveal_no_secret() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("credentials.toml");
         for (text, mode, part) in [
@@ -320,7 +320,7 @@ mod tests {
             ),
         ] {
             write(&path, text, mode);
-            let error = Credentials::open(&path).err().unwrap();
+            let error = CredentialsFile::open(&path).err().unwrap();
             assert!(error.contains(part) && !error.contains("s3cret") && !error.contains('\n'), "{error}");
         }
     }

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kuorum_base::clock::date;
-use kuorum_base::files::room;
-use kuorum_base::files::unsynced::Unsynced;
+use kuorum_base::files::disk_reserve;
+use kuorum_base::files::unsynced::UnsyncedBytes;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{
     AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, flock, fstat, mkdirat, openat, renameat, statat, unlinkat,
@@ -29,7 +29,7 @@ use crate::bindings::kuorum::policy::files::{Entry, FsError};
 const DEPTH_MAX: usize = 8;
 /// Bytes of one path component: the file system limit, less what a temporary name adds.
 const NAME_BYTES_MAX: usize = 220;
-/// Files in one listing, and the total bytes of their paths. [`Last`] chooses what to drop beyond that.
+/// Files in one listing, and the total bytes of their paths. [`BoundedListing`] chooses what to drop beyond that.
 const ENTRIES_MAX: usize = 100_000;
 const PATHS_BYTES_MAX: usize = 48 << 20;
 /// Bytes of one read.
@@ -37,7 +37,7 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 /// Disk space that plugins must leave free, since the store may be on the same disk.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 /// The prefix and suffix of temporary file names.
-const PART: (&str, &str) = (".", ".part");
+const TEMP_AFFIXES: (&str, &str) = (".", ".part");
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o700);
 
@@ -45,22 +45,22 @@ type FsResult<T> = Result<T, FsError>;
 
 /// A directory that a plugin was granted. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Directory(Arc<Path>);
+pub(crate) struct GrantedDirectory(Arc<Path>);
 
 /// A file that is being written. Dropping it uncommitted removes it.
 pub(crate) struct Writer {
     directory: OwnedFd,
     file: File,
-    unsynced: Unsynced,
+    unsynced: UnsyncedBytes,
     /// The temporary name. Empty once the file is committed.
-    part: String,
+    temp: String,
     name: String,
 }
 
-impl Directory {
-    pub(super) fn open(path: &Path) -> io::Result<Directory> {
+impl GrantedDirectory {
+    pub(super) fn open(path: &Path) -> io::Result<GrantedDirectory> {
         match File::open(path)?.metadata()?.is_dir() {
-            true => Ok(Directory(path.into())),
+            true => Ok(GrantedDirectory(path.into())),
             false => Err(io::Error::new(io::ErrorKind::NotADirectory, "it is no directory")),
         }
     }
@@ -68,23 +68,23 @@ impl Directory {
     /// Creates a file and its parent directories.
     pub(crate) fn create(&self, path: &str) -> FsResult<Writer> {
         let (parents, name) = parse(path)?;
-        let mut directory = self.top()?;
+        let mut directory = self.open_root()?;
         for parent in parents {
             match mkdirat(&directory, parent, DIRECTORY_MODE) {
                 Ok(()) => rustix::fs::fsync(&directory).map_err(of_errno)?,
                 Err(Errno::EXIST) => {}
                 Err(error) => return Err(of_errno(error)),
             }
-            directory = enter(directory.as_fd(), parent)?;
+            directory = open_subdirectory(directory.as_fd(), parent)?;
         }
-        remove_left_parts(directory.as_fd());
+        remove_stale_temps(directory.as_fd());
         match statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => {}
             Ok(_) => return Err(FsError::Exists),
             Err(error) => return Err(of_errno(error)),
         }
-        let (part, file) = create_part(directory.as_fd(), name)?;
-        Ok(Writer { directory, file, unsynced: Unsynced::default(), part, name: name.to_owned() })
+        let (temp, file) = create_temp(directory.as_fd(), name)?;
+        Ok(Writer { directory, file, unsynced: UnsyncedBytes::default(), temp, name: name.to_owned() })
     }
 
     /// Reads a piece of a file. It is empty past the end.
@@ -108,24 +108,24 @@ impl Directory {
 
     /// Lists the files whose path begins with `under`, in order.
     pub(crate) fn list(&self, under: &str) -> FsResult<Vec<Entry>> {
-        let mut last = Last::new(ENTRIES_MAX);
-        list_below(&self.top()?, "", under, DEPTH_MAX, &mut last)?;
-        Ok(last.into_entries())
+        let mut listing = BoundedListing::new(ENTRIES_MAX);
+        list_below(&self.open_root()?, "", under, DEPTH_MAX, &mut listing)?;
+        Ok(listing.into_entries())
     }
 
     /// Opens the directory again each time, since another disk may have been mounted there.
-    fn top(&self) -> FsResult<OwnedFd> {
+    fn open_root(&self) -> FsResult<OwnedFd> {
         File::open(&self.0).map(OwnedFd::from).map_err(|error| of_io(&error))
     }
 
     fn parent(&self, parents: &[&str]) -> FsResult<OwnedFd> {
-        parents.iter().try_fold(self.top()?, |directory, name| enter(directory.as_fd(), name))
+        parents.iter().try_fold(self.open_root()?, |directory, name| open_subdirectory(directory.as_fd(), name))
     }
 }
 
 impl Writer {
     pub(crate) fn append(&mut self, chunk: &[u8]) -> FsResult<()> {
-        if room::left_beside(&self.file, FREE_BYTES_MIN) < chunk.len() as u64 {
+        if disk_reserve::available_for_file(&self.file, FREE_BYTES_MIN) < chunk.len() as u64 {
             return Err(FsError::NoSpace);
         }
         self.unsynced.write(chunk, &self.file).map_err(|error| of_io(&error))
@@ -134,40 +134,40 @@ impl Writer {
     /// Syncs the file and renames it to its final name.
     pub(crate) fn commit(mut self) -> FsResult<()> {
         self.file.sync_all().map_err(|error| of_io(&error))?;
-        renameat(&self.directory, &self.part, &self.directory, &self.name).map_err(of_errno)?;
-        self.part.clear();
+        renameat(&self.directory, &self.temp, &self.directory, &self.name).map_err(of_errno)?;
+        self.temp.clear();
         rustix::fs::fsync(&self.directory).map_err(of_errno)
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if !self.part.is_empty() {
+        if !self.temp.is_empty() {
             // If this fails, creating the next file cleans it up.
-            unlinkat(&self.directory, &self.part, AtFlags::empty()).ok();
+            unlinkat(&self.directory, &self.temp, AtFlags::empty()).ok();
         }
     }
 }
 
 /// A bounded listing of files, with sizes and mtimes. It keeps the last in name order, which for backups are the newest. In a
 /// shared directory, other files are dropped first, and then the backups in deeper folders.
-struct Last {
+struct BoundedListing {
     /// Keyed by whether a file is named like a backup, its depth, and its path.
     entries: BTreeMap<(bool, Reverse<usize>, String), (u64, u64)>,
     entries_max: usize,
     paths_bytes: usize,
 }
 
-impl Last {
-    fn new(entries_max: usize) -> Last {
-        Last { entries: BTreeMap::new(), entries_max, paths_bytes: 0 }
+impl BoundedListing {
+    fn new(entries_max: usize) -> BoundedListing {
+        BoundedListing { entries: BTreeMap::new(), entries_max, paths_bytes: 0 }
     }
 
-    fn add(&mut self, path: String, facts: (u64, u64)) {
+    fn add(&mut self, path: String, size_and_mtime: (u64, u64)) {
         self.paths_bytes += path.len();
         let name = path.rsplit('/').next().unwrap_or_default();
         let is_backup = name.split_once("-r").is_some_and(|(time, _)| date::parse_compact(time).is_some());
-        self.entries.insert((is_backup, Reverse(path.matches('/').count()), path), facts);
+        self.entries.insert((is_backup, Reverse(path.matches('/').count()), path), size_and_mtime);
         while self.entries.len() > self.entries_max || self.paths_bytes > PATHS_BYTES_MAX {
             let Some(((.., first), _)) = self.entries.pop_first() else { return };
             self.paths_bytes -= first.len();
@@ -185,17 +185,17 @@ impl Last {
 /// Splits a path into directories and a name. Refuses anything that could escape, and names that begin with a dot.
 fn parse(path: &str) -> FsResult<(Vec<&str>, &str)> {
     let mut parts: Vec<&str> = path.split('/').collect();
-    let is_fit = |part: &&str| {
+    let is_valid = |part: &&str| {
         (1..=NAME_BYTES_MAX).contains(&part.len()) && !part.starts_with('.') && !part.contains(char::is_control)
     };
-    if parts.len() > DEPTH_MAX || !parts.iter().all(is_fit) {
+    if parts.len() > DEPTH_MAX || !parts.iter().all(is_valid) {
         return Err(FsError::Denied);
     }
     let name = parts.pop().ok_or(FsError::Denied)?;
     Ok((parts, name))
 }
 
-fn enter(directory: BorrowedFd<'_>, name: &str) -> FsResult<OwnedFd> {
+fn open_subdirectory(directory: BorrowedFd<'_>, name: &str) -> FsResult<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     openat(directory, name, flags, Mode::empty()).map_err(of_errno)
 }
@@ -217,34 +217,34 @@ fn open_file(directory: BorrowedFd<'_>, name: &str) -> FsResult<File> {
 }
 
 /// Creates and locks a temporary file with a unique name.
-fn create_part(directory: BorrowedFd<'_>, name: &str) -> FsResult<(String, File)> {
+fn create_temp(directory: BorrowedFd<'_>, name: &str) -> FsResult<(String, File)> {
     static NUMBER: AtomicU64 = AtomicU64::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-    let part = format!("{}{name}.{}-{number}{}", PART.0, std::process::id(), PART.1);
+    let temp = format!("{}{name}.{}-{number}{}", TEMP_AFFIXES.0, std::process::id(), TEMP_AFFIXES.1);
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = openat(directory, &part, flags, FILE_MODE).map_err(of_errno)?;
+    let file = openat(directory, &temp, flags, FILE_MODE).map_err(of_errno)?;
     // On a file system without locks, files of killed processes are never cleaned up.
     flock(&file, FlockOperation::NonBlockingLockExclusive).ok();
-    Ok((part, file.into()))
+    Ok((temp, file.into()))
 }
 
 /// Removes the temporary files of killed processes. After an error, the next call tries again.
-fn remove_left_parts(directory: BorrowedFd<'_>) {
+fn remove_stale_temps(directory: BorrowedFd<'_>) {
     let Ok(entries) = Dir::read_from(directory) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name().to_string_lossy();
-        if name.starts_with(PART.0) && name.ends_with(PART.1) && is_left(directory, &name) {
+        if name.starts_with(TEMP_AFFIXES.0) && name.ends_with(TEMP_AFFIXES.1) && is_stale(directory, &name) {
             unlinkat(directory, name.as_ref(), AtFlags::empty()).ok();
         }
     }
 }
 
-fn is_left(directory: BorrowedFd<'_>, part: &str) -> bool {
-    open_file(directory, part).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok())
+fn is_stale(directory: BorrowedFd<'_>, temp: &str) -> bool {
+    open_file(directory, temp).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok())
 }
 
 /// Adds the files below a directory. `path` is its own, with a slash at the end, or empty.
-fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, last: &mut Last) -> FsResult<()> {
+fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, listing: &mut BoundedListing) -> FsResult<()> {
     for entry in Dir::read_from(directory).map_err(of_errno)? {
         let entry = entry.map_err(of_errno)?;
         // A name that plugins cannot use is not one of their files.
@@ -262,11 +262,11 @@ fn list_below(directory: &OwnedFd, path: &str, under: &str, depth: usize, last: 
         };
         match FileType::from_raw_mode(found.st_mode) {
             FileType::Directory if depth > 1 => {
-                list_below(&enter(directory.as_fd(), name)?, &format!("{path}/"), under, depth - 1, last)?;
+                list_below(&open_subdirectory(directory.as_fd(), name)?, &format!("{path}/"), under, depth - 1, listing)?;
             }
             FileType::RegularFile if path.starts_with(under) => {
                 let modified_ms = u64::try_from(found.st_mtime).unwrap_or_default().saturating_mul(1000);
-                last.add(path, (u64::try_from(found.st_size).unwrap_or_default(), modified_ms));
+                listing.add(path, (u64::try_from(found.st_size).unwrap_or_default(), modified_ms));
             }
             _ => {}
         }
@@ -297,14 +297,14 @@ mod tests {
 
     use super::*;
 
-    fn directory() -> (tempfile::TempDir, Directory) {
+    fn directory() -> (tempfile::TempDir, GrantedDirectory) {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("granted")).unwrap();
-        let directory = Directory::open(&dir.path().join("granted")).unwrap();
+        let directory = GrantedDirectory::open(&dir.path().join("granted")).unwrap();
         (dir, directory)
     }
 
-    fn paths(directory: &Directory, under: &str) -> Vec<String> {
+    fn paths(directory: &GrantedDirectory, under: &str) -> Vec<String> {
         directory.list(under).unwrap().into_iter().map(|entry| entry.path).collect()
     }
 
@@ -329,30 +329,30 @@ mod tests {
 
     #[test]
     fn of_too_many_files_the_last_ones_are_listed() {
-        let mut last = Last::new(2);
+        let mut listing = BoundedListing::new(2);
         for path in ["b3", "b1", "b4", "b2"] {
-            last.add(path.to_owned(), (1, 1));
+            listing.add(path.to_owned(), (1, 1));
         }
         assert_eq!(
-            (last.entries.keys().map(|(.., path)| path.as_str()).collect::<Vec<_>>(), last.paths_bytes),
+            (listing.entries.keys().map(|(.., path)| path.as_str()).collect::<Vec<_>>(), listing.paths_bytes),
             (vec!["b3", "b4"], 4)
         );
-        last.add("b".repeat(PATHS_BYTES_MAX), (1, 1));
-        assert_eq!((last.entries.len(), last.paths_bytes), (1, PATHS_BYTES_MAX));
+        listing.add("b".repeat(PATHS_BYTES_MAX), (1, 1));
+        assert_eq!((listing.entries.len(), listing.paths_bytes), (1, PATHS_BYTES_MAX));
     }
 
     #[test]
     fn foreign_files_push_no_backup_out_of_a_list() {
         let backups = ["20261219T182000123Z-r7-full@7", "20261219T183000000Z-r8-increment@8"];
-        let mut last = Last::new(2);
+        let mut listing = BoundedListing::new(2);
         for path in [backups[1], "logs/1", "other/20261220T000000000Z-r1-full@1", backups[0], "zebra"] {
-            last.add(path.to_owned(), (1, 1));
+            listing.add(path.to_owned(), (1, 1));
         }
-        assert_eq!(last.into_entries().into_iter().map(|entry| entry.path).collect::<Vec<_>>(), backups);
+        assert_eq!(listing.into_entries().into_iter().map(|entry| entry.path).collect::<Vec<_>>(), backups);
     }
 
     #[test]
-    fn what_a_killed_process_left_goes_with_the_next_file() {
+    fn stale_temp_files_are_removed_on_create() {
         let (dir, directory) = directory();
         let left = dir.path().join("granted/.b1.1-0.part");
         fs::write(&left, "half").unwrap();
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outside_is_reached() {
+    fn no_path_escapes_the_directory() {
         let (dir, directory) = directory();
         let outside = dir.path().join("secret");
         fs::write(&outside, "secret").unwrap();

@@ -12,19 +12,19 @@ use ureq::unversioned::transport::{
 
 /// Connects through the proxy, if there is one, and speaks TLS to `https://` URLs. They need `config`.
 pub(super) fn connector(config: Option<Arc<ClientConfig>>) -> impl Connector {
-    ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default()).chain(Tls(config))
+    ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default()).chain(TlsConnector(config))
 }
 
 #[derive(Debug)]
-struct Tls(Option<Arc<ClientConfig>>);
+struct TlsConnector(Option<Arc<ClientConfig>>);
 
-struct Secured {
+struct TlsTransport {
     buffers: LazyBuffers,
     stream: StreamOwned<ClientConnection, TransportAdapter>,
 }
 
-impl<T: Transport> Connector<T> for Tls {
-    type Out = Either<T, Secured>;
+impl<T: Transport> Connector<T> for TlsConnector {
+    type Out = Either<T, TlsTransport>;
 
     fn connect(&self, details: &ConnectionDetails<'_>, inner: Option<T>) -> Result<Option<Self::Out>, ureq::Error> {
         let inner = inner.ok_or(ureq::Error::ConnectionFailed)?;
@@ -39,11 +39,11 @@ impl<T: Transport> Connector<T> for Tls {
         let mut connection = ClientConnection::new(config, host)?;
         connection.complete_io(&mut socket)?;
         let buffers = LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(Either::B(Secured { buffers, stream: StreamOwned::new(connection, socket) })))
+        Ok(Some(Either::B(TlsTransport { buffers, stream: StreamOwned::new(connection, socket) })))
     }
 }
 
-impl Transport for Secured {
+impl Transport for TlsTransport {
     fn buffers(&mut self) -> &mut dyn Buffers {
         &mut self.buffers
     }
@@ -71,7 +71,7 @@ impl Transport for Secured {
     }
 }
 
-impl std::fmt::Debug for Secured {
+impl std::fmt::Debug for TlsTransport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.stream.conn.fmt(f)
     }

@@ -9,7 +9,7 @@ const HOST_BYTES_MAX: usize = 253;
 
 /// A server and a path prefix on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct BaseUrl {
     is_https: bool,
     /// In lower case, without a trailing dot, and without the brackets of an IPv6 address.
     host: String,
@@ -20,15 +20,15 @@ pub(crate) struct Place {
 
 /// The canonical path and query of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct RequestTarget {
     pub(super) path: String,
     /// Without its question mark. Empty if there is none.
     pub(super) query: String,
 }
 
-impl Place {
+impl BaseUrl {
     /// Parses a base URL. The error is a sentence.
-    pub(crate) fn parse(url: &str) -> Result<Place, String> {
+    pub(crate) fn parse(url: &str) -> Result<BaseUrl, String> {
         let (is_https, rest) = match (url.strip_prefix("https://"), url.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (None, Some(rest)) => (false, rest),
@@ -45,16 +45,16 @@ impl Place {
         let path = if path.is_empty() { "/" } else { path };
         let prefix = canonical_path(path).ok_or_else(|| wrong("valid path"))?.trim_end_matches('/').to_owned();
         let port = port.unwrap_or(if is_https { 443 } else { 80 });
-        Ok(Place { is_https, host, port, prefix })
+        Ok(BaseUrl { is_https, host, port, prefix })
     }
 
     /// Parses the URL of a single request, which may have a query.
-    pub(super) fn parse_whole(url: &str) -> Result<(Place, Target), String> {
+    pub(super) fn parse_request_url(url: &str) -> Result<(BaseUrl, RequestTarget), String> {
         let host_start = url.find("://").map_or(0, |at| at + "://".len());
         let (origin, rest) = url.split_at(url[host_start..].find(['/', '?']).map_or(url.len(), |at| host_start + at));
-        let place = Place::parse(origin)?;
-        let target = place.target(&format!("/{}", rest.trim_start_matches('/')));
-        Ok((place, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
+        let base = BaseUrl::parse(origin)?;
+        let target = base.target(&format!("/{}", rest.trim_start_matches('/')));
+        Ok((base, target.ok_or_else(|| format!("the path or query at {origin} is not valid"))?))
     }
 
     pub(crate) fn scheme(&self) -> &'static str {
@@ -75,12 +75,12 @@ impl Place {
     }
 
     /// Whether both have the same scheme, host and port.
-    pub(super) fn is_same_server(&self, other: &Place) -> bool {
+    pub(super) fn is_same_server(&self, other: &BaseUrl) -> bool {
         (self.is_https, &self.host, self.port) == (other.is_https, &other.host, other.port)
     }
 
     /// Whether traffic is safe from eavesdropping: TLS or loopback.
-    pub(super) fn is_private(&self) -> bool {
+    pub(super) fn is_confidential(&self) -> bool {
         self.is_https || self.is_loopback()
     }
 
@@ -88,7 +88,7 @@ impl Place {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Host and port, as the header `Host` has them.
+    /// Host and port, as the header `PluginHost` has them.
     pub(super) fn authority(&self) -> String {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         match (self.is_https, self.port) {
@@ -98,10 +98,10 @@ impl Place {
     }
 
     /// Canonicalizes the path and query of a plugin's request. `None` if the grant does not cover them.
-    pub(super) fn target(&self, asked: &str) -> Option<Target> {
-        let (path, query) = asked.split_once('?').unwrap_or((asked, ""));
+    pub(super) fn target(&self, requested: &str) -> Option<RequestTarget> {
+        let (path, query) = requested.split_once('?').unwrap_or((requested, ""));
         let path = canonical_path(path)?;
-        begins_with(&path, &self.prefix).then_some(Target { path, query: canonical_query(query)? })
+        begins_with(&path, &self.prefix).then_some(RequestTarget { path, query: canonical_query(query)? })
     }
 }
 
@@ -136,14 +136,14 @@ fn canonical_path(path: &str) -> Option<String> {
     let mut canonical = String::with_capacity(path.len());
     for (at, segment) in segments.iter().enumerate() {
         let is_last = at + 1 == segments.len();
-        let bytes = decoded(segment.as_bytes())?;
+        let bytes = percent_decode(segment.as_bytes())?;
         // Some servers decode a path twice.
-        let seems_plain = is_plain(&bytes) && decoded(&bytes).is_none_or(|twice| is_plain(&twice));
+        let seems_plain = is_plain(&bytes) && percent_decode(&bytes).is_none_or(|twice| is_plain(&twice));
         if !seems_plain || (segment.is_empty() && !is_last) {
             return None;
         }
         canonical.push('/');
-        encode(&bytes, &mut canonical);
+        percent_encode(&bytes, &mut canonical);
     }
     Some(canonical)
 }
@@ -158,8 +158,8 @@ fn canonical_query(query: &str) -> Option<String> {
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let mut text = [String::new(), String::new()];
-        encode(&decoded(name.as_bytes())?, &mut text[0]);
-        encode(&decoded(value.as_bytes())?, &mut text[1]);
+        percent_encode(&percent_decode(name.as_bytes())?, &mut text[0]);
+        percent_encode(&percent_decode(value.as_bytes())?, &mut text[1]);
         pairs.push(text);
     }
     pairs.sort();
@@ -167,17 +167,17 @@ fn canonical_query(query: &str) -> Option<String> {
 }
 
 /// Percent-decodes a text. `None` for an invalid escape, or for a character that must be escaped.
-fn decoded(text: &[u8]) -> Option<Vec<u8>> {
+fn percent_decode(text: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
-    let mut letters = text.iter();
-    while let Some(letter) = letters.next() {
-        bytes.push(match letter {
+    let mut input = text.iter();
+    while let Some(byte) = input.next() {
+        bytes.push(match byte {
             b'%' => {
-                let mut digit = || char::from(*letters.next()?).to_digit(16);
+                let mut digit = || char::from(*input.next()?).to_digit(16);
                 u8::try_from(digit()? * 16 + digit()?).ok()?
             }
             b'#' | b'?' => return None,
-            letter if letter.is_ascii_graphic() => *letter,
+            byte if byte.is_ascii_graphic() => *byte,
             _ => return None,
         });
     }
@@ -185,7 +185,7 @@ fn decoded(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Percent-encodes all but the unreserved characters, as SigV4 requires.
-pub(super) fn encode(bytes: &[u8], text: &mut String) {
+pub(super) fn percent_encode(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => text.push(char::from(*byte)),
@@ -199,13 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_read_as_operators_write_it() {
-        let place = |url: &str| Place::parse(url).map(|place| (place.authority(), place.prefix));
+    fn base_urls_are_parsed_and_normalized() {
+        let base = |url: &str| BaseUrl::parse(url).map(|base| (base.authority(), base.prefix));
         let read = |authority: &str, prefix: &str| Ok((authority.to_owned(), prefix.to_owned()));
-        assert_eq!(place("https://S3.Example.:443/Bucket/"), read("s3.example", "/Bucket"));
-        assert_eq!(place("http://[0:0::1]:9000"), read("[::1]:9000", ""));
-        assert!(Place::parse("http://127.0.0.1:80").unwrap().is_private());
-        assert!(!Place::parse("http://127.0.0.1.example").unwrap().is_private());
+        assert_eq!(base("https://S3.Example.:443/Bucket/"), read("s3.example", "/Bucket"));
+        assert_eq!(base("http://[0:0::1]:9000"), read("[::1]:9000", ""));
+        assert!(BaseUrl::parse("http://127.0.0.1:80").unwrap().is_confidential());
+        assert!(!BaseUrl::parse("http://127.0.0.1.example").unwrap().is_confidential());
         for wrong in [
             "ftp://a",
             "https://",
@@ -221,16 +221,16 @@ mod tests {
             "https://[::1",
             "HTTPS://a",
         ] {
-            assert!(Place::parse(wrong).is_err(), "{wrong}");
+            assert!(BaseUrl::parse(wrong).is_err(), "{wrong}");
         }
-        let refused = Place::parse("https://me:secret@a").unwrap_err();
+        let refused = BaseUrl::parse("https://me:secret@a").unwrap_err();
         assert!(refused.contains("no user") && !refused.contains("secret"), "{refused}");
     }
 
     #[test]
     fn a_path_that_leaves_the_grant_is_refused_however_it_is_written() {
-        let place = Place::parse("https://a/bucket").unwrap();
-        let target = |path: &str| place.target(path).map(|Target { path, query }| format!("{path}?{query}"));
+        let base = BaseUrl::parse("https://a/bucket").unwrap();
+        let target = |path: &str| base.target(path).map(|RequestTarget { path, query }| format!("{path}?{query}"));
         assert_eq!(target("/bucket").as_deref(), Some("/bucket?"));
         assert_eq!(
             target("/%62ucket/t%c3%a4@1?uploads&b=2&a=x%2Fy+").as_deref(),

@@ -8,27 +8,27 @@ use std::net::IpAddr;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, NextTimeout, Transport};
 use ureq::{Proxy, ProxyProtocol};
 
-use super::Variables;
-use super::place::Place;
+use super::EnvLookup;
+use super::base_url::BaseUrl;
 
 /// The value of `proxy` that turns the environment's proxies off.
 pub(super) const NONE: &str = "none";
 
 /// Chooses the proxy for a server. `configured` is the `proxy` of its credentials. The error is a sentence.
 pub(super) fn choose(
-    place: &Place,
+    base_url: &BaseUrl,
     configured: Option<&str>,
-    variables: Variables<'_>,
+    env: EnvLookup<'_>,
 ) -> Result<Option<Proxy>, String> {
     if let Some(configured) = configured {
         return (configured != NONE).then(|| parse("proxy", configured)).transpose();
     }
-    let either = |name: &str| variables(name).or_else(|| variables(&name.to_ascii_lowercase()));
+    let either = |name: &str| env(name).or_else(|| env(&name.to_ascii_lowercase()));
     let exceptions = either("NO_PROXY").unwrap_or_default().to_ascii_lowercase();
-    if place.is_loopback() || exceptions.split([',', ' ']).any(|entry| covers(entry, place)) {
+    if base_url.is_loopback() || exceptions.split([',', ' ']).any(|entry| covers(entry, base_url)) {
         return Ok(None);
     }
-    let name = if place.scheme() == "https" { "HTTPS_PROXY" } else { "HTTP_PROXY" };
+    let name = if base_url.scheme() == "https" { "HTTPS_PROXY" } else { "HTTP_PROXY" };
     either(name).map(|url| parse(name, &url)).transpose()
 }
 
@@ -42,8 +42,8 @@ pub(super) fn parse(name: &str, url: &str) -> Result<Proxy, String> {
 }
 
 /// Whether an entry of `NO_PROXY` covers a server: `*`, a CIDR range, or an address or domain with an optional port.
-fn covers(entry: &str, place: &Place) -> bool {
-    let address = place.host().parse::<IpAddr>().ok();
+fn covers(entry: &str, base_url: &BaseUrl) -> bool {
+    let address = base_url.host().parse::<IpAddr>().ok();
     if let Some((network, bits)) = entry.split_once('/') {
         return address.is_some_and(|address| is_in_range(address, network, bits).unwrap_or(false));
     }
@@ -55,10 +55,10 @@ fn covers(entry: &str, place: &Place) -> bool {
     let is_host = match (address, host.trim_start_matches('*')) {
         _ if host == "*" => true,
         (Some(address), _) => host.parse() == Ok(address),
-        (None, subdomains) if subdomains.starts_with('.') => place.host().ends_with(subdomains),
-        (None, domain) => place.host() == domain || place.host().ends_with(&format!(".{domain}")),
+        (None, subdomains) if subdomains.starts_with('.') => base_url.host().ends_with(subdomains),
+        (None, domain) => base_url.host() == domain || base_url.host().ends_with(&format!(".{domain}")),
     };
-    is_host && port.is_none_or(|port| port.parse() == Ok(place.port()))
+    is_host && port.is_none_or(|port| port.parse() == Ok(base_url.port()))
 }
 
 fn is_in_range(address: IpAddr, network: &str, bits: &str) -> Option<bool> {
@@ -103,8 +103,8 @@ impl<T: Transport> Transport for Forwarded<T> {
         let output = self.inner.buffers().output();
         let (method, rest) =
             output[..amount].split_at(output[..amount].iter().take_while(|byte| **byte != b'/').count());
-        let (head, room) = ([method, self.origin.as_bytes(), rest].concat(), output.len());
-        head.chunks(room).try_for_each(|piece| {
+        let (head, capacity) = ([method, self.origin.as_bytes(), rest].concat(), output.len());
+        head.chunks(capacity).try_for_each(|piece| {
             self.inner.buffers().output()[..piece.len()].copy_from_slice(piece);
             self.inner.transmit_output(piece.len(), timeout)
         })
@@ -130,8 +130,8 @@ mod tests {
 
     /// The host of the proxy that is chosen. Nothing is sent.
     fn check(url: &str, configured: Option<&str>, set: &[(&str, &str)]) -> Result<Option<String>, String> {
-        let variables = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
-        Ok(choose(&Place::parse(url).unwrap(), configured, &variables)?.map(|proxy| proxy.host().to_owned()))
+        let env = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
+        Ok(choose(&BaseUrl::parse(url).unwrap(), configured, &env)?.map(|proxy| proxy.host().to_owned()))
     }
 
     #[test]

@@ -12,12 +12,12 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 
-use super::aws::Signer;
-use super::client::{Client, Route, Trouble};
-use super::credentials::{Credential, Credentials};
-use super::place::{Place, Target};
-use super::signature::Unsigned;
-use super::{proxy, variable};
+use super::aws::SigV4Signer;
+use super::client::{HttpClient, HttpRoute, HttpFailure};
+use super::credentials::{Credential, CredentialsFile};
+use super::base_url::{BaseUrl, RequestTarget};
+use super::sigv4::UnsignedRequest;
+use super::{proxy, env_var};
 use crate::bindings::kuorum::policy::outbound_http::{Request, Response};
 
 /// The request timeout, unless the credentials set one. A part of a backup has some megabytes.
@@ -27,106 +27,106 @@ const HEADERS_MAX: usize = 32;
 const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-amz-security-token"];
 
 /// A server that a plugin may send requests to.
-pub(crate) struct Server {
-    place: Place,
+pub(crate) struct GrantedServer {
+    base_url: BaseUrl,
     methods: Vec<String>,
     /// The credentials file, and the name of this server's entry in it.
-    secrets: Option<(Credentials, String)>,
+    secrets: Option<(CredentialsFile, String)>,
     // A lock, since a plugin may be called on several threads. It is held while a client is built, which needs no network.
-    session: Mutex<Option<Arc<Session>>>,
+    session: Mutex<Option<Arc<ServerSession>>>,
 }
 
 /// The client and signer for a server, built from one version of the credentials.
-struct Session {
-    client: Client,
-    signer: Option<Signer>,
+struct ServerSession {
+    client: HttpClient,
+    signer: Option<SigV4Signer>,
     credential: Option<Arc<Credential>>,
     /// The mtime of the CA file.
-    authorities_of: Option<SystemTime>,
+    ca_mtime: Option<SystemTime>,
 }
 
-impl Server {
+impl GrantedServer {
     /// The error is a sentence that says why the server can't be reached from here.
     pub(super) fn new(
-        place: Place,
+        base_url: BaseUrl,
         methods: Vec<String>,
-        secrets: Option<(Credentials, String)>,
-    ) -> Result<Server, String> {
-        if secrets.is_none() && !place.is_private() {
-            let server = place.authority();
+        secrets: Option<(CredentialsFile, String)>,
+    ) -> Result<GrantedServer, String> {
+        if secrets.is_none() && !base_url.is_confidential() {
+            let server = base_url.authority();
             return Err(format!(
                 "http is for this machine alone, unless an entry of the credentials is for http://{server}"
             ));
         }
-        let server = Server { place, methods, secrets, session: Mutex::new(None) };
+        let server = GrantedServer { base_url, methods, secrets, session: Mutex::new(None) };
         server.session().map(|_| server)
     }
 
     /// Host and port.
     pub(crate) fn authority(&self) -> String {
-        self.place.authority()
+        self.base_url.authority()
     }
 
     /// Sends a request and waits for the response.
-    pub(crate) fn send(&self, request: &Request) -> Result<Response, Trouble> {
+    pub(crate) fn send(&self, request: &Request) -> Result<Response, HttpFailure> {
         let target = self.check(request)?;
-        let session = self.session().map_err(|text| Trouble { lacks_credentials: true, ..Trouble::denied(text) })?;
+        let session = self.session().map_err(|text| HttpFailure { lacks_credentials: true, ..HttpFailure::denied(text) })?;
         let Request { method, headers, body, .. } = request;
-        let authority = self.place.authority();
-        let added = session.headers(&Unsigned { method, authority: &authority, target: &target, headers, body })?;
+        let authority = self.base_url.authority();
+        let added = session.headers(&UnsignedRequest { method, authority: &authority, target: &target, headers, body })?;
         let mut response = session.client.send(method, &target, &[&headers[..], &added].concat(), body)?;
-        session.signer.iter().for_each(|signer| signer.note(&response));
+        session.signer.iter().for_each(|signer| signer.observe(&response));
         // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
         if response.status >= 300 || is_late_error(&response) {
             let sent = added.iter().chain(session.client.headers());
             sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
                 .filter_map(|(_, value)| value.split_whitespace().last())
-                .for_each(|secret| hide(secret, &mut response));
+                .for_each(|secret| redact(secret, &mut response));
         }
         Ok(response)
     }
 
-    fn check(&self, request: &Request) -> Result<Target, Trouble> {
+    fn check(&self, request: &Request) -> Result<RequestTarget, HttpFailure> {
         let Request { method, path, headers, .. } = request;
         if !self.methods.contains(method) {
-            return Err(Trouble::denied(format!("the method {method:?} is not granted")));
+            return Err(HttpFailure::denied(format!("the method {method:?} is not granted")));
         }
         if let Some(name) = headers::refused(headers) {
-            return Err(Trouble::denied(format!("the header {name:?} is not for plugins, or is there twice")));
+            return Err(HttpFailure::denied(format!("the header {name:?} is not for plugins, or is there twice")));
         }
         if headers.len() > HEADERS_MAX {
-            return Err(Trouble::denied(format!("a request has {HEADERS_MAX} headers at most")));
+            return Err(HttpFailure::denied(format!("a request has {HEADERS_MAX} headers at most")));
         }
-        self.place.target(path).ok_or_else(|| Trouble::denied(format!("the path {path:?} is not granted")))
+        self.base_url.target(path).ok_or_else(|| HttpFailure::denied(format!("the path {path:?} is not granted")))
     }
 
     /// Returns the session. Makes a new one if the credentials have changed.
-    fn session(&self) -> Result<Arc<Session>, String> {
+    fn session(&self) -> Result<Arc<ServerSession>, String> {
         let credential = self.secrets.as_ref().map(|(credentials, entry)| credentials.get(entry)).transpose()?;
         let ca_file = credential.as_ref().and_then(|credential| credential.ca_file.as_deref());
-        let authorities_of = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
-        let mut kept = self.session.lock();
-        let is_same = |session: &&Arc<Session>| match (&session.credential, &credential) {
-            (Some(known), Some(now)) => Arc::ptr_eq(known, now) && session.authorities_of == authorities_of,
+        let ca_mtime = ca_file.and_then(|file| std::fs::metadata(file).ok()?.modified().ok());
+        let mut cached = self.session.lock();
+        let is_same = |session: &&Arc<ServerSession>| match (&session.credential, &credential) {
+            (Some(known), Some(now)) => Arc::ptr_eq(known, now) && session.ca_mtime == ca_mtime,
             (known, now) => known.is_none() && now.is_none(),
         };
-        if let Some(session) = kept.as_ref().filter(is_same) {
+        if let Some(session) = cached.as_ref().filter(is_same) {
             return Ok(Arc::clone(session));
         }
         let entry = credential.as_deref();
-        entry.iter().try_for_each(|entry| entry.check(&self.place))?;
-        let proxy = proxy::choose(&self.place, entry.and_then(|entry| entry.proxy.as_deref()), &variable)?;
+        entry.iter().try_for_each(|entry| entry.check(&self.base_url))?;
+        let proxy = proxy::choose(&self.base_url, entry.and_then(|entry| entry.proxy.as_deref()), &env_var)?;
         let seconds = entry.and_then(|entry| entry.timeout_seconds);
         let timeout = seconds.map_or(TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()));
-        let client = Client::new(&self.place, &Route { proxy, ca_file, keeps_system_cas: false, timeout })?;
-        let signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &variable))).transpose()?;
-        Ok(Arc::clone(kept.insert(Arc::new(Session { client, signer, credential, authorities_of }))))
+        let client = HttpClient::new(&self.base_url, &HttpRoute { proxy, ca_file, keeps_system_cas: false, timeout })?;
+        let signer = entry.and_then(|entry| Some(entry.aws.as_ref()?.signer(entry, &env_var))).transpose()?;
+        Ok(Arc::clone(cached.insert(Arc::new(ServerSession { client, signer, credential, ca_mtime }))))
     }
 }
 
-impl Session {
+impl ServerSession {
     /// The authentication headers for a request.
-    fn headers(&self, request: &Unsigned<'_>) -> Result<Vec<(String, String)>, Trouble> {
+    fn headers(&self, request: &UnsignedRequest<'_>) -> Result<Vec<(String, String)>, HttpFailure> {
         if let Some(signer) = &self.signer {
             return signer.sign(request);
         }
@@ -143,11 +143,11 @@ fn is_late_error(response: &Response) -> bool {
 }
 
 /// Redacts a secret from an error response. S3 echoes the request there, as text and as hexadecimal bytes.
-fn hide(secret: &str, response: &mut Response) {
+fn redact(secret: &str, response: &mut Response) {
     let bytes = secret.bytes().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
-    let hidden = |text: &str| text.replace(&bytes, "*").replace(secret, "*");
-    response.body = hidden(&String::from_utf8_lossy(&response.body)).into_bytes();
-    response.headers.iter_mut().for_each(|(_, value)| *value = hidden(value));
+    let redacted = |text: &str| text.replace(&bytes, "*").replace(secret, "*");
+    response.body = redacted(&String::from_utf8_lossy(&response.body)).into_bytes();
+    response.headers.iter_mut().for_each(|(_, value)| *value = redacted(value));
 }
 
 #[cfg(test)]
@@ -183,16 +183,16 @@ mod tests {
     }
 
     /// A server with credentials, which a plugin may read and write to below "/a".
-    fn server(dir: &tempfile::TempDir, port: u16, timeout_seconds: u32) -> Server {
+    fn server(dir: &tempfile::TempDir, port: u16, timeout_seconds: u32) -> GrantedServer {
         let file = dir.path().join("credentials.toml");
         let text = format!(
             "[one]\nserver = \"http://127.0.0.1:{port}\"\nbearer = \"s3cret\"\ntimeout_seconds = {timeout_seconds}\n"
         );
         std::fs::write(&file, text).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-        let place = Place::parse(&format!("http://127.0.0.1:{port}/a")).unwrap();
-        let secrets = (Credentials::open(&file).unwrap(), "one".to_owned());
-        Server::new(place, ["GET", "PUT"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
+        let base_url = BaseUrl::parse(&format!("http://127.0.0.1:{port}/a")).unwrap();
+        let secrets = (CredentialsFile::open(&file).unwrap(), "one".to_owned());
+        GrantedServer::new(base_url, ["GET", "PUT"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
     }
 
     fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {
@@ -217,12 +217,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_trickles_is_left() {
+    fn a_trickling_response_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let head = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n".to_owned();
         let (port, served) = serve(std::iter::once(head).chain(vec!["x".to_owned(); 20]).collect());
-        let trouble = server(&dir, port, 1).send(&request("GET", "/a", &[])).unwrap_err();
-        assert_eq!(trouble.error, HttpError::Timeout, "{trouble:?}");
+        let failure = server(&dir, port, 1).send(&request("GET", "/a", &[])).unwrap_err();
+        assert_eq!(failure.error, HttpError::Timeout, "{failure:?}");
         served.join().unwrap();
     }
 
@@ -241,16 +241,16 @@ mod tests {
             ("GET", "/a", &[("x", "1\r\nHost: b")]),
             ("GET", "/a", &[("x y", "1")]),
         ] {
-            let trouble = server.send(&request(method, path, headers)).unwrap_err();
-            assert_eq!(trouble.error, HttpError::Denied, "{method} {path} {headers:?}: {trouble:?}");
+            let failure = server.send(&request(method, path, headers)).unwrap_err();
+            assert_eq!(failure.error, HttpError::Denied, "{method} {path} {headers:?}: {failure:?}");
         }
         assert_eq!(server.send(&request("GET", "/a", &[])).unwrap_err().error, HttpError::Connect);
-        let open = Place::parse("http://example.com").unwrap();
-        assert!(Server::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone"));
+        let open = BaseUrl::parse("http://example.com").unwrap();
+        assert!(GrantedServer::new(open, Vec::new(), None).err().unwrap().starts_with("http is for this machine alone"));
     }
 
     #[test]
-    fn a_refusal_does_not_show_the_secret() {
+    fn error_responses_are_redacted() {
         let dir = tempfile::tempdir().unwrap();
         for (status, before) in [(403, ""), (200, "<Error>")] {
             let body = format!("{before}Bearer s3cret 73 33 63 72 65 74");

@@ -5,7 +5,7 @@ pub(crate) use crate::testing::embed;
 
 /// A builder for a plugin's core module and manifest.
 #[derive(Clone)]
-pub(crate) struct Guest {
+pub(crate) struct TestPlugin {
     name: &'static str,
     world: &'static str,
     /// Body of the policy function. Its result lies in memory from byte 64 on. Zeros there mean
@@ -18,29 +18,29 @@ pub(crate) struct Guest {
     /// Further items of the module.
     items: String,
     manifest: Vec<(&'static str, String)>,
-    pub limits: AskedLimits,
+    pub limits: RequestedLimits,
     grants: Vec<&'static str>,
 }
 
-impl Guest {
+impl TestPlugin {
     /// A plugin that matches puts below "/a/", and allows them.
-    pub(crate) fn new(name: &'static str) -> Guest {
+    pub(crate) fn new(name: &'static str) -> TestPlugin {
         let admission = r#""match":[{"ops":["put"],"prefix":"/a/"}]"#.to_owned();
-        Guest { manifest: vec![("admission", format!("{{{admission}}}"))], ..Guest::of("admission-check", name) }
+        TestPlugin { manifest: vec![("admission", format!("{{{admission}}}"))], ..TestPlugin::of("admission-check", name) }
     }
 
     /// A plugin that plans nothing.
-    pub(crate) fn compaction(name: &'static str) -> Guest {
-        Guest::of("compaction-policy", name)
+    pub(crate) fn compaction(name: &'static str) -> TestPlugin {
+        TestPlugin::of("compaction-policy", name)
     }
 
     /// A plugin that decides that there is space, and sets no limits.
-    pub(crate) fn quota(name: &'static str) -> Guest {
-        Guest::of("quota-policy", name)
+    pub(crate) fn quota(name: &'static str) -> TestPlugin {
+        TestPlugin::of("quota-policy", name)
     }
 
-    fn of(world: &'static str, name: &'static str) -> Guest {
-        Guest {
+    fn of(world: &'static str, name: &'static str) -> TestPlugin {
+        TestPlugin {
             name,
             world,
             answer: String::new(),
@@ -48,39 +48,39 @@ impl Guest {
             configure: String::new(),
             items: String::new(),
             manifest: Vec::new(),
-            limits: AskedLimits::default(),
+            limits: RequestedLimits::default(),
             grants: Vec::new(),
         }
     }
 
-    pub(crate) fn check(mut self, body: &str) -> Guest {
+    pub(crate) fn check(mut self, body: &str) -> TestPlugin {
         body.clone_into(&mut self.answer);
         self
     }
 
-    pub(crate) fn validate(mut self, body: &str) -> Guest {
+    pub(crate) fn validate(mut self, body: &str) -> TestPlugin {
         body.clone_into(&mut self.validate);
         self
     }
 
-    pub(crate) fn configure(mut self, body: &str) -> Guest {
+    pub(crate) fn configure(mut self, body: &str) -> TestPlugin {
         body.clone_into(&mut self.configure);
         self
     }
 
-    pub(crate) fn items(mut self, items: &str) -> Guest {
+    pub(crate) fn items(mut self, items: &str) -> TestPlugin {
         items.clone_into(&mut self.items);
         self
     }
 
     /// Sets how much of a value the plugin asks for.
-    pub(crate) fn value(mut self, json: &str) -> Guest {
+    pub(crate) fn value(mut self, json: &str) -> TestPlugin {
         let admission = format!(r#"{{"match":[{{"ops":["put"],"prefix":"/a/"}}],"value":{json}}}"#);
         self.manifest = vec![("admission", admission)];
         self
     }
 
-    pub(crate) fn kv_read(mut self, prefixes: &[&'static str]) -> Guest {
+    pub(crate) fn kv_read(mut self, prefixes: &[&'static str]) -> TestPlugin {
         self.manifest.push(("kv_read", format!("{prefixes:?}")));
         self.grants = prefixes.to_vec();
         self
@@ -93,9 +93,9 @@ impl Guest {
             component: self.file().into(),
             config: r#"{"colour":1}"#.to_owned(),
             grants: self.grants.iter().map(|grant| grant.as_bytes().to_vec()).collect(),
-            outside: PluginOutside::default(),
+            external: PluginOutside::default(),
             limits: self.limits,
-            urgency: Urgency::Whenever,
+            urgency: Urgency::Background,
         }
     }
 
@@ -105,7 +105,7 @@ impl Guest {
     }
 
     fn text(&self) -> String {
-        let (question, parameter) = match self.world {
+        let (export, parameter) = match self.world {
             "admission-check" => ("admission@0.1.0#check", "(param $request i32)"),
             "quota-policy" => ("quota@0.1.0#evaluate", "(param $input i32)"),
             "backup-scheduler" => ("backup-schedule@0.1.0#plan-backup", "(param $input i32)"),
@@ -116,7 +116,7 @@ impl Guest {
             manifest.push_str(&format!(r#","{field}":{json}"#));
         }
         let manifest = format!("{manifest}}}").replace('\\', "\\\\").replace('"', "\\\"");
-        let Guest { answer, validate, configure, items, .. } = self;
+        let TestPlugin { answer, validate, configure, items, .. } = self;
         format!(
             r#"(module
             (@custom "kuorum-manifest" "{manifest}")
@@ -135,7 +135,7 @@ impl Guest {
             (func (export "kuorum:policy/lifecycle@0.1.0#configure") (param i32 i32) (result i32)
                 {configure}
                 (i32.const 16))
-            (func (export "kuorum:policy/{question}") {parameter} (result i32) (local $i i32)
+            (func (export "kuorum:policy/{export}") {parameter} (result i32) (local $i i32)
                 {answer}
                 (global.set $heap (i32.const 4096))
                 (i32.const 64))

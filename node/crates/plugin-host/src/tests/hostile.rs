@@ -8,9 +8,9 @@ use super::*;
 /// Less than any of these would take without its limit, and far more than it takes with it, on a busy machine too.
 const BOUND: Duration = Duration::from_secs(9);
 
-fn trap_of(test: &TestHost, guest: &Guest) -> String {
-    match ask(&test.prepare(guest).unwrap()) {
-        Err(failure @ Failure::Trapped { .. }) => failure.to_string(),
+fn trap_of(test: &TestHost, guest: &TestPlugin) -> String {
+    match call(&test.prepare(guest).unwrap()) {
+        Err(failure @ PluginFailure::Trapped { .. }) => failure.to_string(),
         other => panic!("{other:?}"),
     }
 }
@@ -18,21 +18,21 @@ fn trap_of(test: &TestHost, guest: &Guest) -> String {
 #[test]
 fn an_endless_loop_runs_out_of_fuel_or_of_time() {
     let test = TestHost::new();
-    let mut guest = Guest::new("endless").check("(loop $again (br $again))");
+    let mut guest = TestPlugin::new("endless").check("(loop $again (br $again))");
     guest.limits.fuel = Some(1_000_000);
     guest.limits.deadline_ms = Some(10_000);
-    assert_eq!(ask(&test.prepare(&guest).unwrap()).unwrap_err(), Failure::OutOfFuel { fuel: 1_000_000 });
+    assert_eq!(call(&test.prepare(&guest).unwrap()).unwrap_err(), PluginFailure::OutOfFuel { fuel: 1_000_000 });
     guest.limits.fuel = Some(5_000_000_000);
     guest.limits.deadline_ms = Some(20);
     let began = engine::now();
-    assert_eq!(ask(&test.prepare(&guest).unwrap()).unwrap_err(), Failure::OutOfTime { deadline_ms: 20 });
+    assert_eq!(call(&test.prepare(&guest).unwrap()).unwrap_err(), PluginFailure::OutOfTime { deadline_ms: 20 });
     assert!(began.elapsed() < BOUND);
 }
 
 #[test]
 fn an_endless_loop_in_validate_config_ends_the_preparation() {
     let test = TestHost::new();
-    let guest = Guest::new("endless-config").validate("(loop $again (br $again))");
+    let guest = TestPlugin::new("endless-config").validate("(loop $again (br $again))");
     let refusal = test.refusal(&guest);
     assert!(refusal.starts_with("the plugin does not start: it "), "{refusal}");
 }
@@ -41,14 +41,14 @@ fn an_endless_loop_in_validate_config_ends_the_preparation() {
 fn a_memory_bomb_meets_its_limit() {
     let test = TestHost::new();
     let bomb = "(loop $again (br_if $again (i32.ne (memory.grow (i32.const 16)) (i32.const -1)))) unreachable";
-    let text = trap_of(&test, &Guest::new("memory-bomb").check(bomb));
+    let text = trap_of(&test, &TestPlugin::new("memory-bomb").check(bomb));
     assert!(text.contains("its limit is 33554432"), "{text}");
 }
 
 #[test]
 fn deep_recursion_ends_at_the_stacks_end() {
     let test = TestHost::new();
-    let guest = Guest::new("recursion")
+    let guest = TestPlugin::new("recursion")
         .check("(drop (call $deeper (i32.const 0)))")
         .items("(func $deeper (param i32) (result i32) (i32.add (call $deeper (local.get 0)) (i32.const 1)))");
     let text = trap_of(&test, &guest);
@@ -58,9 +58,9 @@ fn deep_recursion_ends_at_the_stacks_end() {
 #[test]
 fn a_huge_table_is_refused_or_does_not_grow() {
     let test = TestHost::new();
-    let refusal = test.refusal(&Guest::new("huge-table").items("(table 4000000000 funcref)"));
+    let refusal = test.refusal(&TestPlugin::new("huge-table").items("(table 4000000000 funcref)"));
     assert_eq!(refusal, "it is too complex: 4000000000 table elements from the start, 100000 at most");
-    let guest = Guest::new("growing-table")
+    let guest = TestPlugin::new("growing-table")
         .items("(table $t 1 funcref)")
         .check("(if (i32.eq (table.grow $t (ref.null func) (i32.const 200000)) (i32.const -1)) (then unreachable))");
     let text = trap_of(&test, &guest);
@@ -78,7 +78,7 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
         write!(body, "(local.set {local} (i32.add (local.get {local}) (i32.const 1)))").unwrap();
     }
     body.push_str(&"(br_if 0 (local.get 0)))".repeat(loops));
-    let guest = Guest::new("compile-bomb").items(&format!("(func {body})"));
+    let guest = TestPlugin::new("compile-bomb").items(&format!("(func {body})"));
     let file = guest.file();
     assert!(file.len() < 20_000, "{}", file.len());
     let began = engine::now();
@@ -87,14 +87,14 @@ fn a_compile_bomb_is_refused_before_it_is_compiled() {
     assert!(began.elapsed() < BOUND);
     // A branch passes as many values as its target takes.
     let values = "i32 ".repeat(1_000);
-    let refusal = test.refusal(&Guest::new("compile-bomb").items(&format!("(type (func (param {values})))")));
+    let refusal = test.refusal(&TestPlugin::new("compile-bomb").items(&format!("(type (func (param {values})))")));
     assert_eq!(refusal, "it is too complex: 1000 parameters of a function or block, 100 at most");
 }
 
 #[test]
-fn a_trap_in_the_start_function_is_told() {
+fn a_trap_in_the_start_function_is_reported() {
     let test = TestHost::new();
-    let guest = Guest::new("start-trap").items("(func $start unreachable) (start $start)");
+    let guest = TestPlugin::new("start-trap").items("(func $start unreachable) (start $start)");
     let refusal = test.refusal(&guest);
     assert!(refusal.starts_with("the plugin does not start: it trapped: "), "{refusal}");
     assert!(refusal.contains("unreachable"), "{refusal}");
@@ -103,7 +103,7 @@ fn a_trap_in_the_start_function_is_told() {
 /// A plugin that starts quickly when it is prepared may start slowly later. `validate-config` is called only once, and
 /// leaves a mark.
 #[test]
-fn an_instance_that_starts_slowly_is_no_matter_for_a_shard() {
+fn a_slow_start_moves_off_the_io_worker() {
     let test = TestHost::new();
     let value = Bytes::from_static(b"v");
     let ops = [put("/a/key", &value)];
@@ -115,38 +115,38 @@ fn an_instance_that_starts_slowly_is_no_matter_for_a_shard() {
             (i32.store (i32.const 1028) (i32.add (i32.load (i32.const 1028)) (i32.const 1)))
             (br_if $again (i32.lt_u (i32.load (i32.const 1028)) (i32.const 10000000))))",
     );
-    let guest = Guest::new("two-faced").validate("(i32.store (i32.const 1024) (i32.const 1))").check("unreachable");
+    let guest = TestPlugin::new("two-faced").validate("(i32.store (i32.const 1024) (i32.const 1))").check("unreachable");
     for slow in [&endless, &long] {
         let prepared = test.prepare(&guest.clone().configure(slow)).unwrap();
         assert!(prepared.may_take_long(), "seen when it was prepared");
-        assert!(matches!(prepared.admission_on_shard(&question(&ops)), Err(Failure::Trapped { .. })), "the first one");
+        assert!(matches!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::Trapped { .. })), "the first one");
         for _ in 0..10 {
             let began = engine::now();
-            assert_eq!(prepared.admission_on_shard(&question(&ops)), Err(Failure::StartsSlowly));
+            assert_eq!(prepared.admission_inline(&admission_input(&ops)), Err(PluginFailure::StartsSlowly));
             assert!(began.elapsed() < BOUND);
         }
-        assert_eq!(prepared.health(), Health::Asked { failures: 1 }, "it was not asked");
+        assert_eq!(prepared.health(), BreakerState::Closed { failures: 1 }, "it was not asked");
     }
     // In a thread pool it gets the time that it needs.
     let prepared = test.prepare(&guest.configure(&long)).unwrap();
     for _ in 0..2 {
-        assert!(matches!(prepared.admission(&question(&ops)), Err(Failure::Trapped { .. })));
+        assert!(matches!(prepared.admission(&admission_input(&ops)), Err(PluginFailure::Trapped { .. })));
     }
 }
 
 /// The preparation can't see that this plugin is slow. Only its calls show it.
 #[test]
-fn a_plugin_that_becomes_slow_is_asked_elsewhere() {
+fn a_plugin_that_becomes_slow_moves_off_the_io_worker() {
     let test = TestHost::new();
     let slow = "(loop $again (memory.fill (i32.const 65536) (i32.const 1) (i32.const 16777216))
         (local.set $i (i32.add (local.get $i) (i32.const 1))) (br_if $again (i32.lt_u (local.get $i) (i32.const 20))))";
     let body = format!("(drop (memory.grow (i32.const 300))) {slow}");
-    let mut guest = Guest::new("fills").check(&body);
+    let mut guest = TestPlugin::new("fills").check(&body);
     guest.limits.deadline_ms = Some(100);
     let prepared = test.prepare(&guest).unwrap();
     assert!(!prepared.may_take_long());
     while !prepared.may_take_long() {
-        drop(ask(&prepared));
+        drop(call(&prepared));
     }
 }
 
@@ -154,9 +154,9 @@ fn a_plugin_that_becomes_slow_is_asked_elsewhere() {
 #[test]
 fn function_types_with_subtypes_are_refused() {
     let test = TestHost::new();
-    let told = "it has a function type that can have subtypes, which plugins do not have";
+    let expected = "it has a function type that can have subtypes, which plugins do not have";
     for types in ["(type (sub (func)))", "(rec (type (sub (func (param i32)))) (type (func)))"] {
-        assert_eq!(test.refusal(&Guest::new("subtypes").items(types)), told);
+        assert_eq!(test.refusal(&TestPlugin::new("subtypes").items(types)), expected);
     }
     let manifest = r#"(@custom "kuorum-manifest" "{\"name\":\"text\",\"version\":\"1\"}")"#;
     for part in [
@@ -165,9 +165,9 @@ fn function_types_with_subtypes_are_refused() {
         "(component (core module (type (sub (func)))))",
         "(core type (module (type (sub (func)))))",
     ] {
-        assert_eq!(prepare_text(&test, &format!("(component {manifest} {part})")), told, "{part}");
+        assert_eq!(prepare_text(&test, &format!("(component {manifest} {part})")), expected, "{part}");
     }
-    let refusal = test.refusal(&Guest::new("subtypes").items("(type (struct))"));
+    let refusal = test.refusal(&TestPlugin::new("subtypes").items("(type (struct))"));
     assert_eq!(refusal, "it has types of garbage collection, which plugins do not have");
     let module = wat::parse_str("(module (type (sub (func))))").unwrap();
     let error = format!("{:#}", wasmtime::Module::new(test.host.runtime.engine(), module).unwrap_err());
@@ -176,7 +176,7 @@ fn function_types_with_subtypes_are_refused() {
 
 /// Prepares a component that is given as text. Returns the refusal.
 fn prepare_text(test: &TestHost, text: &str) -> String {
-    let revision = PluginSource { component: wat::parse_str(text).unwrap().into(), ..Guest::new("text").revision() };
+    let revision = PluginSource { component: wat::parse_str(text).unwrap().into(), ..TestPlugin::new("text").revision() };
     test.host.prepare(&revision).err().expect("the plugin was taken").to_string()
 }
 
@@ -210,7 +210,7 @@ fn another_world_is_refused() {
 #[test]
 fn a_file_that_is_cut_short_or_is_something_else_is_refused() {
     let test = TestHost::new();
-    let mut revision = Guest::new("truncated").revision();
+    let mut revision = TestPlugin::new("truncated").revision();
     let whole = revision.component.clone();
     for bytes in [whole.len() - 1, whole.len() / 2, 9] {
         revision.component = whole.slice(..bytes);
@@ -226,31 +226,31 @@ fn a_file_that_is_cut_short_or_is_something_else_is_refused() {
 }
 
 #[test]
-fn a_damaged_cache_entry_is_compiled_again() {
+fn a_corrupt_cache_entry_is_recompiled() {
     let test = TestHost::new();
-    let guest = Guest::new("damaged-entry");
+    let guest = TestPlugin::new("damaged-entry");
     test.prepare(&guest).unwrap();
     let dir = test.dir.path().join("plugins");
     let entry = std::fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
     let whole = std::fs::read(&entry).unwrap();
-    let mut damaged = whole.clone();
-    damaged[whole.len() / 2] ^= 0x40;
-    std::fs::write(&entry, damaged).unwrap();
-    assert_eq!(ask(&test.prepare(&guest).unwrap()).unwrap().verdict, Verdict::Allow);
+    let mut corrupt = whole.clone();
+    corrupt[whole.len() / 2] ^= 0x40;
+    std::fs::write(&entry, corrupt).unwrap();
+    assert_eq!(call(&test.prepare(&guest).unwrap()).unwrap().verdict, Verdict::Allow);
     assert_eq!(std::fs::read(&entry).unwrap().len(), whole.len());
-    assert!(matches!(test.host.cache.get(&guest.file()).unwrap(), Lookup::Found(_)));
+    assert!(matches!(test.host.cache.get(&guest.file()).unwrap(), CacheLookup::Found(_)));
 }
 
 #[test]
 fn a_flood_of_host_calls_ends_the_call() {
     let test = TestHost::new();
     let flood = "(loop $again (call $get (i32.const 0) (i32.const 0) (i32.const 512)) (br $again))";
-    let text = trap_of(&test, &Guest::new("call-flood").check(flood));
+    let text = trap_of(&test, &TestPlugin::new("call-flood").check(flood));
     assert!(text.contains("it called the host more than 10000 times"), "{text}");
     // The bytes that a plugin passes to the host cost no fuel.
     let flood = "(loop $again
         (call $log (i32.const 2) (i32.const 0) (i32.const 4000) (i32.const 0) (i32.const 0)) (br $again))";
-    let text = trap_of(&test, &Guest::new("byte-flood").check(flood));
+    let text = trap_of(&test, &TestPlugin::new("byte-flood").check(flood));
     assert!(text.contains("its calls of the host moved more than 16 MiB"), "{text}");
 }
 
@@ -261,7 +261,7 @@ fn a_flood_of_log_lines_is_cut_and_counted() {
         (call $log (i32.const 2) (i32.const 256) (i32.const 0) (i32.const 0) (i32.const 0))
         (local.set $i (i32.add (local.get $i) (i32.const 1)))
         (br_if $again (i32.lt_u (local.get $i) (i32.const 1000))))";
-    ask(&test.prepare(&Guest::new("log-flood").check(flood)).unwrap()).unwrap();
+    call(&test.prepare(&TestPlugin::new("log-flood").check(flood)).unwrap()).unwrap();
     let text = metrics::get().render();
     let line = "plugin_log_lines_dropped_total{plugin=\"log-flood\"} ";
     let dropped = text.lines().find_map(|shown| shown.strip_prefix(line)).unwrap();
@@ -270,10 +270,10 @@ fn a_flood_of_log_lines_is_cut_and_counted() {
 }
 
 #[test]
-fn a_configuration_that_the_plugin_does_not_take_is_told_field_by_field() {
+fn a_rejected_configuration_is_reported_by_field() {
     let test = TestHost::new();
     // Two errors: "colour" is "odd", and "odd" without a path.
-    let guest = Guest::new("bad-config").items(r#"(data (i32.const 256) "colourodd")"#).validate(
+    let guest = TestPlugin::new("bad-config").items(r#"(data (i32.const 256) "colourodd")"#).validate(
         "(i32.store8 (i32.const 16) (i32.const 1))
             (i32.store (i32.const 20) (i32.const 300))
             (i32.store (i32.const 24) (i32.const 2))
@@ -286,16 +286,16 @@ fn a_configuration_that_the_plugin_does_not_take_is_told_field_by_field() {
 }
 
 #[test]
-fn what_was_not_asked_for_is_not_granted() {
+fn only_requested_access_is_granted() {
     let test = TestHost::new();
-    let mut revision = Guest::new("greedy").revision();
+    let mut revision = TestPlugin::new("greedy").revision();
     revision.grants = vec![b"/secret/".to_vec()];
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
     assert_eq!(refusal, "the grant \"/secret/\" is not among what kv_read asks for");
-    let mut guest = Guest::new("greedy");
+    let mut guest = TestPlugin::new("greedy");
     guest.limits.memory_bytes = Some(1 << 40);
     assert!(test.refusal(&guest).starts_with("limits.memory_bytes is 1099511627776"));
-    let mut revision = Guest::new("greedy").revision();
+    let mut revision = TestPlugin::new("greedy").revision();
     revision.name = "other".to_owned();
     let refusal = test.host.prepare(&revision).err().unwrap().to_string();
     assert_eq!(refusal, "the manifest names the plugin greedy, and it was loaded as other");
@@ -304,30 +304,30 @@ fn what_was_not_asked_for_is_not_granted() {
 #[test]
 fn a_plugin_that_goes_on_failing_is_quarantined() {
     let test = TestHost::new();
-    let prepared = test.prepare(&Guest::new("broken").check("unreachable")).unwrap();
+    let prepared = test.prepare(&TestPlugin::new("broken").check("unreachable")).unwrap();
     let large = Bytes::from(vec![0; 100 << 10]);
     for _ in 0..10 {
-        let outcome = prepared.admission(&question(&[put("/a/key", &large)]));
-        assert!(matches!(outcome, Err(Failure::Trapped { .. })));
+        let outcome = prepared.admission(&admission_input(&[put("/a/key", &large)]));
+        assert!(matches!(outcome, Err(PluginFailure::Trapped { .. })));
     }
-    assert_eq!(prepared.health(), Health::Asked { failures: 0 }, "large requests do not count");
+    assert_eq!(prepared.health(), BreakerState::Closed { failures: 0 }, "large requests do not count");
     for failures in 1..=5 {
-        assert!(matches!(ask(&prepared), Err(Failure::Trapped { .. })), "{failures}");
+        assert!(matches!(call(&prepared), Err(PluginFailure::Trapped { .. })), "{failures}");
     }
-    assert_eq!(ask(&prepared), Err(Failure::Quarantined));
-    assert_eq!(prepared.health(), Health::Quarantined);
+    assert_eq!(call(&prepared), Err(PluginFailure::Quarantined));
+    assert_eq!(prepared.health(), BreakerState::Open);
     let shown = metrics::get().render();
     assert!(shown.lines().any(|line| line == "plugin_traps_total{plugin=\"broken\"} 15"));
 }
 
 #[test]
-fn an_instance_that_its_answers_have_worn_out_is_replaced() {
+fn an_exhausted_instance_is_replaced() {
     let test = TestHost::new();
     // Remembers in its memory that it was called, and traps in the second call.
     let body = "(if (i32.load (i32.const 1024)) (then unreachable)) (i32.store (i32.const 1024) (i32.const 1))";
-    let prepared = test.prepare(&Guest::new("remembers").check(body)).unwrap();
+    let prepared = test.prepare(&TestPlugin::new("remembers").check(body)).unwrap();
     for _ in 0..5 {
-        assert!(ask(&prepared).is_ok());
+        assert!(call(&prepared).is_ok());
     }
-    assert_eq!(prepared.health(), Health::Asked { failures: 0 });
+    assert_eq!(prepared.health(), BreakerState::Closed { failures: 0 });
 }

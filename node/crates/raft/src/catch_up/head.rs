@@ -8,24 +8,24 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use kuorum_state::cluster;
-use kuorum_store::storage::{Row, Space};
+use kuorum_store::storage::{Record, Keyspace};
 use kuorum_wal::{Index, SnapshotMark, Term};
 
 /// Members that a header may list: far more than a cluster has.
 const MEMBERS_MAX: usize = 10_000;
 /// The text in a refusal that makes the sender back off longer. It is part of the peer protocol.
-pub(super) const NO_ROOM: &str = "no room for the leader's store";
+pub(super) const NO_SPACE: &str = "no room for the leader's store";
 
 /// The metadata of a Raft snapshot, and the term of the leader that sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Head {
+pub(super) struct SnapshotHeader {
     pub(super) term: Term,
     pub(super) mark: SnapshotMark,
 }
 
-impl Head {
+impl SnapshotHeader {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Head { term, mark } = self;
+        let SnapshotHeader { term, mark } = self;
         for number in [term.get(), mark.index.get(), mark.term.get()] {
             out.put_u64_le(number);
         }
@@ -35,12 +35,12 @@ impl Head {
         }
     }
 
-    pub(super) fn decode(mut bytes: &[u8]) -> Result<Head, &'static str> {
-        const CUT_SHORT: &str = "a head cut short";
-        let number = |bytes: &mut &[u8]| bytes.try_get_u64_le().map_err(|_| CUT_SHORT);
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<SnapshotHeader, &'static str> {
+        const TRUNCATED: &str = "a head cut short";
+        let number = |bytes: &mut &[u8]| bytes.try_get_u64_le().map_err(|_| TRUNCATED);
         let (term, index, mark_term) = (number(&mut bytes)?, number(&mut bytes)?, number(&mut bytes)?);
         let mut members = || {
-            let count = usize::try_from(bytes.try_get_u32_le().map_err(|_| CUT_SHORT)?).unwrap_or(usize::MAX);
+            let count = usize::try_from(bytes.try_get_u32_le().map_err(|_| TRUNCATED)?).unwrap_or(usize::MAX);
             if count > MEMBERS_MAX {
                 return Err("a head that names too many members");
             }
@@ -54,15 +54,15 @@ impl Head {
             return Err("a head that no leader sends");
         }
         let mark = SnapshotMark { index: Index::new(index), term: Term::new(mark_term), voters, learners };
-        Ok(Head { term: Term::new(term), mark })
+        Ok(SnapshotHeader { term: Term::new(term), mark })
     }
 }
 
-pub(super) fn encode_space(space: Space, out: &mut Vec<u8>) {
-    out.put_u8(space as u8);
+pub(super) fn encode_keyspace(keyspace: Keyspace, out: &mut Vec<u8>) {
+    out.put_u8(keyspace as u8);
 }
 
-pub(super) fn encode_row((key, value): &Row, out: &mut Vec<u8>) {
+pub(super) fn encode_record((key, value): &Record, out: &mut Vec<u8>) {
     for part in [key, value] {
         out.put_u32_le(u32::try_from(part.len()).expect("a record is far smaller than 4 GiB"));
         out.put_slice(part);
@@ -72,40 +72,40 @@ pub(super) fn encode_row((key, value): &Row, out: &mut Vec<u8>) {
 /// Encodes the approximate size of the store, under the key of the identity record. No member imports that record, so a
 /// receiver that does not know about the size skips it.
 pub(super) fn encode_size(bytes: u64, out: &mut Vec<u8>) {
-    encode_space(Space::Sys, out);
-    encode_row(&(Bytes::from_static(cluster::IDENTITY_ROW), Bytes::copy_from_slice(&bytes.to_le_bytes())), out);
+    encode_keyspace(Keyspace::Sys, out);
+    encode_record(&(Bytes::from_static(cluster::IDENTITY_KEY), Bytes::copy_from_slice(&bytes.to_le_bytes())), out);
 }
 
 /// The size of the store, if these records carry it.
-pub(super) fn decode_size(space: Space, rows: &[Row]) -> Option<u64> {
-    match rows {
-        [(name, value)] if space == Space::Sys && name == cluster::IDENTITY_ROW => {
+pub(super) fn decode_size(keyspace: Keyspace, records: &[Record]) -> Option<u64> {
+    match records {
+        [(name, value)] if keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY => {
             <[u8; 8]>::try_from(&value[..]).ok().map(u64::from_le_bytes)
         }
         _ => None,
     }
 }
 
-pub(super) fn decode_rows(mut bytes: &[u8]) -> Result<(Space, Vec<Row>), &'static str> {
-    const CUT_SHORT: &str = "rows cut short";
-    let code = bytes.try_get_u8().map_err(|_| CUT_SHORT)?;
-    let space = Space::ALL.into_iter().find(|space| *space as u8 == code).ok_or("rows of an unknown space")?;
-    let mut rows = Vec::new();
+pub(super) fn decode_records(mut bytes: &[u8]) -> Result<(Keyspace, Vec<Record>), &'static str> {
+    const TRUNCATED: &str = "rows cut short";
+    let code = bytes.try_get_u8().map_err(|_| TRUNCATED)?;
+    let keyspace = Keyspace::ALL.into_iter().find(|keyspace| *keyspace as u8 == code).ok_or("rows of an unknown space")?;
+    let mut records = Vec::new();
     while bytes.has_remaining() {
         let mut part = || {
-            let length = usize::try_from(bytes.try_get_u32_le().map_err(|_| CUT_SHORT)?).unwrap_or(usize::MAX);
-            let (part, rest) = bytes.split_at_checked(length).ok_or(CUT_SHORT)?;
+            let length = usize::try_from(bytes.try_get_u32_le().map_err(|_| TRUNCATED)?).unwrap_or(usize::MAX);
+            let (part, rest) = bytes.split_at_checked(length).ok_or(TRUNCATED)?;
             bytes = rest;
             Ok::<_, &'static str>(Bytes::copy_from_slice(part))
         };
-        rows.push((part()?, part()?));
+        records.push((part()?, part()?));
     }
-    Ok((space, rows))
+    Ok((keyspace, records))
 }
 
-pub(super) fn encode_end(rows: u64, sum: u32, out: &mut Vec<u8>) {
-    out.put_u64_le(rows);
-    out.put_u32_le(sum);
+pub(super) fn encode_end(records: u64, checksum: u32, out: &mut Vec<u8>) {
+    out.put_u64_le(records);
+    out.put_u32_le(checksum);
 }
 
 pub(super) fn decode_end(mut bytes: &[u8]) -> Result<(u64, u32), &'static str> {
@@ -120,41 +120,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_back_as_they_were_and_cut_short_nowhere() {
+    fn frames_round_trip_and_truncation_is_detected() {
         let mark =
             SnapshotMark { index: Index::new(7), term: Term::new(2), voters: vec![1, u64::MAX], learners: vec![3] };
-        let head = Head { term: Term::new(3), mark };
+        let header = SnapshotHeader { term: Term::new(3), mark };
         let mut bytes = Vec::new();
-        head.encode(&mut bytes);
-        assert_eq!(Head::decode(&bytes), Ok(head.clone()));
+        header.encode(&mut bytes);
+        assert_eq!(SnapshotHeader::decode(&bytes), Ok(header.clone()));
         for length in 0..bytes.len() {
-            assert_eq!(Head::decode(&bytes[..length]), Err("a head cut short"));
+            assert_eq!(SnapshotHeader::decode(&bytes[..length]), Err("a head cut short"));
         }
-        assert_eq!(Head::decode(&[&bytes[..], b"x"].concat()), Err("a head with bytes behind its end"));
+        assert_eq!(SnapshotHeader::decode(&[&bytes[..], b"x"].concat()), Err("a head with bytes behind its end"));
         for wrong in [
-            Head { term: Term::new(1), ..head.clone() },
-            Head { mark: SnapshotMark { index: Index::new(0), ..head.mark.clone() }, ..head.clone() },
-            Head { mark: SnapshotMark { voters: Vec::new(), ..head.mark.clone() }, ..head },
+            SnapshotHeader { term: Term::new(1), ..header.clone() },
+            SnapshotHeader { mark: SnapshotMark { index: Index::new(0), ..header.mark.clone() }, ..header.clone() },
+            SnapshotHeader { mark: SnapshotMark { voters: Vec::new(), ..header.mark.clone() }, ..header },
         ] {
             bytes.clear();
             wrong.encode(&mut bytes);
-            assert_eq!(Head::decode(&bytes), Err("a head that no leader sends"));
+            assert_eq!(SnapshotHeader::decode(&bytes), Err("a head that no leader sends"));
         }
 
-        let rows = vec![(Bytes::from("a"), Bytes::from("value")), (Bytes::from("b"), Bytes::new())];
+        let records = vec![(Bytes::from("a"), Bytes::from("value")), (Bytes::from("b"), Bytes::new())];
         bytes.clear();
-        encode_space(Space::Rev, &mut bytes);
-        rows.iter().for_each(|row| encode_row(row, &mut bytes));
-        assert_eq!(decode_rows(&bytes), Ok((Space::Rev, rows)));
-        let whole: Vec<usize> = (0..bytes.len()).filter(|length| decode_rows(&bytes[..*length]).is_ok()).collect();
+        encode_keyspace(Keyspace::Rev, &mut bytes);
+        records.iter().for_each(|record| encode_record(record, &mut bytes));
+        assert_eq!(decode_records(&bytes), Ok((Keyspace::Rev, records)));
+        let whole: Vec<usize> = (0..bytes.len()).filter(|length| decode_records(&bytes[..*length]).is_ok()).collect();
         assert_eq!(whole, [1, 1 + 4 + 1 + 4 + 5]);
         bytes[0] = 9;
-        assert_eq!(decode_rows(&bytes), Err("rows of an unknown space"));
+        assert_eq!(decode_records(&bytes), Err("rows of an unknown space"));
         bytes.clear();
         encode_size(7 << 30, &mut bytes);
-        let (space, rows) = decode_rows(&bytes).unwrap();
-        assert_eq!((decode_size(space, &rows), decode_size(Space::Kv, &rows)), (Some(7 << 30), None));
-        assert_eq!(decode_size(space, &[(rows[0].0.clone(), "{}".into())]), None, "a real identity record");
+        let (keyspace, records) = decode_records(&bytes).unwrap();
+        assert_eq!((decode_size(keyspace, &records), decode_size(Keyspace::Kv, &records)), (Some(7 << 30), None));
+        assert_eq!(decode_size(keyspace, &[(records[0].0.clone(), "{}".into())]), None, "a real identity record");
         bytes.clear();
         encode_end(9, 8, &mut bytes);
         assert_eq!(decode_end(&bytes), Ok((9, 8)));

@@ -7,89 +7,89 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::files::room;
+use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
-use kuorum_state::cluster::{self, Identity, MemberId};
-use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store, Writer};
-use kuorum_store::storage::{Row, Space, StorageError};
+use kuorum_state::cluster::{self, MemberIdentity, MemberId};
+use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store, StoreWriter};
+use kuorum_store::storage::{Record, Keyspace, StorageError};
 use kuorum_wal::{Index, SnapshotMark};
 use parking_lot::Mutex;
 
-use super::head::{self, Head};
-use crate::consensus::event::Event;
-use crate::consensus::handle::Shared;
-use crate::transport::{Conversation, Kind};
+use super::payload::{self, SnapshotHeader};
+use crate::consensus::event::RaftEvent;
+use crate::consensus::handle::SharedStatus;
+use crate::transport::{TransferConnection, FrameKind};
 
 /// How long the sender may be silent while it reads its store.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Earlier received snapshots that are kept while another one arrives.
-const ARRIVALS_KEPT: usize = 1;
+const SNAPSHOTS_KEPT: usize = 1;
 
 /// A received Raft snapshot: a durable, open store that waits for Raft to accept it.
-pub struct Arrival {
+pub struct ReceivedSnapshot {
     pub mark: SnapshotMark,
     /// The name of its directory.
     pub name: String,
     pub store: Store,
-    pub writer: Writer,
-    pub applied: AppliedMark,
+    pub writer: StoreWriter,
+    pub applied: LastApplied,
 }
 
 /// Receives Raft snapshots. Cheap to clone.
 #[derive(Clone)]
-pub struct Receiver(Arc<Inner>);
+pub struct SnapshotReceiver(Arc<ReceiverInner>);
 
-struct Inner {
+struct ReceiverInner {
     /// The directory with the store in use.
     dir: PathBuf,
-    identity: Identity,
+    identity: MemberIdentity,
     /// Records that a compaction removes between two pauses.
-    compaction_rows_max: usize,
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox<Event>>,
+    compaction_records_max: usize,
+    shared: Arc<SharedStatus>,
+    inbox: Arc<Inbox<RaftEvent>>,
     // A lock between the receiving connection's thread and the apply thread. It is held only briefly.
-    state: Mutex<State>,
+    state: Mutex<ReceiverState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ReceiverState {
     receiving: bool,
     /// The index of the last snapshot that was taken for installation.
     taken: Index,
     /// Oldest first.
-    arrivals: VecDeque<Arrival>,
+    received: VecDeque<ReceivedSnapshot>,
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     pub fn new(
         dir: PathBuf,
-        identity: Identity,
-        compaction_rows_max: usize,
-        shared: Arc<Shared>,
-        inbox: Arc<Inbox<Event>>,
-    ) -> Receiver {
-        Receiver(Arc::new(Inner { dir, identity, compaction_rows_max, shared, inbox, state: Mutex::default() }))
+        identity: MemberIdentity,
+        compaction_records_max: usize,
+        shared: Arc<SharedStatus>,
+        inbox: Arc<Inbox<RaftEvent>>,
+    ) -> SnapshotReceiver {
+        SnapshotReceiver(Arc::new(ReceiverInner { dir, identity, compaction_records_max, shared, inbox, state: Mutex::default() }))
     }
 
     /// Takes the received snapshot at this index.
-    pub fn take(&self, index: Index) -> Option<Arrival> {
+    pub fn take(&self, index: Index) -> Option<ReceivedSnapshot> {
         let mut state = self.0.state.lock();
-        let place = state.arrivals.iter().position(|arrival| arrival.mark.index == index)?;
+        let position = state.received.iter().position(|snapshot| snapshot.mark.index == index)?;
         state.taken = index;
-        state.arrivals.remove(place)
+        state.received.remove(position)
     }
 
     /// Whether a snapshot at this index is obsolete or already received. Its directory may then be in use.
-    fn is_here(&self, index: Index) -> bool {
+    fn is_redundant(&self, index: Index) -> bool {
         let state = self.0.state.lock();
         index <= state.taken.max(self.0.shared.applied())
-            || state.arrivals.iter().any(|arrival| arrival.mark.index == index)
+            || state.received.iter().any(|snapshot| snapshot.mark.index == index)
     }
 
     /// Receives a snapshot, on the thread of its connection.
-    pub fn converse(&self, from: MemberId, mut connection: Conversation) {
+    pub fn serve(&self, from: MemberId, mut connection: TransferConnection) {
         {
             let mut state = self.0.state.lock();
             if state.receiving {
@@ -98,7 +98,7 @@ impl Receiver {
             state.receiving = true;
         }
         let received = if connection.is_with_member {
-            let transfers = metrics::get().transfers(metrics::Way::FromMember, &from.to_string());
+            let transfers = metrics::get().transfers(metrics::TransferDirection::Incoming, &from.to_string());
             transfers.count(|| self.receive(from, &mut connection))
         } else {
             self.receive(from, &mut connection)
@@ -107,7 +107,7 @@ impl Receiver {
         match received {
             Ok(()) => {
                 // If the acknowledgement is lost, the leader sends again. Raft does not depend on it.
-                connection.send(Kind::Taken, |_| ()).ok();
+                connection.send(FrameKind::Taken, |_| ()).ok();
             }
             Err(error) => {
                 warn!(
@@ -120,26 +120,26 @@ impl Receiver {
         }
     }
 
-    fn receive(&self, from: MemberId, connection: &mut Conversation) -> io::Result<()> {
-        let head = match connection.receive(SILENCE_MAX)? {
-            (Kind::Head, payload) => Head::decode(payload).map_err(io::Error::other)?,
+    fn receive(&self, from: MemberId, connection: &mut TransferConnection) -> io::Result<()> {
+        let header = match connection.receive(READ_TIMEOUT)? {
+            (FrameKind::Head, payload) => SnapshotHeader::decode(payload).map_err(io::Error::other)?,
             _ => return Err(io::Error::other("rows without a head")),
         };
-        let mark = head.mark;
-        if self.is_here(mark.index) {
+        let mark = header.mark;
+        if self.is_redundant(mark.index) {
             return Err(io::Error::other(format!("the rows as of entry {} are here already", mark.index)));
         }
-        while let Some(unwanted) = self.unwanted() {
+        while let Some(unwanted) = self.take_obsolete() {
             self.remove(unwanted);
         }
         let name = format!("store-{:x}", mark.index.get());
         let path = self.0.dir.join(&name);
         self.clear(&name)?;
-        let options = MvccOptions::new(self.0.dir.join(index_dump(&name)), self.0.compaction_rows_max);
-        let identity = self.0.identity.to_row();
-        let own_row = (cluster::IDENTITY_ROW, identity);
-        let mut rows = Rows { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, sum: 0 };
-        let made = mvcc::import(&path, own_row, options, &mut || rows.next()).map_err(io::Error::other);
+        let options = MvccOptions::new(self.0.dir.join(checkpoint_name(&name)), self.0.compaction_records_max);
+        let identity = self.0.identity.to_record();
+        let local_record = (cluster::IDENTITY_KEY, identity);
+        let mut records = RecordStream { dir: &self.0.dir, connection, waiting: VecDeque::new(), count: 0, checksum: 0 };
+        let made = mvcc::import(&path, local_record, options, &mut || records.next()).map_err(io::Error::other);
         let made = made.and_then(|made| match made.2 {
             applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(made),
             applied => Err(io::Error::other(format!("rows as of entry {}, not {}", applied.index, mark.index))),
@@ -154,25 +154,25 @@ impl Receiver {
             "remote-peer-id" = from.to_string(),
             "snapshot-index" = mark.index.get()
         );
-        let arrival = Arrival { mark: mark.clone(), name, store, writer, applied };
-        self.0.state.lock().arrivals.push_back(arrival);
-        self.0.inbox.push(Event::SnapshotArrived { from, term: head.term, mark });
+        let snapshot = ReceivedSnapshot { mark: mark.clone(), name, store, writer, applied };
+        self.0.state.lock().received.push_back(snapshot);
+        self.0.inbox.push(RaftEvent::SnapshotReceived { from, term: header.term, mark });
         Ok(())
     }
 
     /// Takes out an earlier snapshot that Raft no longer needs. The newest one stays unless it is applied: Raft may have just
     /// accepted it, and the apply thread then needs it.
-    fn unwanted(&self) -> Option<Arrival> {
+    fn take_obsolete(&self) -> Option<ReceivedSnapshot> {
         let applied = self.0.shared.applied();
-        let arrivals = &mut self.0.state.lock().arrivals;
+        let received = &mut self.0.state.lock().received;
         let is_surplus =
-            |place: usize, arrival: &Arrival| arrival.mark.index <= applied || place + ARRIVALS_KEPT < arrivals.len();
-        let place = arrivals.iter().enumerate().position(|(place, arrival)| is_surplus(place, arrival))?;
-        arrivals.remove(place)
+            |position: usize, snapshot: &ReceivedSnapshot| snapshot.mark.index <= applied || position + SNAPSHOTS_KEPT < received.len();
+        let position = received.iter().enumerate().position(|(position, snapshot)| is_surplus(position, snapshot))?;
+        received.remove(position)
     }
 
-    fn remove(&self, unwanted: Arrival) {
-        let Arrival { name, store, writer, .. } = unwanted;
+    fn remove(&self, unwanted: ReceivedSnapshot) {
+        let ReceivedSnapshot { name, store, writer, .. } = unwanted;
         drop((store, writer));
         // Best effort: the next start removes what is left.
         self.clear(&name).ok();
@@ -184,66 +184,66 @@ impl Receiver {
         if path.exists() {
             fs::remove_dir_all(path)?;
         }
-        let dump = self.0.dir.join(index_dump(name));
-        if dump.exists() {
-            fs::remove_file(dump)?;
+        let checkpoint = self.0.dir.join(checkpoint_name(name));
+        if checkpoint.exists() {
+            fs::remove_file(checkpoint)?;
         }
         Ok(())
     }
 }
 
 /// The file name of a store's index checkpoint, from the name of the store's directory.
-pub fn index_dump(store: &str) -> String {
+pub fn checkpoint_name(store: &str) -> String {
     format!("index{}", store.strip_prefix("store").unwrap_or(store))
 }
 
 /// Refuses a snapshot that does not fit on the disk next to the store in use.
-fn check_room(dir: &Path, needed_bytes: u64) -> io::Result<()> {
-    room::check(dir, needed_bytes).map_err(|error| {
-        let (needed_mib, left_mib) = (needed_bytes.div_ceil(1 << 20), room::left_bytes(dir) >> 20);
-        let words = format!(
+fn check_free_space(dir: &Path, needed_bytes: u64) -> io::Result<()> {
+    disk_reserve::check(dir, needed_bytes).map_err(|error| {
+        let (needed_mib, left_mib) = (needed_bytes.div_ceil(1 << 20), disk_reserve::available_bytes(dir) >> 20);
+        let text = format!(
             "{}: the member needs {needed_mib} MiB for it beside its own store, and has {left_mib} MiB; make room on its disk, \
              or stop it and run `kuorum member rebuild`, which removes its own store first",
-            head::NO_ROOM
+            payload::NO_SPACE
         );
-        io::Error::new(error.kind(), words)
+        io::Error::new(error.kind(), text)
     })
 }
 
 /// Reads the records of a snapshot from a connection, one by one.
-struct Rows<'a> {
+struct RecordStream<'a> {
     /// The directory that receives them.
     dir: &'a Path,
-    connection: &'a mut Conversation,
-    waiting: VecDeque<(Space, Row)>,
+    connection: &'a mut TransferConnection,
+    waiting: VecDeque<(Keyspace, Record)>,
     count: u64,
-    sum: u32,
+    checksum: u32,
 }
 
-impl Rows<'_> {
-    fn next(&mut self) -> Result<Option<(Space, Row)>, StorageError> {
+impl RecordStream<'_> {
+    fn next(&mut self) -> Result<Option<(Keyspace, Record)>, StorageError> {
         let failed = |source: io::Error| StorageError::Io { path: PathBuf::from("a member's snapshot"), source };
         loop {
-            if let Some(row) = self.waiting.pop_front() {
+            if let Some(record) = self.waiting.pop_front() {
                 self.count += 1;
-                return Ok(Some(row));
+                return Ok(Some(record));
             }
-            let (kind, payload) = self.connection.receive(SILENCE_MAX).map_err(failed)?;
+            let (kind, payload) = self.connection.receive(READ_TIMEOUT).map_err(failed)?;
             match kind {
-                Kind::Rows => {
-                    self.sum = crc32c::crc32c_append(self.sum, payload);
-                    let (space, rows) = head::decode_rows(payload).map_err(io::Error::other).map_err(failed)?;
-                    let needed_bytes = head::decode_size(space, &rows).unwrap_or(payload.len() as u64);
-                    check_room(self.dir, needed_bytes).map_err(failed)?;
-                    let own = |(name, _): &Row| space == Space::Sys && name == cluster::IDENTITY_ROW;
-                    let before = rows.len();
-                    self.waiting.extend(rows.into_iter().filter(|row| !own(row)).map(|row| (space, row)));
+                FrameKind::Rows => {
+                    self.checksum = crc32c::crc32c_append(self.checksum, payload);
+                    let (keyspace, records) = payload::decode_records(payload).map_err(io::Error::other).map_err(failed)?;
+                    let needed_bytes = payload::decode_size(keyspace, &records).unwrap_or(payload.len() as u64);
+                    check_free_space(self.dir, needed_bytes).map_err(failed)?;
+                    let own = |(name, _): &Record| keyspace == Keyspace::Sys && name == cluster::IDENTITY_KEY;
+                    let before = records.len();
+                    self.waiting.extend(records.into_iter().filter(|record| !own(record)).map(|record| (keyspace, record)));
                     // Counted but not imported: this member keeps its own identity record.
                     self.count += (before - self.waiting.len()) as u64;
                 }
-                Kind::End => {
-                    let end = head::decode_end(payload).map_err(io::Error::other).map_err(failed)?;
-                    if end != (self.count, self.sum) {
+                FrameKind::End => {
+                    let end = payload::decode_end(payload).map_err(io::Error::other).map_err(failed)?;
+                    if end != (self.count, self.checksum) {
                         return Err(failed(io::Error::other("rows are missing or differ from those that were sent")));
                     }
                     return Ok(None);
@@ -257,57 +257,57 @@ impl Rows<'_> {
 #[cfg(test)]
 mod tests {
     use kuorum_state::cluster::ClusterId;
-    use kuorum_store::mvcc::filter::Floor;
+    use kuorum_store::mvcc::filter::CompactionFloor;
     use kuorum_store::storage::Storage;
     use kuorum_wal::Term;
 
     use super::*;
 
-    fn arrival(dir: &std::path::Path, index: u64) -> Arrival {
+    fn snapshot(dir: &std::path::Path, index: u64) -> ReceivedSnapshot {
         let name = format!("store-{index:x}");
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.join(&name), floor.filters()).unwrap();
-        let options = MvccOptions::new(dir.join(index_dump(&name)), 10);
+        let options = MvccOptions::new(dir.join(checkpoint_name(&name)), 10);
         let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
         let mark = SnapshotMark { index: Index::new(index), term: Term::new(1), voters: vec![1], learners: Vec::new() };
-        Arrival { mark, name, store, writer, applied }
+        ReceivedSnapshot { mark, name, store, writer, applied }
     }
 
     #[test]
-    fn rows_that_are_here_or_were_taken_are_not_received_again() {
+    fn a_received_or_installed_snapshot_is_not_received_again() {
         let dir = tempfile::tempdir().unwrap();
-        let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(1) };
-        let (shared, inbox) = (Arc::new(Shared::new(Index::new(5), 0)), Arc::new(Inbox::new()));
-        let receiver = Receiver::new(dir.path().to_owned(), identity, 10, shared, inbox);
-        assert!(receiver.is_here(Index::new(5)) && !receiver.is_here(Index::new(6)));
-        receiver.0.state.lock().arrivals.push_back(arrival(dir.path(), 10));
-        assert!(receiver.is_here(Index::new(10)) && !receiver.is_here(Index::new(9)));
+        let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
+        let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(5), 0)), Arc::new(Inbox::new()));
+        let receiver = SnapshotReceiver::new(dir.path().to_owned(), identity, 10, shared, inbox);
+        assert!(receiver.is_redundant(Index::new(5)) && !receiver.is_redundant(Index::new(6)));
+        receiver.0.state.lock().received.push_back(snapshot(dir.path(), 10));
+        assert!(receiver.is_redundant(Index::new(10)) && !receiver.is_redundant(Index::new(9)));
         let taken = receiver.take(Index::new(10)).unwrap();
         // The published applied index is still lower, but the snapshot's directory is in use.
         assert!(
-            receiver.is_here(Index::new(10)) && receiver.is_here(Index::new(9)) && !receiver.is_here(Index::new(11))
+            receiver.is_redundant(Index::new(10)) && receiver.is_redundant(Index::new(9)) && !receiver.is_redundant(Index::new(11))
         );
         assert!(receiver.take(Index::new(10)).is_none());
         drop(taken);
     }
 
     #[test]
-    fn the_last_that_arrived_is_kept_while_others_come() {
+    fn the_newest_snapshot_is_kept_while_others_arrive() {
         let dir = tempfile::tempdir().unwrap();
-        let identity = Identity { cluster_id: ClusterId(1), member_id: MemberId(1) };
-        let shared = Arc::new(Shared::new(Index::new(5), 0));
-        let receiver = Receiver::new(dir.path().to_owned(), identity, 10, Arc::clone(&shared), Arc::new(Inbox::new()));
+        let identity = MemberIdentity { cluster_id: ClusterId(1), member_id: MemberId(1) };
+        let shared = Arc::new(SharedStatus::new(Index::new(5), 0));
+        let receiver = SnapshotReceiver::new(dir.path().to_owned(), identity, 10, Arc::clone(&shared), Arc::new(Inbox::new()));
         for index in 10..20 {
-            receiver.0.state.lock().arrivals.push_back(arrival(dir.path(), index));
+            receiver.0.state.lock().received.push_back(snapshot(dir.path(), index));
         }
-        while let Some(unwanted) = receiver.unwanted() {
+        while let Some(unwanted) = receiver.take_obsolete() {
             receiver.remove(unwanted);
         }
-        let kept: Vec<Index> = receiver.0.state.lock().arrivals.iter().map(|arrival| arrival.mark.index).collect();
-        assert_eq!(kept.len(), ARRIVALS_KEPT);
+        let kept: Vec<Index> = receiver.0.state.lock().received.iter().map(|snapshot| snapshot.mark.index).collect();
+        assert_eq!(kept.len(), SNAPSHOTS_KEPT);
         assert_eq!(kept.last(), Some(&Index::new(19)));
         assert!(!dir.path().join("store-a").exists() && dir.path().join("store-13").exists());
         shared.set_applied(Index::new(30));
-        assert_eq!(receiver.unwanted().unwrap().mark.index, kept[0]);
+        assert_eq!(receiver.take_obsolete().unwrap().mark.index, kept[0]);
     }
 }

@@ -7,48 +7,48 @@ use std::time::{Duration, Instant};
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_state::cluster::{self, MemberId, Members};
-use kuorum_store::mvcc::{CurrentStore, Export};
-use kuorum_store::storage::Space;
+use kuorum_store::mvcc::{CurrentStore, StoreExport};
+use kuorum_store::storage::Keyspace;
 use kuorum_wal::SnapshotMark;
 use parking_lot::Mutex;
 
-use super::head::{self, Head};
+use super::payload::{self, SnapshotHeader};
 use crate::consensus::effects::SendSnapshot;
-use crate::consensus::event::Event;
-use crate::consensus::handle::Shared;
-use crate::transport::{Conversation, Kind, Peers};
+use crate::consensus::event::RaftEvent;
+use crate::consensus::handle::SharedStatus;
+use crate::transport::{TransferConnection, FrameKind, Peers};
 
 /// Bytes of records in one frame, or one larger record.
 const FRAME_BYTES: usize = 256 << 10;
 /// The rate limit: as fast as a member can import, and slow enough that other work continues.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 /// How long an export is held for Raft to use it: several heartbeats at the longest allowed interval.
-const READY_PATIENCE: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed transfer.
-const FAILED_PAUSE: Duration = Duration::from_secs(3);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(3);
 /// The backoff after a member lacked disk space, which an operator must free. Other members that need a snapshot wait too.
-const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(30);
 /// How long the receiver may take to sync the snapshot and read it once.
-const TAKEN_PATIENCE: Duration = Duration::from_secs(600);
+const ACK_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the sender checks meanwhile that the receiver is still a member.
-const TAKEN_LOOK: Duration = Duration::from_secs(5);
+const ACK_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends Raft snapshots for the raft thread. Cheap to clone.
 #[derive(Clone)]
-pub struct Sender(Arc<Inner>);
+pub struct SnapshotSender(Arc<SenderInner>);
 
-struct Inner {
+struct SenderInner {
     store: CurrentStore,
     peers: Peers,
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox<Event>>,
+    shared: Arc<SharedStatus>,
+    inbox: Arc<Inbox<RaftEvent>>,
     // A lock between the raft thread and the one running transfer. It is held only briefly.
     transfer: Mutex<Option<crossbeam_channel::Sender<SendSnapshot>>>,
 }
 
-impl Sender {
-    pub fn new(store: CurrentStore, peers: Peers, shared: Arc<Shared>, inbox: Arc<Inbox<Event>>) -> Sender {
-        Sender(Arc::new(Inner { store, peers, shared, inbox, transfer: Mutex::default() }))
+impl SnapshotSender {
+    pub fn new(store: CurrentStore, peers: Peers, shared: Arc<SharedStatus>, inbox: Arc<Inbox<RaftEvent>>) -> SnapshotSender {
+        SnapshotSender(Arc::new(SenderInner { store, peers, shared, inbox, transfer: Mutex::default() }))
     }
 
     /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer.
@@ -61,14 +61,14 @@ impl Sender {
         let sender = self.clone();
         let started = std::thread::Builder::new().name("snapshot-out".into()).spawn(move || {
             let (to, sent) = sender.transfer(&ordered);
-            if let Err(pause) = sent {
+            if let Err(backoff) = sent {
                 // Raft asks again at once, and the failure may persist.
-                std::thread::sleep(pause);
+                std::thread::sleep(backoff);
             }
             *sender.0.transfer.lock() = None;
             // An order that came just too late is reported as failed.
             let late = ordered.try_recv().ok().map(|order| order.to);
-            sender.0.inbox.push(Event::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
+            sender.0.inbox.push(RaftEvent::SnapshotSent { to: to.or(late), arrived: sent.is_ok() });
         });
         match started {
             Ok(_) => *transfer = Some(orders),
@@ -81,7 +81,7 @@ impl Sender {
         let to = Some(order.to);
         let transfer = self.0.transfer.lock();
         if transfer.as_ref().is_none_or(|transfer| transfer.try_send(order).is_err()) {
-            self.0.inbox.push(Event::SnapshotSent { to, arrived: false });
+            self.0.inbox.push(RaftEvent::SnapshotSent { to, arrived: false });
         }
     }
 
@@ -97,15 +97,15 @@ impl Sender {
                 return (None, Err(Duration::ZERO));
             }
         };
-        self.0.inbox.push(Event::SnapshotReady(mark.clone()));
-        let Ok(order) = ordered.recv_timeout(READY_PATIENCE) else { return (None, Err(Duration::ZERO)) };
+        self.0.inbox.push(RaftEvent::SnapshotReady(mark.clone()));
+        let Ok(order) = ordered.recv_timeout(READY_TIMEOUT) else { return (None, Err(Duration::ZERO)) };
         let (to, index) = (order.to, mark.index);
         if order.mark != mark {
-            return (Some(to), Err(FAILED_PAUSE));
+            return (Some(to), Err(FAILURE_BACKOFF));
         }
-        let head = Head { term: order.term, mark };
-        let transfers = metrics::get().transfers(metrics::Way::ToMember, &to.to_string());
-        match transfers.count(|| self.stream(to, &head, export)) {
+        let header = SnapshotHeader { term: order.term, mark };
+        let transfers = metrics::get().transfers(metrics::TransferDirection::Outgoing, &to.to_string());
+        match transfers.count(|| self.stream(to, &header, export)) {
             Ok(bytes) => {
                 info!(
                     "sent database snapshot",
@@ -117,41 +117,41 @@ impl Sender {
             }
             Err(error) => {
                 let error = error.to_string();
-                let pause = if error.contains(head::NO_ROOM) { NO_ROOM_PAUSE } else { FAILED_PAUSE };
+                let backoff = if error.contains(payload::NO_SPACE) { NO_SPACE_BACKOFF } else { FAILURE_BACKOFF };
                 warn!(
                     "failed to send database snapshot",
                     "remote-peer-id" = to.to_string(),
                     "snapshot-index" = index.get(),
                     error = error
                 );
-                (Some(to), Err(pause))
+                (Some(to), Err(backoff))
             }
         }
     }
 
     /// Exports the store, with its Raft snapshot metadata.
-    fn export(&self) -> Result<(Export, SnapshotMark), String> {
+    fn export(&self) -> Result<(StoreExport, SnapshotMark), String> {
         let export = self.0.store.get().export().map_err(|error| error.to_string())?;
-        let row = export.sys_get(cluster::MEMBERS_ROW).map_err(|error| error.to_string())?.unwrap_or_default();
-        let members = Members::from_rows(&row, None).map_err(|error| error.to_string())?;
-        let mark = members.mark(export.applied.index, export.applied.term);
+        let record = export.sys_get(cluster::MEMBERS_KEY).map_err(|error| error.to_string())?.unwrap_or_default();
+        let members = Members::from_records(&record, None).map_err(|error| error.to_string())?;
+        let mark = members.snapshot_mark(export.applied.index, export.applied.term);
         Ok((export, mark))
     }
 
     /// Sends a snapshot and waits for the acknowledgement. Returns the bytes of its records.
-    fn stream(&self, to: MemberId, head: &Head, export: Export) -> io::Result<u64> {
-        let mut connection = self.0.peers.converse(to)?;
+    fn stream(&self, to: MemberId, header: &SnapshotHeader, export: StoreExport) -> io::Result<u64> {
+        let mut connection = self.0.peers.open_transfer(to)?;
         let bytes = self
-            .send_rows(&mut connection, head, export)
+            .send_records(&mut connection, header, export)
             .map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
         let mut waited = Duration::ZERO;
         loop {
-            match connection.receive(TAKEN_LOOK) {
-                Ok((Kind::Taken, _)) => return Ok(bytes),
-                Ok((_, words)) => return Err(io::Error::other(String::from_utf8_lossy(words).into_owned())),
+            match connection.receive(ACK_POLL_INTERVAL) {
+                Ok((FrameKind::Taken, _)) => return Ok(bytes),
+                Ok((_, text)) => return Err(io::Error::other(String::from_utf8_lossy(text).into_owned())),
                 // A member that hangs and is removed must not block the next transfer.
-                Err(error) if is_late(&error) && waited < TAKEN_PATIENCE && self.0.peers.knows(to) => {
-                    waited += TAKEN_LOOK;
+                Err(error) if is_timeout(&error) && waited < ACK_TIMEOUT && self.0.peers.is_member(to) => {
+                    waited += ACK_POLL_INTERVAL;
                 }
                 Err(error) => return Err(error),
             }
@@ -159,72 +159,72 @@ impl Sender {
     }
 
     /// Sends the header, the records and the end frame. Returns the bytes of the records.
-    fn send_rows(&self, connection: &mut Conversation, head: &Head, export: Export) -> io::Result<u64> {
-        connection.send(Kind::Head, |out| head.encode(out))?;
-        let mut pace = Pace::begin();
+    fn send_records(&self, connection: &mut TransferConnection, header: &SnapshotHeader, export: StoreExport) -> io::Result<u64> {
+        connection.send(FrameKind::Head, |out| header.encode(out))?;
+        let mut throttle = TransferThrottle::begin();
         // The record with the size counts too.
-        let (mut rows, mut sum, mut open) = (1, 0, None);
+        let (mut records, mut checksum, mut open) = (1, 0, None);
         let mut frame = Vec::new();
-        head::encode_size(self.0.store.get().sizes().in_use_bytes, &mut frame);
-        for found in export.into_rows() {
-            let (space, row) = found.map_err(io::Error::other)?;
-            if open != Some(space) || frame.len() >= FRAME_BYTES {
-                if !self.0.shared.leads_in(head.term) {
+        payload::encode_size(self.0.store.get().sizes().in_use_bytes, &mut frame);
+        for found in export.into_records() {
+            let (keyspace, record) = found.map_err(io::Error::other)?;
+            if open != Some(keyspace) || frame.len() >= FRAME_BYTES {
+                if !self.0.shared.leads_in(header.term) {
                     // The receiver's Raft would refuse this snapshot, and the next leader's would have to wait.
                     return Err(io::Error::other("this member is no longer the leader"));
                 }
-                flush(connection, &mut frame, &mut sum, &mut pace)?;
-                head::encode_space(space, &mut frame);
-                open = Some::<Space>(space);
+                flush(connection, &mut frame, &mut checksum, &mut throttle)?;
+                payload::encode_keyspace(keyspace, &mut frame);
+                open = Some::<Keyspace>(keyspace);
             }
-            head::encode_row(&row, &mut frame);
-            rows += 1;
+            payload::encode_record(&record, &mut frame);
+            records += 1;
         }
-        flush(connection, &mut frame, &mut sum, &mut pace)?;
-        connection.send(Kind::End, |out| head::encode_end(rows, sum, out))?;
-        Ok(pace.bytes)
+        flush(connection, &mut frame, &mut checksum, &mut throttle)?;
+        connection.send(FrameKind::End, |out| payload::encode_end(records, checksum, out))?;
+        Ok(throttle.bytes)
     }
 }
 
 /// The reason that the other side gave before it closed the connection.
-fn refusal(connection: &mut Conversation, error: &io::Error) -> Option<io::Error> {
+fn refusal(connection: &mut TransferConnection, error: &io::Error) -> Option<io::Error> {
     if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
         return None;
     }
-    match connection.receive(TAKEN_LOOK) {
-        Ok((Kind::Refused, words)) => Some(io::Error::other(String::from_utf8_lossy(words).into_owned())),
+    match connection.receive(ACK_POLL_INTERVAL) {
+        Ok((FrameKind::Refused, text)) => Some(io::Error::other(String::from_utf8_lossy(text).into_owned())),
         Ok(_) | Err(_) => None,
     }
 }
 
-fn is_late(error: &io::Error) -> bool {
+fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-fn flush(connection: &mut Conversation, frame: &mut Vec<u8>, sum: &mut u32, pace: &mut Pace) -> io::Result<()> {
+fn flush(connection: &mut TransferConnection, frame: &mut Vec<u8>, checksum: &mut u32, throttle: &mut TransferThrottle) -> io::Result<()> {
     if frame.is_empty() {
         return Ok(());
     }
-    *sum = crc32c::crc32c_append(*sum, frame);
-    connection.send(Kind::Rows, |out| out.extend_from_slice(frame))?;
-    pace.keep(frame.len() as u64);
+    *checksum = crc32c::crc32c_append(*checksum, frame);
+    connection.send(FrameKind::Rows, |out| out.extend_from_slice(frame))?;
+    throttle.wait_for(frame.len() as u64);
     frame.clear();
     Ok(())
 }
 
 /// Throttles a transfer to [`BYTES_PER_SECOND`].
-struct Pace {
+struct TransferThrottle {
     begun: Instant,
     bytes: u64,
 }
 
-impl Pace {
+impl TransferThrottle {
     #[expect(clippy::disallowed_methods, reason = "the clock seam of transfers: their pace")]
-    fn begin() -> Pace {
-        Pace { begun: Instant::now(), bytes: 0 }
+    fn begin() -> TransferThrottle {
+        TransferThrottle { begun: Instant::now(), bytes: 0 }
     }
 
-    fn keep(&mut self, bytes: u64) {
+    fn wait_for(&mut self, bytes: u64) {
         self.bytes += bytes;
         let due = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
         std::thread::sleep(due.saturating_sub(self.begun.elapsed()));

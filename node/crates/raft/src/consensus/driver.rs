@@ -22,7 +22,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
@@ -31,22 +31,22 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Config, RawNode, ReadOnlyOption, Ready, StateRole};
 use slog::{Discard, Logger, o};
 
-use self::elections::{Applying, Jitter, Transfer, Vacancy};
-use self::messages::Doubts;
-use self::snapshots::{Installing, Sending};
+use self::elections::{ApplyProgress, ElectionJitter, LeaderTransfer, EarlyElection};
+use self::messages::Contradictions;
+use self::snapshots::{PendingInstall, InflightSnapshot};
 use super::convert;
-use crate::consensus::effects::{Append, Committed, Effects};
-use crate::consensus::event::Event;
-use crate::consensus::proposals::{Declined, Payload, Place, Proposal, Proposals};
-use crate::consensus::read_index::Reads;
-use crate::consensus::tail::Tail;
+use crate::consensus::effects::{WalAppend, CommittedEntry, Effects};
+use crate::consensus::event::RaftEvent;
+use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Proposal, Proposals};
+use crate::consensus::read_index::PendingReads;
+use crate::consensus::tail::LogTail;
 
 /// Committed but unapplied entries past which proposals are refused (etcd: maxGapBetweenApplyAndCommitIndex).
 const BACKLOG_ENTRIES_MAX: u64 = 5_000;
 /// Memory of the entries that wait for the WAL or for apply, including their overhead. Past it no more are accepted.
 const UNAPPLIED_BYTES_MAX: u64 = 128 << 20;
 /// Messages that may wait for a WAL sync. Past it they are dropped, as on a network.
-const VOUCHING_MAX: usize = 4_096;
+const HELD_MESSAGES_MAX: usize = 4_096;
 /// Payload of one append message (etcd: maxSizePerMsg). With raft-rs's default of 0, each entry would be its own message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight to one peer. Together they fit into its queue.
@@ -58,7 +58,7 @@ const COMMITTED_BYTES_MAX: u64 = 8 << 20;
 /// The size of the in-memory Raft log past which the store is synced and the log is compacted early.
 const TAIL_BYTES_MAX: u64 = 128 << 20;
 /// The size up to which the in-memory log keeps entries for lagging members. Past it they are read from the WAL.
-const LACKED_TAIL_BYTES_MAX: u64 = 2 * TAIL_BYTES_MAX;
+const RETAINED_BYTES_MAX: u64 = 2 * TAIL_BYTES_MAX;
 /// While the log exceeds [`TAIL_BYTES_MAX`], it is compacted after this many applied entries, or this much growth.
 const LARGE_TAIL_ENTRIES: u64 = 1_000;
 const LARGE_TAIL_STEP_BYTES: u64 = TAIL_BYTES_MAX / 4;
@@ -73,7 +73,7 @@ const LEAVE_AFTER_TICKS: u64 = 2;
 const FIRST_ELECTION_TICKS: u64 = 2;
 
 /// The configuration and start state of the driver.
-pub struct Options {
+pub struct DriverOptions {
     pub member_id: MemberId,
     pub tick_ms: u64,
     pub election_ticks: u64,
@@ -94,120 +94,120 @@ pub struct Options {
     pub started_unix_ms: u64,
 }
 
-pub struct Driver {
-    node: RawNode<Tail>,
-    options: Options,
+pub struct RaftDriver {
+    node: RawNode<LogTail>,
+    options: DriverOptions,
     now_ticks: u64,
     proposals: Proposals,
-    reads: Reads,
-    appends: Appends,
-    jitter: Jitter,
-    vacancy: Vacancy,
-    doubts: Doubts,
-    transfer: Option<Transfer>,
+    reads: PendingReads,
+    appends: InflightAppends,
+    jitter: ElectionJitter,
+    early_election: EarlyElection,
+    contradictions: Contradictions,
+    transfer: Option<LeaderTransfer>,
     /// Term, leader and role at the last check.
-    seen: (Term, Option<MemberId>, StateRole),
+    last_role: (Term, Option<MemberId>, StateRole),
     /// The applied index at which a log compaction was last requested, so that it is requested once.
-    release_asked: Index,
+    compaction_requested: Index,
     /// The log's memory at that time, or less if it has shrunk since.
-    release_held_bytes: u64,
+    compaction_held_bytes: u64,
     /// The index of the last entry handed to apply. Raft's own commit index runs ahead of it.
-    handed_on: Index,
-    applying: Applying,
+    dispatched: Index,
+    apply_progress: ApplyProgress,
     /// The ConfChanges that were handed to apply and are not reported back yet, in index order. Bounded by the apply backlog.
     reconfigurations: VecDeque<Index>,
     /// A ConfChange and the entries after it. They wait until the WAL has a commit index that covers the ConfChange.
-    withheld: Option<Withheld>,
+    withheld: Option<WithheldEntries>,
     /// The tick at which this member found that it leads a cluster that has removed it.
     removed_ticks: Option<u64>,
     /// The Raft snapshot that is being installed.
-    installing: Option<Installing>,
+    installing: Option<PendingInstall>,
     /// The index of the last accepted Raft snapshot. Its configuration already includes earlier ConfChanges.
     installed: Index,
     /// The last log index at the last ConfChange. Other members may have the entries up to it.
     shared_until: Index,
     /// The tick at which each member was last active.
-    heard: BTreeMap<u64, u64>,
+    last_active: BTreeMap<u64, u64>,
     /// Raft snapshots in flight, by receiver. The log is retained from their index on.
-    sending: BTreeMap<MemberId, Sending>,
-    /// [`LACKED_TAIL_BYTES_MAX`], and less in tests.
-    lacked_bytes_max: u64,
+    sending: BTreeMap<MemberId, InflightSnapshot>,
+    /// [`RETAINED_BYTES_MAX`], and less in tests.
+    retained_bytes_max: u64,
     effects: Effects,
 }
 
 /// The state of appends in flight: to the WAL, and to members in the probe state.
 #[derive(Default)]
-struct Appends {
+struct InflightAppends {
     /// The last probe of each such member: the index before its entries, and its tick.
     probes: BTreeMap<u64, (u64, u64)>,
     /// The WAL appends in flight: the number of each, and the tick at which it was issued.
     outstanding: VecDeque<(u64, u64)>,
     /// Messages that wait until a WAL append is persisted, each with that append's number.
-    vouching: VecDeque<(u64, Message)>,
+    held_messages: VecDeque<(u64, Message)>,
     /// The append that persists the term in which this member, the sole voter, elected itself. No message is sent before it:
     /// after a crash the member would lead the same term again, with other entries.
-    own_term: Option<u64>,
+    self_elected: Option<u64>,
     /// A commit index that no append has carried yet. It is not worth a write of its own, because a restart recovers it.
     commit_unsaved: Option<HardState>,
 }
 
-impl Appends {
+impl InflightAppends {
     /// Holds a message back until this append is persisted.
     fn hold_back(&mut self, number: u64, message: Message) {
-        if self.vouching.len() < VOUCHING_MAX {
-            self.vouching.push_back((number, message));
+        if self.held_messages.len() < HELD_MESSAGES_MAX {
+            self.held_messages.push_back((number, message));
         }
     }
 }
 
 /// Committed entries that are kept secret until their commit index is in the WAL. Once a removal takes effect, the removed member
 /// may be gone for good. A member that restarted and had forgotten the commit would wait for its vote.
-struct Withheld {
+struct WithheldEntries {
     /// The index of the ConfChange.
     index: Index,
     /// The number of the append that persists the commit index.
     number: u64,
     /// The ConfChange and the entries that follow it.
-    committed: Vec<Committed>,
+    committed: Vec<CommittedEntry>,
 }
 
 /// A command to propose, by origin: a local client, a follower that forwarded it, or this leader with no waiter.
-enum Offer {
-    Here(Proposal, u64),
-    There { from: MemberId, payload: Payload },
-    Nobody(Bytes),
+enum Submission {
+    Local(Proposal, u64),
+    Forwarded { from: MemberId, payload: ProposalPayload },
+    Internal(Bytes),
 }
 
-impl Offer {
+impl Submission {
     /// The Raft entry for the command.
     fn entry(&self) -> Entry {
         let (kind, data) = match self {
-            Offer::Here(Proposal { payload, .. }, _) | Offer::There { payload, .. } => (payload.kind, &payload.data),
-            Offer::Nobody(data) => (EntryKind::Normal, data),
+            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => (payload.kind, &payload.data),
+            Submission::Internal(data) => (EntryKind::Normal, data),
         };
         convert::to_entry(LogEntry { term: Term::new(0), index: Index::new(0), kind, data: data.clone() })
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Offer::Here(Proposal { payload, .. }, _) | Offer::There { payload, .. } => payload.data.len(),
-            Offer::Nobody(data) => data.len(),
+            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => payload.data.len(),
+            Submission::Internal(data) => data.len(),
         }
     }
 
-    fn is_change(&self) -> bool {
+    fn is_conf_change(&self) -> bool {
         match self {
-            Offer::Here(Proposal { payload, .. }, _) | Offer::There { payload, .. } => {
+            Submission::Local(Proposal { payload, .. }, _) | Submission::Forwarded { payload, .. } => {
                 payload.kind != EntryKind::Normal
             }
-            Offer::Nobody(_) => false,
+            Submission::Internal(_) => false,
         }
     }
 }
 
 /// The Raft state that the raft thread publishes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Standing {
+pub struct DriverStatus {
     pub leader: Option<MemberId>,
     pub term: Term,
     pub committed: Index,
@@ -215,17 +215,17 @@ pub struct Standing {
     /// This member leads, and has applied everything that earlier leaders committed.
     pub is_settled: bool,
     /// This is the only member, and it has applied every entry that a former member may have shown to a client.
-    pub is_sole: bool,
+    pub is_only_member: bool,
 }
 
-fn in_memory(ticks: u64) -> usize {
+fn ticks_to_usize(ticks: u64) -> usize {
     usize::try_from(ticks).expect("a tick count fits in memory")
 }
 
-fn raft_config(options: &Options) -> Config {
+fn raft_config(options: &DriverOptions) -> Config {
     Config {
         id: options.member_id.0,
-        election_tick: in_memory(options.election_ticks),
+        election_tick: ticks_to_usize(options.election_ticks),
         heartbeat_tick: 1,
         applied: options.applied.get(),
         max_size_per_msg: MESSAGE_BYTES_MAX,
@@ -240,12 +240,12 @@ fn raft_config(options: &Options) -> Config {
     }
 }
 
-impl Driver {
+impl RaftDriver {
     /// Makes a driver over the recovered log.
     ///
     /// # Errors
     /// A message if the log, the commit index and the applied index contradict each other.
-    pub fn new(tail: Tail, options: Options) -> Result<Driver, String> {
+    pub fn new(tail: LogTail, options: DriverOptions) -> Result<RaftDriver, String> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             return Err(format!(
                 "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong together",
@@ -263,7 +263,7 @@ impl Driver {
             ));
         }
         let config = raft_config(&options);
-        let release_asked = options.applied;
+        let compaction_requested = options.applied;
         let alone = tail.conf_state().get_voters() == [options.member_id.0];
         let mut node = RawNode::new(&config, tail, &Logger::root(Discard, o!())).map_err(|error| error.to_string())?;
         if alone {
@@ -271,35 +271,35 @@ impl Driver {
             node.campaign().map_err(|error| error.to_string())?;
         } else if options.early_first_election && options.pre_vote {
             // Harmless if there is a leader: members that hear from it grant no pre-vote.
-            node.raft.election_elapsed = in_memory(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));
+            node.raft.election_elapsed = ticks_to_usize(options.election_ticks.saturating_sub(FIRST_ELECTION_TICKS));
         }
         node.mut_store().set_applied(options.applied);
-        let jitter = Jitter::new(options.seed);
-        let mut driver = Driver {
+        let jitter = ElectionJitter::new(options.seed);
+        let mut driver = RaftDriver {
             node,
             options,
             now_ticks: 0,
             proposals: Proposals::default(),
-            reads: Reads::default(),
-            appends: Appends::default(),
+            reads: PendingReads::default(),
+            appends: InflightAppends::default(),
             jitter,
-            vacancy: Vacancy::default(),
-            doubts: Doubts::default(),
+            early_election: EarlyElection::default(),
+            contradictions: Contradictions::default(),
             transfer: None,
-            seen: (Term::new(0), None, StateRole::Follower),
-            release_asked,
-            release_held_bytes: 0,
-            handed_on: release_asked,
-            applying: Applying::new(release_asked),
+            last_role: (Term::new(0), None, StateRole::Follower),
+            compaction_requested,
+            compaction_held_bytes: 0,
+            dispatched: compaction_requested,
+            apply_progress: ApplyProgress::new(compaction_requested),
             reconfigurations: VecDeque::new(),
             withheld: None,
             removed_ticks: None,
             installing: None,
             installed: Index::new(0),
             shared_until: Index::new(0),
-            heard: BTreeMap::new(),
+            last_active: BTreeMap::new(),
             sending: BTreeMap::new(),
-            lacked_bytes_max: LACKED_TAIL_BYTES_MAX,
+            retained_bytes_max: RETAINED_BYTES_MAX,
             effects: Effects::default(),
         };
         driver.draw_election_timeout();
@@ -309,70 +309,70 @@ impl Driver {
     /// Advances time by one tick: elections, heartbeats and timeouts.
     pub fn tick(&mut self) {
         self.now_ticks += 1;
-        if !self.leads() && !self.may_stand() {
+        if !self.is_leader() && !self.can_campaign() {
             self.node.raft.election_elapsed = 0;
         }
         // Raft resets `recent_active` at every quorum check, so it is recorded here.
-        let heard = self.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
-        self.heard.extend(heard.map(|(id, _)| (*id, self.now_ticks)));
+        let last_active = self.node.raft.prs().iter().filter(|(_, progress)| progress.recent_active);
+        self.last_active.extend(last_active.map(|(id, _)| (*id, self.now_ticks)));
         self.node.tick();
         self.draw_election_timeout();
-        self.stand_if_it_is_time();
+        self.campaign_if_due();
         self.proposals.expire(self.now_ticks, &mut self.effects);
         self.reads.expire(self.now_ticks, self.node.raft.leader_id != 0, &mut self.effects);
-        self.ask_reads();
-        self.hand_over_if_disk_stands_still();
+        self.request_read_index();
+        self.transfer_if_stalled();
         self.leave_if_removed();
-        self.let_go_of_held();
+        self.submit_held();
         if let Some(late) = self.transfer.take_if(|transfer| transfer.expires_ticks <= self.now_ticks) {
             self.effects.answers.push((late.waiter, Err(Refusal::TransferTimeout)));
         }
     }
 
     /// Handles one round of events. `applied` is the apply thread's applied index.
-    pub fn handle(&mut self, events: &mut Vec<Event>, applied: Index) {
-        let mut offers = Vec::new();
+    pub fn handle(&mut self, events: &mut Vec<RaftEvent>, applied: Index) {
+        let mut submissions = Vec::new();
         for event in events.drain(..) {
             match event {
-                Event::Propose(proposal) => offers.push(Offer::Here(proposal, self.now_ticks + self.request_ticks())),
-                Event::ProposeInTerm { data, term } => {
-                    if self.leads() && self.term() == term {
-                        offers.push(Offer::Nobody(data));
+                RaftEvent::Propose(proposal) => submissions.push(Submission::Local(proposal, self.now_ticks + self.request_ticks())),
+                RaftEvent::ProposeInTerm { data, term } => {
+                    if self.is_leader() && self.term() == term {
+                        submissions.push(Submission::Internal(data));
                     }
                 }
-                Event::Forwarded { from, entries } => {
-                    offers.extend(entries.into_iter().map(|payload| Offer::There { from, payload }));
+                RaftEvent::Forwarded { from, entries } => {
+                    submissions.extend(entries.into_iter().map(|payload| Submission::Forwarded { from, payload }));
                 }
-                Event::Placed(placement) => {
-                    self.proposals.judged(&placement, self.handed_on, &mut self.effects);
+                RaftEvent::Placed(placement) => {
+                    self.proposals.handle_placement(&placement, self.dispatched, &mut self.effects);
                 }
-                Event::Read { waiter } => self.reads.add(waiter, self.now_ticks + self.request_ticks()),
-                Event::Persisted { number } => self.persisted(number),
-                Event::StoreDurable { index } => self.release(index),
-                Event::Message(message) => self.step(*message),
-                Event::Reread(entries) => self.take_read(entries),
-                Event::SnapshotReady(mark) => self.node.mut_store().prepare(Some(mark)),
-                Event::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived),
-                Event::SnapshotArrived { from, term, mark } => self.snapshot_arrived(from, term, &mark),
-                Event::Installed { index } => self.installed(index),
-                Event::Reached { member } => self.reached(member),
-                Event::Lost { member } => self.node.report_unreachable(member.0),
-                Event::Gone { member } => self.gone(member),
-                Event::Transfer { to, waiter } => self.transfer_leader(to, waiter),
-                Event::Reconfigured { index, reconfiguration, waiter, answer } => {
+                RaftEvent::ReadIndex { waiter } => self.reads.add(waiter, self.now_ticks + self.request_ticks()),
+                RaftEvent::Persisted { number } => self.persisted(number),
+                RaftEvent::StoreDurable { index } => self.compact_log(index),
+                RaftEvent::Message(message) => self.step(*message),
+                RaftEvent::EntriesFetched(entries) => self.entries_fetched(entries),
+                RaftEvent::SnapshotReady(mark) => self.node.mut_store().prepare(Some(mark)),
+                RaftEvent::SnapshotSent { to, arrived } => self.snapshot_sent(to, arrived),
+                RaftEvent::SnapshotReceived { from, term, mark } => self.snapshot_arrived(from, term, &mark),
+                RaftEvent::SnapshotInstalled { index } => self.finish_install(index),
+                RaftEvent::PeerConnected { member } => self.peer_connected(member),
+                RaftEvent::PeerUnreachable { member } => self.node.report_unreachable(member.0),
+                RaftEvent::PeerExited { member } => self.peer_exited(member),
+                RaftEvent::TransferLeader { to, waiter } => self.transfer_leader(to, waiter),
+                RaftEvent::Reconfigured { index, reconfiguration, waiter, answer } => {
                     self.reconfigure(index, reconfiguration);
                     self.effects.answers.push((waiter, answer));
                 }
-                Event::CaughtUp { learner, waiter } => {
+                RaftEvent::CheckLearner { learner, waiter } => {
                     let answer = self.check_caught_up(learner);
                     self.effects.answers.push((waiter, answer));
                 }
-                Event::Stop => self.refuse_all(&Refusal::Stopped),
+                RaftEvent::Stop => self.refuse_all(&Refusal::Stopped),
             }
         }
         self.advance_applied(applied);
-        self.propose(offers);
-        self.ask_reads();
+        self.propose(submissions);
+        self.request_read_index();
     }
 
     /// Returns the pending effects. The caller repeats this until executing them no longer changes the driver.
@@ -380,16 +380,16 @@ impl Driver {
         loop {
             while self.node.has_ready() {
                 let ready = self.node.ready();
-                self.take_ready(ready);
+                self.handle_ready(ready);
             }
-            self.notice_leader();
-            self.ask_reads();
+            self.check_leader_change();
+            self.request_read_index();
             if !self.node.has_ready() {
                 break;
             }
         }
         self.effects.snapshot_wanted |= self.node.store().take_wanted();
-        self.effects.lacked = self.node.mut_store().lacked();
+        self.effects.wal_read = self.node.mut_store().next_read();
         std::mem::take(&mut self.effects)
     }
 
@@ -398,40 +398,40 @@ impl Driver {
         self.proposals.pending()
     }
 
-    pub fn standing(&self) -> Standing {
+    pub fn status(&self) -> DriverStatus {
         let raft = &self.node.raft;
         let is_leader = raft.state == StateRole::Leader;
         // An entry of its own term follows all entries of earlier leaders.
         let is_settled = is_leader && raft.raft_log.term(raft.raft_log.applied).is_ok_and(|term| term == raft.term);
-        Standing {
+        DriverStatus {
             leader: self.leader(),
             term: self.term(),
             committed: Index::new(raft.raft_log.committed),
             is_leader,
             is_settled,
-            is_sole: is_settled
-                && self.is_alone()
+            is_only_member: is_settled
+                && self.is_sole_voter()
                 && self.node.store().conf_state().get_learners().is_empty()
                 && self.applied() >= self.shared_until,
         }
     }
 
     /// Whether this member is the only voter.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_sole_voter(&self) -> bool {
         self.node.store().conf_state().get_voters() == [self.options.member_id.0]
     }
 
     /// Raft's voters and learners, sorted. `None` while a ConfChange or a snapshot is still being applied.
     #[cfg(any(test, feature = "testing"))]
-    pub fn in_force(&self) -> Option<(Vec<u64>, Vec<u64>)> {
+    pub fn voters_and_learners(&self) -> Option<(Vec<u64>, Vec<u64>)> {
         let conf_state = self.node.store().conf_state();
         let sorted = |ids: &[u64]| {
             let mut ids = ids.to_vec();
             ids.sort_unstable();
             ids
         };
-        let heard = self.reconfigurations.is_empty() && self.installing.is_none();
-        heard.then(|| (sorted(conf_state.get_voters()), sorted(conf_state.get_learners())))
+        let is_current = self.reconfigurations.is_empty() && self.installing.is_none();
+        is_current.then(|| (sorted(conf_state.get_voters()), sorted(conf_state.get_learners())))
     }
 
     /// The newest commit index no append has carried, for a last write before a clean stop.
@@ -441,22 +441,22 @@ impl Driver {
     }
 
     /// Whether enough was applied since the last log compaction that the store should be synced now. Returns true once. The
-    /// reply is [`Event::StoreDurable`].
-    pub(crate) fn wants_durable_store(&mut self, applied: Index) -> bool {
+    /// reply is [`RaftEvent::StoreDurable`].
+    pub(crate) fn wants_store_sync(&mut self, applied: Index) -> bool {
         // The log may stay above the bound for lagging members, so not every entry triggers another request.
         let held_bytes = self.node.store().held_bytes();
         let is_large = held_bytes > TAIL_BYTES_MAX;
-        self.release_held_bytes = self.release_held_bytes.min(held_bytes);
-        let grew = held_bytes - self.release_held_bytes > LARGE_TAIL_STEP_BYTES;
+        self.compaction_held_bytes = self.compaction_held_bytes.min(held_bytes);
+        let grew = held_bytes - self.compaction_held_bytes > LARGE_TAIL_STEP_BYTES;
         let step = if is_large {
             self.options.snapshot_entries.min(LARGE_TAIL_ENTRIES)
         } else {
             self.options.snapshot_entries
         };
-        let due = applied >= self.release_asked + step || (is_large && grew && applied > self.release_asked);
+        let due = applied >= self.compaction_requested + step || (is_large && grew && applied > self.compaction_requested);
         if due {
-            self.release_asked = applied;
-            self.release_held_bytes = held_bytes;
+            self.compaction_requested = applied;
+            self.compaction_held_bytes = held_bytes;
         }
         due
     }
@@ -475,7 +475,7 @@ impl Driver {
         Index::new(self.node.raft.raft_log.applied)
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
@@ -490,12 +490,12 @@ impl Driver {
     }
 
     /// Proposes normal commands as one batch, and each ConfChange by itself unless another one is pending.
-    fn propose(&mut self, offers: Vec<Offer>) {
-        let (changes, commands): (Vec<_>, Vec<_>) = offers.into_iter().partition(Offer::is_change);
+    fn propose(&mut self, submissions: Vec<Submission>) {
+        let (changes, commands): (Vec<_>, Vec<_>) = submissions.into_iter().partition(Submission::is_conf_change);
         self.propose_batch(commands);
         for change in changes {
             // raft-rs would silently turn a second ConfChange into an empty entry.
-            if self.leads() && self.node.raft.has_pending_conf() {
+            if self.is_leader() && self.node.raft.has_pending_conf() {
                 self.decline(vec![change], Declined::ReconfigurationPending);
             } else {
                 self.propose_batch(vec![change]);
@@ -503,76 +503,76 @@ impl Driver {
         }
     }
 
-    fn propose_batch(&mut self, mut offers: Vec<Offer>) {
-        if offers.is_empty() {
+    fn propose_batch(&mut self, mut submissions: Vec<Submission>) {
+        if submissions.is_empty() {
             return;
         }
         let raft = &self.node.raft;
-        if !self.leads() || raft.lead_transferee.is_some() {
-            return self.decline(offers, Declined::NotLeader);
+        if !self.is_leader() || raft.lead_transferee.is_some() {
+            return self.decline(submissions, Declined::NotLeader);
         }
         let backlog = raft.raft_log.committed - raft.raft_log.applied;
         if backlog > BACKLOG_ENTRIES_MAX || self.node.store().unapplied_bytes() > UNAPPLIED_BYTES_MAX {
-            return self.decline(offers, Declined::TooManyRequests);
+            return self.decline(submissions, Declined::TooManyRequests);
         }
 
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.options.member_id.0;
-        message.entries = offers.iter().map(Offer::entry).collect::<Vec<_>>().into();
+        message.entries = submissions.iter().map(Submission::entry).collect::<Vec<_>>().into();
         let before = Index::new(raft.raft_log.last_index());
         let term = self.term();
         if self.node.step(message).is_err() {
             // Too much is uncommitted, and nothing of the batch was appended. A part without the large commands may fit.
-            if offers.len() > 1 && offers.iter().map(Offer::bytes).sum::<usize>() > SPLIT_BYTES {
-                let rest = offers.split_off(offers.len() / 2);
-                self.propose_batch(offers);
+            if submissions.len() > 1 && submissions.iter().map(Submission::bytes).sum::<usize>() > SPLIT_BYTES {
+                let rest = submissions.split_off(submissions.len() / 2);
+                self.propose_batch(submissions);
                 return self.propose_batch(rest);
             }
             self.effects.proposals_failed +=
-                offers.iter().filter(|offer| matches!(offer, Offer::Here(..))).count() as u64;
-            return self.decline(offers, Declined::TooManyRequests);
+                submissions.iter().filter(|submission| matches!(submission, Submission::Local(..))).count() as u64;
+            return self.decline(submissions, Declined::TooManyRequests);
         }
-        for (offset, offer) in (1..).zip(offers) {
-            let place = Place { index: before + offset, term };
-            match offer {
-                Offer::Here(proposal, expires_ticks) => {
-                    if is_on(Sabotage::AckBeforeCommit) {
+        for (offset, submission) in (1..).zip(submissions) {
+            let position = EntryPosition { index: before + offset, term };
+            match submission {
+                Submission::Local(proposal, expires_ticks) => {
+                    if is_enabled(Failpoint::AckBeforeCommit) {
                         self.effects.answers.push((proposal.waiter.clone(), Ok(Reply::Empty)));
                     }
-                    self.proposals.place(place, proposal.waiter, expires_ticks, &mut self.effects);
+                    self.proposals.add_appended(position, proposal.waiter, expires_ticks, &mut self.effects);
                 }
-                Offer::There { from, payload } => self.effects.judge(from, payload.number, Ok(place)),
-                Offer::Nobody(_) => {}
+                Submission::Forwarded { from, payload } => self.effects.add_placement(from, payload.request_id, Ok(position)),
+                Submission::Internal(_) => {}
             }
         }
     }
 
     /// Refuses or forwards commands that were not appended to this member's log.
-    fn decline(&mut self, offers: Vec<Offer>, declined: Declined) {
+    fn decline(&mut self, submissions: Vec<Submission>, declined: Declined) {
         let leader = self.other_leader();
-        let mut elsewhere = Vec::new();
-        for offer in offers {
-            match offer {
-                Offer::Here(proposal, expires_ticks) => match declined.refusal() {
+        let mut to_forward = Vec::new();
+        for submission in submissions {
+            match submission {
+                Submission::Local(proposal, expires_ticks) => match declined.refusal() {
                     // As in etcd, a command that was never proposed does not count as a failed proposal.
                     Some(refusal) => self.effects.answers.push((proposal.waiter, Err(refusal))),
-                    None => elsewhere.push((proposal, expires_ticks)),
+                    None => to_forward.push((proposal, expires_ticks)),
                 },
-                Offer::There { from, payload } => self.effects.judge(from, payload.number, Err(declined)),
-                Offer::Nobody(_) => {}
+                Submission::Forwarded { from, payload } => self.effects.add_placement(from, payload.request_id, Err(declined)),
+                Submission::Internal(_) => {}
             }
         }
-        self.proposals.send(leader, elsewhere, &mut self.effects);
+        self.proposals.send(leader, to_forward, &mut self.effects);
     }
 
     /// Submits the proposals that waited for a leader, once there is one.
-    fn let_go_of_held(&mut self) {
+    fn submit_held(&mut self) {
         if let Some(leader) = self.other_leader() {
             self.proposals.send_held(leader, &mut self.effects);
-        } else if self.leads() && self.node.raft.lead_transferee.is_none() {
+        } else if self.is_leader() && self.node.raft.lead_transferee.is_none() {
             let held = self.proposals.take_held();
-            self.propose(held.into_iter().map(|(proposal, expires)| Offer::Here(proposal, expires)).collect());
+            self.propose(held.into_iter().map(|(proposal, expires)| Submission::Local(proposal, expires)).collect());
         }
     }
 
@@ -594,29 +594,29 @@ impl Driver {
         self.node.raft.promotable() || self.node.store().conf_state().get_voters().len() > 1
     }
 
-    fn ask_reads(&mut self) {
+    fn request_read_index(&mut self) {
         let raft = &self.node.raft;
-        let can_ask =
-            if self.leads() { raft.commit_to_current_term() && self.may_confirm_reads() } else { raft.leader_id != 0 };
-        if !can_ask {
+        let can_request =
+            if self.is_leader() { raft.commit_to_current_term() && self.may_confirm_reads() } else { raft.leader_id != 0 };
+        if !can_request {
             return;
         }
         let retry_ticks = self.now_ticks + (READ_RETRY_MS / self.options.tick_ms).max(1);
-        let Some(counter) = self.reads.begin(self.is_alone(), retry_ticks) else { return };
+        let Some(counter) = self.reads.begin(self.is_sole_voter(), retry_ticks) else { return };
         let context = [self.options.member_id.0, self.options.boot_nonce, counter];
         self.node.read_index(context.iter().flat_map(|part| part.to_be_bytes()).collect());
     }
 
     /// After a change of term, leader or role: restarts reads, completes a leadership transfer, and submits held proposals.
-    fn notice_leader(&mut self) {
+    fn check_leader_change(&mut self) {
         let now = (self.term(), self.leader(), self.node.raft.state);
-        if now == self.seen {
+        if now == self.last_role {
             return;
         }
-        self.seen = now;
-        if self.leads() {
+        self.last_role = now;
+        if self.is_leader() {
             // All members may be busy with the same large delete. Each then leads for a while, not for just one tick.
-            self.applying.begin_anew(self.now_ticks);
+            self.apply_progress.reset(self.now_ticks);
         }
         self.reads.restart();
         if self.other_leader().is_some()
@@ -624,10 +624,10 @@ impl Driver {
         {
             self.effects.answers.push((done.waiter, Ok(Reply::Empty)));
         }
-        self.let_go_of_held();
+        self.submit_held();
     }
 
-    fn take_ready(&mut self, mut ready: Ready) {
+    fn handle_ready(&mut self, mut ready: Ready) {
         // Read states are handled after this Ready's commits: entry i must reach apply before a read at index i.
         let read_states = ready.take_read_states();
         let mark = (!ready.snapshot().is_empty()).then(|| convert::from_snapshot(ready.snapshot()));
@@ -638,8 +638,8 @@ impl Driver {
         self.node.mut_store().append(&entries);
         let hard_state = ready.hs().map(convert::from_hard_state);
         if let Some(state) = ready.hs() {
-            if self.leads() && Term::new(state.term) > self.node.store().saved_term() {
-                self.appends.own_term = Some(ready.number());
+            if self.is_leader() && Term::new(state.term) > self.node.store().saved_term() {
+                self.appends.self_elected = Some(ready.number());
             }
             let state = state.clone();
             self.node.mut_store().set_hard_state(state);
@@ -649,13 +649,13 @@ impl Driver {
         let change = change.map(|entry| Index::new(entry.index));
         let (number, must_sync) = (ready.number(), ready.must_sync() || change.is_some());
         if let Some(index) = change {
-            self.withheld.get_or_insert(Withheld { index, number, committed: Vec::new() }).number = number;
+            self.withheld.get_or_insert(WithheldEntries { index, number, committed: Vec::new() }).number = number;
         }
         self.commit(committed);
-        let messages = ready.take_messages().into_iter().map(|message| self.in_place(message)).collect();
+        let messages = ready.take_messages().into_iter().map(|message| self.repair_append(message)).collect();
         self.send(messages);
         // These include the messages of a leader that was deposed in this round.
-        let vouching = ready.take_persisted_messages().into_iter().map(|message| self.in_place(message)).collect();
+        let persisted = ready.take_persisted_messages().into_iter().map(|message| self.repair_append(message)).collect();
         if let Some(mark) = mark {
             self.install(number, mark, &entries, hard_state);
             self.node.advance_append_async(ready);
@@ -663,15 +663,15 @@ impl Driver {
             self.node.advance_append_async(ready);
             self.append(number, must_sync, &entries, hard_state);
         }
-        self.vouch(vouching);
+        self.send_persisted(persisted);
         self.reads.answer(read_states, &mut self.effects);
-        self.refuse_reads_if_apply_stands_still();
+        self.refuse_reads_if_stalled();
     }
 
     /// Repairs the index and log term of an append. raft-rs 0.7 batches entries into a queued append, and checks continuity only
     /// if that append has entries (`try_batching`). So an empty append that announced a commit can get entries from another
     /// position, just after the follower has rejected an append. No member accepts the result.
-    fn in_place(&self, mut message: Message) -> Message {
+    fn repair_append(&self, mut message: Message) -> Message {
         let Some(first) = message.entries.first().map(|entry| entry.index) else { return message };
         if message.get_msg_type() != MessageType::MsgAppend || message.index + 1 == first {
             return message;
@@ -685,7 +685,7 @@ impl Driver {
     }
 
     /// Sends raft-rs's persisted messages. Those that assert a vote or log contents wait for all outstanding WAL appends.
-    fn vouch(&mut self, messages: Vec<Message>) {
+    fn send_persisted(&mut self, messages: Vec<Message>) {
         let after = self.appends.outstanding.back().map(|(number, _)| *number);
         for message in messages {
             // This member stopped leading in this very round, so its snapshot is not sent.
@@ -693,7 +693,7 @@ impl Driver {
                 continue;
             }
             match after {
-                Some(number) if vouches(message.get_msg_type()) => self.appends.hold_back(number, message),
+                Some(number) if needs_sync(message.get_msg_type()) => self.appends.hold_back(number, message),
                 _ => self.effects.messages.push(message),
             }
         }
@@ -712,7 +712,7 @@ impl Driver {
         let hard_state = hard_state.or(self.appends.commit_unsaved.take());
         self.appends.commit_unsaved = None;
         let entries = entries.iter().map(convert::from_entry).collect();
-        let append = Append { number, mark: None, entries, hard_state, sync: true };
+        let append = WalAppend { number, mark: None, entries, hard_state, sync: true };
         match &mut self.installing {
             Some(installing) => installing.appends.push(append),
             None => self.effects.appends.push(append),
@@ -722,19 +722,19 @@ impl Driver {
     fn persisted(&mut self, number: u64) {
         let last = self.node.store().last();
         assert!(
-            self.handed_on <= last,
+            self.dispatched <= last,
             "entry {} is handed to apply, and the log ends at entry {last}",
-            self.handed_on
+            self.dispatched
         );
         while self.appends.outstanding.pop_front_if(|(first, _)| *first <= number).is_some() {}
-        self.appends.own_term.take_if(|first| *first <= number);
+        self.appends.self_elected.take_if(|first| *first <= number);
         self.node.on_persist_ready(number);
         if let Some(written) = self.withheld.take_if(|withheld| withheld.number <= number) {
             self.effects.committed.extend(written.committed);
             // The followers have the ConfChange in their logs, but no message has told them that it is committed.
             self.node.ping();
         }
-        while let Some((_, message)) = self.appends.vouching.pop_front_if(|(first, _)| *first <= number) {
+        while let Some((_, message)) = self.appends.held_messages.pop_front_if(|(first, _)| *first <= number) {
             self.effects.messages.push(message);
         }
     }
@@ -742,31 +742,31 @@ impl Driver {
     fn commit(&mut self, entries: Vec<Entry>) {
         if let Some(first) = entries.first() {
             assert!(
-                Index::new(first.index) == self.handed_on.next(),
+                Index::new(first.index) == self.dispatched.next(),
                 "entry {} is committed, and entry {} was the last before it",
                 first.index,
-                self.handed_on
+                self.dispatched
             );
         }
         for entry in entries {
             let entry = convert::from_entry(&entry);
-            self.handed_on = entry.index;
+            self.dispatched = entry.index;
             if entry.term == self.term() {
-                self.reads.leader_has_begun(entry.term);
+                self.reads.note_commit(entry.term);
             }
             if entry.kind != EntryKind::Normal {
                 self.reconfigurations.push_back(entry.index);
             }
             let waiter = self.proposals.waiter_of(&entry, &mut self.effects);
-            let committed = Committed { entry, waiter };
+            let committed = CommittedEntry { entry, waiter };
             match &mut self.installing {
                 Some(installing) => installing.committed.push(committed),
-                None => self.hand_on(committed),
+                None => self.dispatch(committed),
             }
         }
     }
 
-    fn hand_on(&mut self, committed: Committed) {
+    fn dispatch(&mut self, committed: CommittedEntry) {
         match &mut self.withheld {
             Some(withheld) if committed.entry.index >= withheld.index => withheld.committed.push(committed),
             Some(_) | None => self.effects.committed.push(committed),
@@ -781,8 +781,8 @@ impl Driver {
 }
 
 /// Whether a message asserts the sender's log contents or vote, which must survive a crash.
-fn vouches(kind: MessageType) -> bool {
-    if kind == MessageType::MsgRequestVoteResponse && is_on(Sabotage::VoteWithoutFsync) {
+fn needs_sync(kind: MessageType) -> bool {
+    if kind == MessageType::MsgRequestVoteResponse && is_enabled(Failpoint::VoteWithoutFsync) {
         return false;
     }
     !matches!(kind, MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)

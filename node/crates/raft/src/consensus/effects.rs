@@ -3,47 +3,47 @@
 // Re-exported for the simulation, because only this crate may name raft-rs.
 pub use raft::eraftpb::Message;
 
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 
-use crate::consensus::answers::Waiter;
-use crate::consensus::older::Lacked;
-use crate::consensus::proposals::{Declined, Payload, Place, Placement};
+use crate::consensus::pending::Waiter;
+use crate::consensus::evicted::WalReadRequest;
+use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Placement};
 
 #[derive(Default)]
 pub struct Effects {
     /// Results that need no apply, mostly refusals.
-    pub answers: Vec<(Waiter, Answer)>,
+    pub answers: Vec<(Waiter, ProposalResult)>,
     /// Messages to peers. Votes and append responses appear here only once the WAL is synced.
     pub messages: Vec<Message>,
     /// Proposals to forward to the leader.
-    pub(crate) forwards: Vec<Forward>,
+    pub(crate) forwards: Vec<ForwardedProposals>,
     /// Responses to forwarded proposals, each with its receiver.
     pub(crate) placements: Vec<(MemberId, Placement)>,
     /// WAL appends to persist, in this order. Each is reported back by its number.
-    pub(crate) appends: Vec<Append>,
+    pub(crate) appends: Vec<WalAppend>,
     /// Entries to apply, in index order.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// A member needs compacted entries, so a Raft snapshot must be prepared.
     pub(crate) snapshot_wanted: bool,
     /// The prepared Raft snapshot must be sent.
     pub snapshot: Option<SendSnapshot>,
     /// A member lacks entries that are no longer in memory, so they must be read from the WAL.
-    pub lacked: Option<Lacked>,
+    pub wal_read: Option<WalReadRequest>,
     /// The received Raft snapshot at this index must be installed, after the entries in `committed`.
     pub install: Option<Index>,
     /// Reads to release, each once its read index is applied.
     pub reads: Vec<(Index, Waiter)>,
     /// A log compaction. The WAL writes the snapshot mark first, and may then drop entries up to its index.
-    pub release: Option<Release>,
+    pub compaction: Option<LogCompaction>,
     /// A fatal error. The text says why this member must stop, and what to do.
-    pub dead: Option<String>,
+    pub fatal: Option<String>,
     /// Warnings to log about dropped peer messages.
-    pub(crate) remarks: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// This leader's disk has stalled, and it is transferring leadership.
-    pub(crate) disk_stands_still: bool,
+    pub(crate) disk_stalled: bool,
     /// Proposals that Raft dropped, overwrote, or did not commit in time.
     pub(crate) proposals_failed: u64,
     /// Reads that timed out, and ReadIndex rounds that were retried.
@@ -58,23 +58,23 @@ impl Effects {
     }
 
     /// Adds the outcome of one forwarded proposal to the response for its sender.
-    pub(super) fn judge(&mut self, to: MemberId, number: u64, outcome: Result<Place, Declined>) {
+    pub(super) fn add_placement(&mut self, to: MemberId, number: u64, outcome: Result<EntryPosition, Declined>) {
         if let Some((last_to, last)) = self.placements.last_mut()
             && *last_to == to
             && last.is_followed_by(&outcome)
         {
-            last.numbers.push(number);
+            last.request_ids.push(number);
             return;
         }
-        self.placements.push((to, Placement { numbers: vec![number], outcome }));
+        self.placements.push((to, Placement { request_ids: vec![number], outcome }));
     }
 }
 
 /// Proposals that are forwarded to the leader.
 #[derive(Debug)]
-pub struct Forward {
+pub struct ForwardedProposals {
     pub to: MemberId,
-    pub entries: Vec<Payload>,
+    pub entries: Vec<ProposalPayload>,
 }
 
 /// An order to send the Raft snapshot at `mark` to a member.
@@ -88,7 +88,7 @@ pub struct SendSnapshot {
 
 /// One write to the WAL.
 #[derive(Debug)]
-pub struct Append {
+pub struct WalAppend {
     pub number: u64,
     /// An installed Raft snapshot. It makes the earlier log obsolete, and `entries` follow it.
     pub mark: Option<SnapshotMark>,
@@ -98,9 +98,9 @@ pub struct Append {
     pub sync: bool,
 }
 
-impl Append {
+impl WalAppend {
     /// Whether this append and one that follows it can be one write.
-    pub(crate) fn can_join(&self, later: &Append) -> bool {
+    pub(crate) fn can_join(&self, later: &WalAppend) -> bool {
         self.mark.is_none() && later.mark.is_none()
     }
 
@@ -109,7 +109,7 @@ impl Append {
     }
 
     /// Makes one write of this append and the one that follows it.
-    pub fn join(&mut self, later: Append) {
+    pub fn join(&mut self, later: WalAppend) {
         assert!(later.number > self.number, "append {} is joined to append {}", later.number, self.number);
         self.number = later.number;
         self.entries.extend(later.entries);
@@ -120,26 +120,26 @@ impl Append {
 
 /// A committed entry and its waiter.
 #[derive(Debug)]
-pub struct Committed {
+pub struct CommittedEntry {
     pub entry: LogEntry,
     pub waiter: Waiter,
 }
 
 /// A Raft log compaction, which truncates the head of the log.
 #[derive(Debug)]
-pub struct Release {
+pub struct LogCompaction {
     pub mark: SnapshotMark,
     /// Entries up to here are no longer needed, not even for a member that lags.
     pub through: Index,
     /// Entries up to here have left memory. The WAL retains those after `through` for lagging members, unless it is too long.
-    pub(crate) unloaded: Index,
+    pub(crate) evicted: Index,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn append(number: u64, indices: &[u64], commit: Option<u64>, sync: bool) -> Append {
+    fn append(number: u64, indices: &[u64], commit: Option<u64>, sync: bool) -> WalAppend {
         let entry = |index: &u64| LogEntry {
             term: Term::new(1),
             index: Index::new(*index),
@@ -147,7 +147,7 @@ mod tests {
             data: bytes::Bytes::new(),
         };
         let hard_state = commit.map(|commit| HardState { term: Term::new(1), vote: 1, commit: Index::new(commit) });
-        Append { number, mark: None, entries: indices.iter().map(entry).collect(), hard_state, sync }
+        WalAppend { number, mark: None, entries: indices.iter().map(entry).collect(), hard_state, sync }
     }
 
     #[test]

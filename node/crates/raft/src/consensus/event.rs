@@ -1,55 +1,55 @@
 //! Everything that can wake the driver.
 
 use bytes::Bytes;
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{MemberId, Reconfiguration};
 use kuorum_wal::{Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::Message;
 
-use crate::consensus::answers::Waiter;
-use crate::consensus::proposals::{Payload, Placement, Proposal};
+use crate::consensus::pending::Waiter;
+use crate::consensus::proposals::{ProposalPayload, Placement, Proposal};
 
 #[derive(Debug)]
-pub enum Event {
+pub enum RaftEvent {
     /// An admitted, encoded command. The waiter gets a result once the entry is applied here, or refused.
     Propose(Proposal),
     /// A command that only the leader of this term may propose. Any other member drops it.
     ProposeInTerm { data: Bytes, term: Term },
     /// A ReadIndex request. The waiter gets a result once everything committed before now is applied here.
-    Read { waiter: Waiter },
+    ReadIndex { waiter: Waiter },
     /// The WAL has synced this append and all before it.
     Persisted { number: u64 },
     /// The state machine has applied the ConfChange at `index`. The waiter gets `answer` once Raft has applied it too.
-    Reconfigured { index: Index, reconfiguration: Reconfiguration, waiter: Waiter, answer: Answer },
+    Reconfigured { index: Index, reconfiguration: Reconfiguration, waiter: Waiter, answer: ProposalResult },
     /// Asks whether this learner has caught up enough to be promoted.
-    CaughtUp { learner: MemberId, waiter: Waiter },
+    CheckLearner { learner: MemberId, waiter: Waiter },
     /// The store is durable up to this index, so the Raft log may be compacted.
     StoreDurable { index: Index },
     /// A decoded Raft message from a peer.
     Message(Box<Message>),
     /// Proposals that a follower forwarded.
-    Forwarded { from: MemberId, entries: Vec<Payload> },
+    Forwarded { from: MemberId, entries: Vec<ProposalPayload> },
     /// The leader's response to proposals that this member forwarded.
     Placed(Placement),
     /// Entries that were read from the WAL for a lagging member. Empty if the WAL no longer has them.
-    Reread(Vec<LogEntry>),
+    EntriesFetched(Vec<LogEntry>),
     /// A Raft snapshot with this metadata is ready to be sent.
     SnapshotReady(SnapshotMark),
     /// The snapshot transfer has ended, and no snapshot is prepared any more. `arrived`: the snapshot is durable at the
     /// receiver. `to` is `None` if no member needed it.
     SnapshotSent { to: Option<MemberId>, arrived: bool },
     /// A Raft snapshot from the leader of this term was received, and can be installed.
-    SnapshotArrived { from: MemberId, term: Term, mark: SnapshotMark },
+    SnapshotReceived { from: MemberId, term: Term, mark: SnapshotMark },
     /// The received snapshot has replaced the store and is synced.
-    Installed { index: Index },
+    SnapshotInstalled { index: Index },
     /// A connection to this peer was established.
-    Reached { member: MemberId },
+    PeerConnected { member: MemberId },
     /// This peer is unreachable, and the last messages to it may be lost.
-    Lost { member: MemberId },
+    PeerUnreachable { member: MemberId },
     /// This peer's process has exited, as far as this member can tell.
-    Gone { member: MemberId },
+    PeerExited { member: MemberId },
     /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is told once another member leads.
-    Transfer { to: Option<MemberId>, waiter: Waiter },
+    TransferLeader { to: Option<MemberId>, waiter: Waiter },
     /// The process stops. All waiters are refused.
     Stop,
 }

@@ -8,60 +8,60 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::metrics;
 use kuorum_state::admission::Admitted;
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 
-use crate::consensus::answers::{self, Pending, Waiter};
-use crate::consensus::driver::Standing;
-use crate::consensus::event::Event;
-use crate::consensus::proposals::{Payload, Proposal};
+use crate::consensus::pending::{self, PendingResult, Waiter};
+use crate::consensus::driver::DriverStatus;
+use crate::consensus::event::RaftEvent;
+use crate::consensus::proposals::{ProposalPayload, Proposal};
 
 /// The Raft status in atomics. The raft and apply threads write it, and all threads read it.
 #[derive(Default)]
-pub struct Shared {
+pub struct SharedStatus {
     leader: AtomicU64,
     term: AtomicU64,
     committed: AtomicU64,
     applied: AtomicU64,
     is_leader: AtomicBool,
     is_settled: AtomicBool,
-    is_sole: AtomicBool,
+    is_only_member: AtomicBool,
     is_applying: AtomicBool,
     leader_changes: AtomicU64,
     pending: AtomicU64,
     /// The next request id. It starts at a random value, so that two members almost never have the same id in flight.
-    numbers: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
-impl Shared {
-    /// `first_number` must be random.
-    pub fn new(applied: Index, first_number: u64) -> Shared {
-        let (applied, numbers) = (AtomicU64::new(applied.get()), AtomicU64::new(first_number));
-        Shared { applied, numbers, ..Shared::default() }
+impl SharedStatus {
+    /// `first_request_id` must be random.
+    pub fn new(applied: Index, first_request_id: u64) -> SharedStatus {
+        let (applied, next_request_id) = (AtomicU64::new(applied.get()), AtomicU64::new(first_request_id));
+        SharedStatus { applied, next_request_id, ..SharedStatus::default() }
     }
 
     /// Returns whether leader or term changed.
-    pub fn publish(&self, standing: Standing) -> bool {
-        let leader = standing.leader.map_or(0, |leader| leader.0);
+    pub fn publish(&self, status: DriverStatus) -> bool {
+        let leader = status.leader.map_or(0, |leader| leader.0);
         // Cleared first, so that no reader sees a stale true together with a later term.
-        self.is_settled.fetch_and(standing.is_settled, Ordering::AcqRel);
+        self.is_settled.fetch_and(status.is_settled, Ordering::AcqRel);
         let old_leader = self.leader.swap(leader, Ordering::AcqRel);
-        let old_term = self.term.swap(standing.term.get(), Ordering::AcqRel);
-        self.committed.store(standing.committed.get(), Ordering::Release);
-        self.is_leader.store(standing.is_leader, Ordering::Release);
-        self.is_settled.store(standing.is_settled, Ordering::Release);
-        self.is_sole.store(standing.is_sole, Ordering::Release);
+        let old_term = self.term.swap(status.term.get(), Ordering::AcqRel);
+        self.committed.store(status.committed.get(), Ordering::Release);
+        self.is_leader.store(status.is_leader, Ordering::Release);
+        self.is_settled.store(status.is_settled, Ordering::Release);
+        self.is_only_member.store(status.is_only_member, Ordering::Release);
         if old_leader != leader && leader != 0 {
             self.leader_changes.fetch_add(1, Ordering::Relaxed);
         }
-        old_leader != leader || old_term != standing.term.get()
+        old_leader != leader || old_term != status.term.get()
     }
 
     /// Call before sending anything from which another member could answer its clients.
-    pub(super) fn is_sole_no_more(&self) {
-        self.is_sole.store(false, Ordering::Release);
+    pub(super) fn clear_only_member(&self) {
+        self.is_only_member.store(false, Ordering::Release);
     }
 
     pub fn leads_in(&self, term: Term) -> bool {
@@ -110,21 +110,21 @@ pub struct RaftStatus {
 }
 
 /// Records a proposal's latency when it is dropped, even if its request was cancelled.
-struct Timed {
+struct ProposalTimer {
     command: &'static str,
     begun: Stopwatch,
     /// Whether apply accepted or refused the proposal.
     is_decided: bool,
 }
 
-impl Timed {
-    fn begin(command: &Admitted) -> Timed {
-        Timed { command: command.name(), begun: Stopwatch::start(), is_decided: false }
+impl ProposalTimer {
+    fn begin(command: &Admitted) -> ProposalTimer {
+        ProposalTimer { command: command.name(), begun: Stopwatch::start(), is_decided: false }
     }
 
     /// Records whether the result came from apply. Other results mean that the outcome is unknown, or that the command was
     /// never appended.
-    fn end(&mut self, answer: Answer) -> Answer {
+    fn end(&mut self, answer: ProposalResult) -> ProposalResult {
         self.is_decided = !matches!(
             answer,
             Err(Refusal::TooManyRequests
@@ -139,7 +139,7 @@ impl Timed {
     }
 }
 
-impl Drop for Timed {
+impl Drop for ProposalTimer {
     fn drop(&mut self) {
         metrics::get().latencies.requests.record(self.command, self.is_decided, self.begun.elapsed());
     }
@@ -147,52 +147,52 @@ impl Drop for Timed {
 
 /// A handle to the raft thread. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle {
-    inbox: Arc<Inbox<Event>>,
-    shared: Arc<Shared>,
+pub struct RaftHandle {
+    inbox: Arc<Inbox<RaftEvent>>,
+    shared: Arc<SharedStatus>,
 }
 
-impl Handle {
-    pub fn new(inbox: Arc<Inbox<Event>>, shared: Arc<Shared>) -> Handle {
-        Handle { inbox, shared }
+impl RaftHandle {
+    pub fn new(inbox: Arc<Inbox<RaftEvent>>, shared: Arc<SharedStatus>) -> RaftHandle {
+        RaftHandle { inbox, shared }
     }
 
     /// Proposes the command, and resolves when this member has applied it. Poll it on an I/O worker.
     ///
     /// Dropping the future undoes nothing: the command may still be applied.
-    pub async fn propose(&self, command: Admitted) -> Answer {
-        let mut timed = Timed::begin(&command);
-        let pending = Pending::open()?;
+    pub async fn propose(&self, command: Admitted) -> ProposalResult {
+        let mut timer = ProposalTimer::begin(&command);
+        let pending = PendingResult::open()?;
         self.offer(self.proposal(command, pending.waiter()))?;
-        timed.end(pending.await)
+        timer.end(pending.await)
     }
 
-    /// The blocking form of [`Handle::propose`], for threads other than I/O workers. Waits at most `patience`.
-    pub fn propose_and_wait(&self, command: Admitted, patience: Duration) -> Answer {
-        let mut timed = Timed::begin(&command);
+    /// The blocking form of [`RaftHandle::propose`], for threads other than I/O workers. Waits at most `timeout`.
+    pub fn propose_and_wait(&self, command: Admitted, timeout: Duration) -> ProposalResult {
+        let mut timer = ProposalTimer::begin(&command);
         let (sender, receiver) = crossbeam_channel::bounded(1);
         self.offer(self.proposal(command, Waiter::Thread(sender)))?;
-        timed.end(receiver.recv_timeout(patience).map_err(|_| Refusal::Timeout)?)
+        timer.end(receiver.recv_timeout(timeout).map_err(|_| Refusal::Timeout)?)
     }
 
     /// Proposes the command only if this member still leads in `term`, and does not wait for the result. It serves decisions
     /// that a leader makes by its own clock, which a later leader does not share.
     pub fn propose_in_term(&self, command: Admitted, term: Term) -> Result<(), Refusal> {
         let (_, data) = command.into_entry(0);
-        self.offer(Event::ProposeInTerm { data, term })
+        self.offer(RaftEvent::ProposeInTerm { data, term })
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date voter. Blocks until another member leads.
-    pub fn transfer_and_wait(&self, to: Option<MemberId>, patience: Duration) -> Answer {
+    pub fn transfer_and_wait(&self, to: Option<MemberId>, timeout: Duration) -> ProposalResult {
         let (sender, receiver) = crossbeam_channel::bounded(1);
-        self.inbox.push(Event::Transfer { to, waiter: Waiter::Thread(sender) });
-        receiver.recv_timeout(patience).map_err(|_| Refusal::TransferTimeout)?
+        self.inbox.push(RaftEvent::TransferLeader { to, waiter: Waiter::Thread(sender) });
+        receiver.recv_timeout(timeout).map_err(|_| Refusal::TransferTimeout)?
     }
 
-    /// The async form of [`Handle::transfer_and_wait`], for I/O workers.
+    /// The async form of [`RaftHandle::transfer_and_wait`], for I/O workers.
     pub async fn transfer(&self, to: MemberId) -> Result<(), Refusal> {
-        let pending = Pending::open()?;
-        self.offer(Event::Transfer { to: Some(to), waiter: pending.waiter() })?;
+        let pending = PendingResult::open()?;
+        self.offer(RaftEvent::TransferLeader { to: Some(to), waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
@@ -201,9 +201,9 @@ impl Handle {
         if self.needs_no_barrier() {
             return Ok(());
         }
-        let pending = answers::ask_together(|| {
+        let pending = pending::coalesce(|| {
             let consensus = self.clone();
-            async move { consensus.confirm().await }
+            async move { consensus.read_index().await }
         })?;
         pending.await.map(drop)
     }
@@ -211,21 +211,21 @@ impl Handle {
     /// Whether this is the only member and no batch is being applied. During a batch, a lease can be seen as revoked while its
     /// keys are still being deleted.
     pub fn needs_no_barrier(&self) -> bool {
-        self.shared.is_sole.load(Ordering::Acquire) && !self.shared.is_applying.load(Ordering::Acquire)
+        self.shared.is_only_member.load(Ordering::Acquire) && !self.shared.is_applying.load(Ordering::Acquire)
     }
 
-    /// Like [`Handle::read_barrier`], but always goes through the raft thread, so it also shows that Raft works.
-    pub async fn confirm(&self) -> Result<(), Refusal> {
-        let pending = Pending::open()?;
-        self.offer(Event::Read { waiter: pending.waiter() })?;
+    /// Like [`RaftHandle::read_barrier`], but always goes through the raft thread, so it also shows that Raft works.
+    pub async fn read_index(&self) -> Result<(), Refusal> {
+        let pending = PendingResult::open()?;
+        self.offer(RaftEvent::ReadIndex { waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
-    /// The blocking form of [`Handle::confirm`], for threads other than I/O workers. Waits at most `patience`.
-    pub fn confirm_and_wait(&self, patience: Duration) -> Result<(), Refusal> {
+    /// The blocking form of [`RaftHandle::read_index`], for threads other than I/O workers. Waits at most `timeout`.
+    pub fn read_index_and_wait(&self, timeout: Duration) -> Result<(), Refusal> {
         let (sender, receiver) = crossbeam_channel::bounded(1);
-        self.offer(Event::Read { waiter: Waiter::Thread(sender) })?;
-        receiver.recv_timeout(patience).map_err(|_| Refusal::Timeout)?.map(|_| ())
+        self.offer(RaftEvent::ReadIndex { waiter: Waiter::Thread(sender) })?;
+        receiver.recv_timeout(timeout).map_err(|_| Refusal::Timeout)?.map(|_| ())
     }
 
     /// Checks that this learner has caught up enough to be promoted. Only the leader can tell. Poll it on an I/O worker.
@@ -233,8 +233,8 @@ impl Handle {
     /// # Errors
     /// `LearnerNotReady` when it has not, `NotLeader`, or `MemberNotFound`.
     pub async fn check_caught_up(&self, learner: MemberId) -> Result<(), Refusal> {
-        let pending = Pending::open()?;
-        self.offer(Event::CaughtUp { learner, waiter: pending.waiter() })?;
+        let pending = PendingResult::open()?;
+        self.offer(RaftEvent::CheckLearner { learner, waiter: pending.waiter() })?;
         pending.await.map(|_| ())
     }
 
@@ -256,18 +256,18 @@ impl Handle {
 
     /// Reports that the store is durable up to this index, so the Raft log may be compacted.
     pub fn store_is_durable(&self, index: Index) {
-        self.inbox.push(Event::StoreDurable { index });
+        self.inbox.push(RaftEvent::StoreDurable { index });
     }
 
-    fn proposal(&self, command: Admitted, waiter: Waiter) -> Event {
-        let number = self.shared.numbers.fetch_add(1, Ordering::Relaxed);
-        let (kind, data) = command.into_entry(number);
-        Event::Propose(Proposal { payload: Payload { number, kind, data }, waiter })
+    fn proposal(&self, command: Admitted, waiter: Waiter) -> RaftEvent {
+        let request_id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (kind, data) = command.into_entry(request_id);
+        RaftEvent::Propose(Proposal { payload: ProposalPayload { request_id, kind, data }, waiter })
     }
 
-    fn offer(&self, event: Event) -> Result<(), Refusal> {
+    fn offer(&self, event: RaftEvent) -> Result<(), Refusal> {
         let bytes = match &event {
-            Event::Propose(proposal) => proposal.payload.data.len(),
+            RaftEvent::Propose(proposal) => proposal.payload.data.len(),
             _ => 0,
         };
         self.inbox.offer(event, bytes).map_err(|_| Refusal::TooManyRequests)

@@ -1,18 +1,18 @@
 //! Writes the raft thread's appends and log compactions to the WAL, in order.
 //!
-//! The WAL thread runs one [`Job`] after the other. Consecutive queued appends become one write with one sync (group commit).
+//! The WAL thread runs one [`WalJob`] after the other. Consecutive queued appends become one write with one sync (group commit).
 //! A sole voter's raft thread writes by itself while the WAL thread is idle. The simulation calls the same code.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kuorum_base::clock::{Stopwatch, rest};
+use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::{error, metrics, warn};
-use kuorum_state::admission::space::Room;
+use kuorum_state::admission::space::FreeSpace;
 use kuorum_wal::{AppendStats, Log, LogError};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::consensus::effects::{Append, Release};
+use crate::consensus::effects::{WalAppend, LogCompaction};
 
 /// The payload size at which a group commit is closed. A larger write is no faster, and takes memory.
 const JOINED_BYTES_MAX: usize = 8 << 20;
@@ -20,17 +20,17 @@ const JOINED_BYTES_MAX: usize = 8 << 20;
 pub const DISK_FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// A job for the WAL thread.
-pub enum Job {
-    Append(Append),
-    Release(Release),
+pub enum WalJob {
+    Append(WalAppend),
+    Compact(LogCompaction),
 }
 
 /// Merges the queued appends into `append`. `next` yields the next queued job. Returns the first job that can't be merged.
-pub fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) -> Option<Job> {
+pub fn join_queued(append: &mut WalAppend, mut next: impl FnMut() -> Option<WalJob>) -> Option<WalJob> {
     let mut bytes = append.payload_bytes();
     loop {
         match next()? {
-            Job::Append(later) if append.can_join(&later) && bytes < JOINED_BYTES_MAX => {
+            WalJob::Append(later) if append.can_join(&later) && bytes < JOINED_BYTES_MAX => {
                 bytes += later.payload_bytes();
                 append.join(later);
             }
@@ -43,24 +43,24 @@ pub fn join_waiting(append: &mut Append, mut next: impl FnMut() -> Option<Job>) 
 // A lock, because a sole voter's raft thread writes by itself while the WAL thread is idle. The numbers of the issued and the
 // persisted appends keep the two from ever contending.
 #[derive(Clone)]
-pub struct LogWriter {
-    log: Arc<Mutex<Log>>,
+pub struct WalWriter {
+    wal: Arc<Mutex<Log>>,
     /// Gets a flag while a write is blocked by a full disk.
-    room: Room,
+    free_space: FreeSpace,
 }
 
-impl LogWriter {
-    pub fn new(log: Log, room: Room) -> LogWriter {
-        LogWriter { log: Arc::new(Mutex::new(log)), room }
+impl WalWriter {
+    pub fn new(wal: Log, free_space: FreeSpace) -> WalWriter {
+        WalWriter { wal: Arc::new(Mutex::new(wal)), free_space }
     }
 
-    pub fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock()
+    pub fn wal(&self) -> MutexGuard<'_, Log> {
+        self.wal.lock()
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub fn waits_for_room(&self) -> bool {
-        self.room.log_waits()
+    pub fn is_blocked(&self) -> bool {
+        self.free_space.is_wal_blocked()
     }
 
     /// Writes an append. Returns false if the disk is full. The same append must then be retried before any other.
@@ -68,12 +68,12 @@ impl LogWriter {
     /// # Errors
     /// The WAL may differ from the member's state in memory. The member must stop, and only a restart reconciles them.
     #[expect(clippy::cast_precision_loss, reason = "a write is far smaller than 2^53 bytes")]
-    pub fn write(&self, append: &Append) -> Result<bool, LogError> {
-        rest::note_write();
+    pub fn write(&self, append: &WalAppend) -> Result<bool, LogError> {
+        throttle::note_wal_write();
         let begun = Stopwatch::start();
         match self.append(append) {
             Ok(appended) => {
-                self.room.set_log_waits(false);
+                self.free_space.set_wal_blocked(false);
                 let metrics = metrics::get();
                 let write_seconds = begun.elapsed().as_secs_f64() - appended.sync_seconds;
                 metrics.disk.wal_write_seconds.record(write_seconds.max(0.0));
@@ -83,7 +83,7 @@ impl LogWriter {
                 Ok(true)
             }
             Err(error) if error.is_no_space() => {
-                if !self.room.set_log_waits(true) {
+                if !self.free_space.set_wal_blocked(true) {
                     error!("the disk is full: writes wait until there is free space", error = error.to_string());
                 }
                 Ok(false)
@@ -92,32 +92,32 @@ impl LogWriter {
         }
     }
 
-    fn append(&self, append: &Append) -> Result<AppendStats, LogError> {
-        let mut log = self.log();
+    fn append(&self, append: &WalAppend) -> Result<AppendStats, LogError> {
+        let mut wal = self.wal();
         if let Some(mark) = &append.mark {
-            log.restart_at(mark, append.hard_state.as_ref())?;
+            wal.restart_at(mark, append.hard_state.as_ref())?;
         }
         if let Some(first) = append.entries.first() {
-            let last = log.last_index();
+            let last = wal.last_index();
             assert!(
                 first.index <= last.next(),
                 "entry {} would leave a hole in a log that ends at {last}",
                 first.index
             );
         }
-        log.append(&append.entries, append.hard_state.as_ref(), append.sync)
+        wal.append(&append.entries, append.hard_state.as_ref(), append.sync)
     }
 
     /// Truncates the head of the WAL. On a full disk this waits for the next compaction, and nothing is lost. If the WAL is too
     /// long, it also drops the entries retained for lagging members, which then get a Raft snapshot.
     ///
     /// # Errors
-    /// The same as for [`LogWriter::write`].
-    pub fn release(&self, release: &Release) -> Result<(), LogError> {
-        let mut log = self.log();
+    /// The same as for [`WalWriter::write`].
+    pub fn compact(&self, release: &LogCompaction) -> Result<(), LogError> {
+        let mut wal = self.wal();
         let through =
-            if release.unloaded > release.through && log.is_too_long() { release.unloaded } else { release.through };
-        match log.mark_snapshot(&release.mark).and_then(|()| log.release_to(through)) {
+            if release.evicted > release.through && wal.is_too_long() { release.evicted } else { release.through };
+        match wal.mark_snapshot(&release.mark).and_then(|()| wal.release_to(through)) {
             Ok(_) => Ok(()),
             Err(error) if error.is_no_space() => {
                 warn!(

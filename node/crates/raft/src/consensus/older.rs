@@ -12,37 +12,37 @@ use raft::eraftpb::{Entry, EntryType};
 use super::convert::to_entry;
 use raft::{GetEntriesContext, StorageError};
 
-pub(super) struct Older {
+pub(super) struct EvictedEntries {
     /// The first index of each term. The first item is the entry before the first one in the WAL.
     terms: Vec<(Index, Term)>,
     /// The indexes of ConfChange entries.
-    changes: Vec<Index>,
+    conf_changes: Vec<Index>,
     /// The entries that were read last.
     chunk: Vec<Entry>,
     /// The next fetch to read for, with its first index. A `Cell`, because Raft fetches through `&self`.
-    asked: Cell<Option<(Index, GetEntriesContext)>>,
+    requested: Cell<Option<(Index, GetEntriesContext)>>,
     /// The fetch that is being read for, with its first index.
     reading: Option<(Index, GetEntriesContext)>,
 }
 
 /// A range of entries to read from the WAL.
-pub struct Lacked {
+pub struct WalReadRequest {
     first: Index,
     last: Index,
     terms: Vec<(Index, Term)>,
-    changes: Vec<Index>,
+    conf_changes: Vec<Index>,
 }
 
-impl Older {
+impl EvictedEntries {
     /// Starts empty, after the entry `before`.
-    pub(super) fn new(before: (Index, Term)) -> Older {
-        let (terms, changes) = (vec![before], Vec::new());
-        Older { terms, changes, chunk: Vec::new(), asked: Cell::default(), reading: None }
+    pub(super) fn new(before: (Index, Term)) -> EvictedEntries {
+        let (terms, conf_changes) = (vec![before], Vec::new());
+        EvictedEntries { terms, conf_changes, chunk: Vec::new(), requested: Cell::default(), reading: None }
     }
 
     /// Restarts after the entry `before`. A running read still reports back, and must not satisfy a later fetch.
     pub(super) fn restart(&mut self, before: (Index, Term)) {
-        *self = Older { reading: self.reading.take(), ..Older::new(before) };
+        *self = EvictedEntries { reading: self.reading.take(), ..EvictedEntries::new(before) };
     }
 
     /// The index before the first entry in the WAL.
@@ -61,16 +61,16 @@ impl Older {
             self.terms.push((index, term));
         }
         if entry.get_entry_type() != EntryType::EntryNormal {
-            self.changes.push(index);
+            self.conf_changes.push(index);
         }
     }
 
     /// Forgets entries up to `through`, which must be evicted already.
-    pub(super) fn release(&mut self, through: Index) {
+    pub(super) fn compact(&mut self, through: Index) {
         let Some(last) = self.terms.partition_point(|(first, _)| *first <= through).checked_sub(1) else { return };
         self.terms.drain(..last);
         self.terms[0].0 = through;
-        self.changes.retain(|index| *index > through);
+        self.conf_changes.retain(|index| *index > through);
         if self.chunk.last().is_some_and(|entry| entry.index <= through.get()) {
             self.chunk = Vec::new();
         }
@@ -80,9 +80,9 @@ impl Older {
     ///
     /// # Errors
     /// `LogTemporarilyUnavailable` if `low` has to be read first, and `Compacted` if the WAL no longer has it.
-    pub(super) fn entries(&self, low: Index, question: GetEntriesContext) -> raft::Result<&[Entry]> {
+    pub(super) fn entries(&self, low: Index, context: GetEntriesContext) -> raft::Result<&[Entry]> {
         // Raft can wait for entries to replicate, but not for entries to apply. Those are always in memory.
-        if low <= self.before() || !question.can_async() {
+        if low <= self.before() || !context.can_async() {
             return Err(StorageError::Compacted.into());
         }
         let first = self.chunk.partition_point(|entry| entry.index < low.get());
@@ -93,42 +93,42 @@ impl Older {
         let is_being_read = self.reading.as_ref().is_some_and(|(first, _)| *first == low);
         if !is_being_read {
             // Another member's queued fetch stays, or a member that asks often would starve the others. Raft asks again.
-            let earlier = self.asked.take().filter(|(first, _)| *first != low);
-            self.asked.set(earlier.or(Some((low, question))));
+            let earlier = self.requested.take().filter(|(first, _)| *first != low);
+            self.requested.set(earlier.or(Some((low, context))));
         }
         Err(StorageError::LogTemporarilyUnavailable.into())
     }
 
     /// The range to read for the next fetch, up to `last`. `None` while a read is running.
-    pub(super) fn lacked(&mut self, last: Index) -> Option<Lacked> {
+    pub(super) fn next_read(&mut self, last: Index) -> Option<WalReadRequest> {
         if self.reading.is_some() {
             return None;
         }
         // Skips entries that were compacted since. Searching for them would scan the whole WAL.
-        let (first, question) = self.asked.take().filter(|(first, _)| *first > self.before())?;
-        self.reading = Some((first, question));
-        Some(Lacked { first, last, terms: self.terms.clone(), changes: self.changes.clone() })
+        let (first, context) = self.requested.take().filter(|(first, _)| *first > self.before())?;
+        self.reading = Some((first, context));
+        Some(WalReadRequest { first, last, terms: self.terms.clone(), conf_changes: self.conf_changes.clone() })
     }
 
     /// Stores entries that were read, and returns the context of their fetch. No entries means that the WAL no longer has the
     /// first one. It may still have later ones, which other members need.
-    pub(super) fn take(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
-        let (first, question) = self.reading.take()?;
+    pub(super) fn finish_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
+        let (first, context) = self.reading.take()?;
         if entries.is_empty() {
-            self.release(first);
+            self.compact(first);
         }
         self.chunk = entries.into_iter().map(to_entry).collect();
-        Some(question)
+        Some(context)
     }
 }
 
-impl Lacked {
+impl WalReadRequest {
     /// Reads the first chunk of the range. Returns no entries if the WAL no longer has them.
     pub fn read(&self, log: &mut Reader) -> Vec<LogEntry> {
         let is_valid = |entry: &LogEntry| {
             // --force-new-cluster replaces ConfChanges with empty entries. The WAL then has both, with the same term.
             let is_change = entry.kind != EntryKind::Normal;
-            term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.changes.contains(&entry.index)
+            term_of(&self.terms, entry.index) == Some(entry.term) && is_change == self.conf_changes.contains(&entry.index)
         };
         log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
             warn!(
@@ -160,80 +160,80 @@ mod tests {
     }
 
     /// Entries 1 to 9 are evicted.
-    fn older() -> Older {
-        let mut older = Older::new((Index::new(0), Term::new(0)));
+    fn evicted() -> EvictedEntries {
+        let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
         for index in 1..=9 {
-            older.push(&to_entry(entry(index)));
+            evicted.push(&to_entry(entry(index)));
         }
-        older
+        evicted
     }
 
     /// Fetches entries from `low` on. Returns how many are available.
-    fn ask(older: &Older, low: u64) -> raft::Result<usize> {
-        older.entries(Index::new(low), GetEntriesContext::empty(true)).map(<[Entry]>::len)
+    fn ask(evicted: &EvictedEntries, low: u64) -> raft::Result<usize> {
+        evicted.entries(Index::new(low), GetEntriesContext::empty(true)).map(<[Entry]>::len)
     }
 
     /// The first index to read from the WAL.
-    fn lacked(older: &mut Older) -> Option<u64> {
-        older.lacked(Index::new(9)).map(|lacked| lacked.first.get())
+    fn next_read(evicted: &mut EvictedEntries) -> Option<u64> {
+        evicted.next_read(Index::new(9)).map(|next_read| next_read.first.get())
     }
 
     #[test]
     fn one_member_whose_entries_are_gone_takes_none_from_others() {
-        let mut older = older();
-        assert_eq!(ask(&older, 2), Err(StorageError::LogTemporarilyUnavailable.into()));
-        assert_eq!(lacked(&mut older), Some(2));
-        assert!(older.take(Vec::new()).is_some());
-        assert_eq!(ask(&older, 2), Err(StorageError::Compacted.into()));
-        assert_eq!(ask(&older, 3), Err(StorageError::LogTemporarilyUnavailable.into()));
-        assert_eq!(lacked(&mut older), Some(3));
+        let mut evicted = evicted();
+        assert_eq!(ask(&evicted, 2), Err(StorageError::LogTemporarilyUnavailable.into()));
+        assert_eq!(next_read(&mut evicted), Some(2));
+        assert!(evicted.finish_read(Vec::new()).is_some());
+        assert_eq!(ask(&evicted, 2), Err(StorageError::Compacted.into()));
+        assert_eq!(ask(&evicted, 3), Err(StorageError::LogTemporarilyUnavailable.into()));
+        assert_eq!(next_read(&mut evicted), Some(3));
     }
 
     #[test]
     fn members_that_lack_entries_take_turns() {
-        let mut older = older();
-        assert!(ask(&older, 2).is_err());
-        assert_eq!(lacked(&mut older), Some(2));
+        let mut evicted = evicted();
+        assert!(ask(&evicted, 2).is_err());
+        assert_eq!(next_read(&mut evicted), Some(2));
         // Another member asks once, and the first one again and again.
         for low in [2, 7, 2] {
-            assert!(ask(&older, low).is_err());
+            assert!(ask(&evicted, low).is_err());
         }
-        assert!(older.take(vec![entry(2), entry(3)]).is_some());
-        assert!(ask(&older, 4).is_err());
-        assert_eq!(lacked(&mut older), Some(7));
-        assert!(ask(&older, 4).is_err());
-        assert!(older.take(vec![entry(7)]).is_some());
-        assert_eq!(lacked(&mut older), Some(4));
+        assert!(evicted.finish_read(vec![entry(2), entry(3)]).is_some());
+        assert!(ask(&evicted, 4).is_err());
+        assert_eq!(next_read(&mut evicted), Some(7));
+        assert!(ask(&evicted, 4).is_err());
+        assert!(evicted.finish_read(vec![entry(7)]).is_some());
+        assert_eq!(next_read(&mut evicted), Some(4));
     }
 
     #[test]
-    fn entries_that_are_released_before_they_are_read_are_not_looked_for() {
-        let mut older = older();
-        assert!(ask(&older, 2).is_err());
-        older.release(Index::new(5));
-        assert_eq!(lacked(&mut older), None);
-        assert!(ask(&older, 6).is_err());
-        assert_eq!(lacked(&mut older), Some(6));
+    fn entries_compacted_before_the_read_are_not_searched_for() {
+        let mut evicted = evicted();
+        assert!(ask(&evicted, 2).is_err());
+        evicted.compact(Index::new(5));
+        assert_eq!(next_read(&mut evicted), None);
+        assert!(ask(&evicted, 6).is_err());
+        assert_eq!(next_read(&mut evicted), Some(6));
     }
 
     #[test]
-    fn entries_read_before_another_members_rows_came_answer_no_later_question() {
-        let mut older = older();
-        assert!(ask(&older, 2).is_err());
-        assert_eq!(lacked(&mut older), Some(2));
-        older.restart((Index::new(20), Term::new(1)));
-        older.push(&to_entry(entry(21)));
-        assert!(ask(&older, 21).is_err());
-        assert_eq!(lacked(&mut older), None, "one after the other");
-        assert!(older.take(vec![entry(2)]).is_some());
-        assert!(ask(&older, 21).is_err());
-        assert_eq!(lacked(&mut older), Some(21));
-        assert!(older.take(vec![entry(21)]).is_some());
-        assert_eq!(ask(&older, 21), Ok(1));
+    fn a_read_from_before_a_snapshot_satisfies_no_later_fetch() {
+        let mut evicted = evicted();
+        assert!(ask(&evicted, 2).is_err());
+        assert_eq!(next_read(&mut evicted), Some(2));
+        evicted.restart((Index::new(20), Term::new(1)));
+        evicted.push(&to_entry(entry(21)));
+        assert!(ask(&evicted, 21).is_err());
+        assert_eq!(next_read(&mut evicted), None, "one after the other");
+        assert!(evicted.finish_read(vec![entry(2)]).is_some());
+        assert!(ask(&evicted, 21).is_err());
+        assert_eq!(next_read(&mut evicted), Some(21));
+        assert!(evicted.finish_read(vec![entry(21)]).is_some());
+        assert_eq!(ask(&evicted, 21), Ok(1));
     }
 
     #[test]
-    fn a_change_of_the_members_that_was_emptied_is_read_as_it_is_now() {
+    fn an_emptied_conf_change_is_read_as_empty() {
         let change = LogEntry { kind: EntryKind::ConfChange, ..entry(2) };
         let entries = [entry(1), LogEntry { data: "".into(), ..entry(2) }, entry(3)];
         let metadata = Metadata { node_id: 1, cluster_id: 1, data_dir: 1 };
@@ -241,12 +241,12 @@ mod tests {
         let mut log = Log::create(Arc::new(MemDisk::new()), metadata, options).unwrap();
         log.append(&[entry(1), change, entry(3)], None, true).unwrap();
         log.append(&entries[1..], None, true).unwrap();
-        let mut older = Older::new((Index::new(0), Term::new(0)));
+        let mut evicted = EvictedEntries::new((Index::new(0), Term::new(0)));
         for held in entries.clone() {
-            older.push(&to_entry(held));
+            evicted.push(&to_entry(held));
         }
-        assert!(ask(&older, 1).is_err());
-        let lacked = older.lacked(Index::new(3)).unwrap();
-        assert_eq!(lacked.read(&mut log.reader()), entries);
+        assert!(ask(&evicted, 1).is_err());
+        let next_read = evicted.next_read(Index::new(3)).unwrap();
+        assert_eq!(next_read.read(&mut log.reader()), entries);
     }
 }

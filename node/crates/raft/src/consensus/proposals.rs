@@ -9,25 +9,25 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::command;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
-use crate::consensus::answers::Waiter;
-use crate::consensus::effects::{Effects, Forward};
+use crate::consensus::pending::Waiter;
+use crate::consensus::effects::{Effects, ForwardedProposals};
 
 /// Held and forwarded proposals past which more are refused. The inbox takes as many from clients in one round.
-const ELSEWHERE_MAX: usize = 16_384;
+const UNAPPENDED_MAX: usize = 16_384;
 /// Bytes of held and forwarded proposals past which more are refused. It equals a leader's limit on uncommitted bytes.
-const ELSEWHERE_BYTES_MAX: usize = 64 << 20;
+const UNAPPENDED_BYTES_MAX: usize = 64 << 20;
 
 /// The content of a future entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Payload {
+pub struct ProposalPayload {
     /// The request id, unique among proposals in flight. `data` contains it too.
-    pub number: u64,
+    pub request_id: u64,
     pub kind: EntryKind,
     pub data: Bytes,
 }
@@ -35,62 +35,62 @@ pub struct Payload {
 /// A command to append to the Raft log, and its waiter.
 #[derive(Debug)]
 pub struct Proposal {
-    pub payload: Payload,
+    pub payload: ProposalPayload,
     pub waiter: Waiter,
 }
 
 #[derive(Default)]
 pub(super) struct Proposals {
     /// In this member's log and not yet committed, in index order.
-    placed: VecDeque<Placed>,
+    in_log: VecDeque<AppendedProposal>,
     /// Forwarded to the leader, by request id.
-    sent: BTreeMap<u64, Sent>,
+    sent: BTreeMap<u64, ForwardedProposal>,
     /// The positions that leaders reported for `sent`: (index, request id).
-    places: BTreeSet<(Index, u64)>,
+    positions: BTreeSet<(Index, u64)>,
     /// Proposals that wait for a leader, in the order of their arrival.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldProposal>,
     /// Bytes of `sent` and `held`.
-    elsewhere_bytes: usize,
+    unappended_bytes: usize,
     /// The term in which a leader exited that had some of `sent`.
     orphaned_in: Option<Term>,
     /// The earliest deadline in `sent`, so that not every tick scans it.
     next_expiry: u64,
 }
 
-struct Placed {
+struct AppendedProposal {
     index: Index,
     term: Term,
     waiter: Waiter,
-    expires_ticks: u64,
+    deadline_ticks: u64,
 }
 
-struct Sent {
-    payload: Payload,
+struct ForwardedProposal {
+    payload: ProposalPayload,
     waiter: Waiter,
-    expires_ticks: u64,
+    deadline_ticks: u64,
     leader: MemberId,
     /// The leader's process has exited, so it can no longer append this proposal.
     is_orphan: bool,
 }
 
-struct Held {
+struct HeldProposal {
     proposal: Proposal,
-    expires_ticks: u64,
+    deadline_ticks: u64,
 }
 
 /// A leader's response to forwarded proposals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
     /// The request ids, in the order in which they were forwarded.
-    pub numbers: Vec<u64>,
-    pub outcome: Result<Place, Declined>,
+    pub request_ids: Vec<u64>,
+    pub outcome: Result<EntryPosition, Declined>,
 }
 
 impl Placement {
     /// Whether the next proposal's outcome continues this placement, so that it can be added.
-    pub(super) fn is_followed_by(&self, outcome: &Result<Place, Declined>) -> bool {
+    pub(super) fn is_followed_by(&self, outcome: &Result<EntryPosition, Declined>) -> bool {
         match (self.outcome, outcome) {
-            (Ok(first), Ok(next)) => first.term == next.term && first.index + self.numbers.len() as u64 == next.index,
+            (Ok(first), Ok(next)) => first.term == next.term && first.index + self.request_ids.len() as u64 == next.index,
             (Err(declined), Err(next)) => declined == *next,
             (Ok(_), Err(_)) | (Err(_), Ok(_)) => false,
         }
@@ -99,7 +99,7 @@ impl Placement {
 
 /// The log position of the first of some consecutive proposals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place {
+pub struct EntryPosition {
     pub index: Index,
     pub term: Term,
 }
@@ -126,29 +126,29 @@ impl Declined {
 impl Proposals {
     /// Proposals in this member's log that are not committed yet.
     pub(super) fn pending(&self) -> u64 {
-        self.placed.len() as u64
+        self.in_log.len() as u64
     }
 
     /// Records that the waiter's proposal was appended to the local log at this position.
-    pub(super) fn place(&mut self, place: Place, waiter: Waiter, expires_ticks: u64, effects: &mut Effects) {
+    pub(super) fn add_appended(&mut self, position: EntryPosition, waiter: Waiter, deadline_ticks: u64, effects: &mut Effects) {
         // Proposals at or past this index are from an earlier term, and were truncated since.
-        while let Some(cut) = self.placed.pop_back_if(|last| last.index >= place.index) {
+        while let Some(cut) = self.in_log.pop_back_if(|last| last.index >= position.index) {
             effects.fail_proposal(cut.waiter, Refusal::LeaderChanged);
         }
-        self.placed.push_back(Placed { index: place.index, term: place.term, waiter, expires_ticks });
+        self.in_log.push_back(AppendedProposal { index: position.index, term: position.term, waiter, deadline_ticks });
     }
 
     /// Forwards proposals to the leader, or holds them until there is one. Each comes with its deadline in ticks.
     pub(super) fn send(&mut self, leader: Option<MemberId>, proposals: Vec<(Proposal, u64)>, effects: &mut Effects) {
         let mut sendable = Vec::new();
-        for (proposal, expires_ticks) in proposals {
+        for (proposal, deadline_ticks) in proposals {
             let count = self.sent.len() + self.held.len() + sendable.len();
-            if count >= ELSEWHERE_MAX || self.elsewhere_bytes >= ELSEWHERE_BYTES_MAX {
+            if count >= UNAPPENDED_MAX || self.unappended_bytes >= UNAPPENDED_BYTES_MAX {
                 effects.answers.push((proposal.waiter, Err(Refusal::TooManyRequests)));
                 continue;
             }
-            self.elsewhere_bytes += proposal.payload.data.len();
-            let held = Held { proposal, expires_ticks };
+            self.unappended_bytes += proposal.payload.data.len();
+            let held = HeldProposal { proposal, deadline_ticks };
             if leader.is_some() {
                 sendable.push(held);
             } else {
@@ -162,9 +162,9 @@ impl Proposals {
 
     /// Forwards the held proposals, now that another member leads.
     pub(super) fn send_held(&mut self, leader: MemberId, effects: &mut Effects) {
-        if is_on(Sabotage::DoubleApply) {
+        if is_enabled(Failpoint::DoubleApply) {
             let entries = self.sent.values().map(|sent| sent.payload.clone()).collect();
-            effects.forwards.push(Forward { to: leader, entries });
+            effects.forwards.push(ForwardedProposals { to: leader, entries });
         }
         let held = std::mem::take(&mut self.held).into();
         self.send_to(leader, held, effects);
@@ -172,30 +172,30 @@ impl Proposals {
 
     /// Takes the held proposals, now that this member leads.
     pub(super) fn take_held(&mut self) -> Vec<(Proposal, u64)> {
-        let held: Vec<_> = self.held.drain(..).map(|held| (held.proposal, held.expires_ticks)).collect();
-        self.elsewhere_bytes -= held.iter().map(|(proposal, _)| proposal.payload.data.len()).sum::<usize>();
+        let held: Vec<_> = self.held.drain(..).map(|held| (held.proposal, held.deadline_ticks)).collect();
+        self.unappended_bytes -= held.iter().map(|(proposal, _)| proposal.payload.data.len()).sum::<usize>();
         held
     }
 
-    fn send_to(&mut self, leader: MemberId, proposals: Vec<Held>, effects: &mut Effects) {
+    fn send_to(&mut self, leader: MemberId, proposals: Vec<HeldProposal>, effects: &mut Effects) {
         if proposals.is_empty() {
             return;
         }
         let mut entries = Vec::with_capacity(proposals.len());
-        for Held { proposal: Proposal { payload, waiter }, expires_ticks } in proposals {
+        for HeldProposal { proposal: Proposal { payload, waiter }, deadline_ticks } in proposals {
             entries.push(payload.clone());
-            self.next_expiry = if self.sent.is_empty() { expires_ticks } else { self.next_expiry.min(expires_ticks) };
-            let sent = Sent { payload, waiter, expires_ticks, leader, is_orphan: false };
-            if let Some(same) = self.sent.insert(sent.payload.number, sent) {
-                self.elsewhere_bytes -= same.payload.data.len();
+            self.next_expiry = if self.sent.is_empty() { deadline_ticks } else { self.next_expiry.min(deadline_ticks) };
+            let sent = ForwardedProposal { payload, waiter, deadline_ticks, leader, is_orphan: false };
+            if let Some(same) = self.sent.insert(sent.payload.request_id, sent) {
+                self.unappended_bytes -= same.payload.data.len();
             }
         }
-        effects.forwards.push(Forward { to: leader, entries });
+        effects.forwards.push(ForwardedProposals { to: leader, entries });
     }
 
-    fn take_sent(&mut self, number: u64) -> Option<Sent> {
-        let sent = self.sent.remove(&number)?;
-        self.elsewhere_bytes -= sent.payload.data.len();
+    fn take_sent(&mut self, request_id: u64) -> Option<ForwardedProposal> {
+        let sent = self.sent.remove(&request_id)?;
+        self.unappended_bytes -= sent.payload.data.len();
         Some(sent)
     }
 
@@ -207,30 +207,30 @@ impl Proposals {
         }
     }
 
-    /// Handles a leader's response to forwarded proposals. `handed_on` is the last index passed to [`Proposals::waiter_of`].
-    pub(super) fn judged(&mut self, placement: &Placement, handed_on: Index, effects: &mut Effects) {
+    /// Handles a leader's response to forwarded proposals. `dispatched` is the last index passed to [`Proposals::waiter_of`].
+    pub(super) fn handle_placement(&mut self, placement: &Placement, dispatched: Index, effects: &mut Effects) {
         match placement.outcome {
-            Ok(Place { index, .. }) => {
-                for (offset, number) in (0..).zip(&placement.numbers) {
+            Ok(EntryPosition { index, .. }) => {
+                for (offset, request_id) in (0..).zip(&placement.request_ids) {
                     let index = index + offset;
-                    if index > handed_on {
-                        if self.sent.contains_key(number) {
-                            self.places.insert((index, *number));
+                    if index > dispatched {
+                        if self.sent.contains_key(request_id) {
+                            self.positions.insert((index, *request_id));
                         }
-                    } else if let Some(lost) = self.take_sent(*number) {
+                    } else if let Some(lost) = self.take_sent(*request_id) {
                         // That index is committed and did not hold this proposal: another leader overwrote it.
                         effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
                     }
                 }
             }
             Err(declined) => {
-                for number in &placement.numbers {
-                    let Some(Sent { payload, waiter, expires_ticks, .. }) = self.take_sent(*number) else { continue };
+                for request_id in &placement.request_ids {
+                    let Some(ForwardedProposal { payload, waiter, deadline_ticks, .. }) = self.take_sent(*request_id) else { continue };
                     match declined.refusal() {
                         Some(refusal) => effects.answers.push((waiter, Err(refusal))),
                         None => {
-                            self.elsewhere_bytes += payload.data.len();
-                            self.held.push_back(Held { proposal: Proposal { payload, waiter }, expires_ticks });
+                            self.unappended_bytes += payload.data.len();
+                            self.held.push_back(HeldProposal { proposal: Proposal { payload, waiter }, deadline_ticks });
                         }
                     }
                 }
@@ -239,13 +239,13 @@ impl Proposals {
     }
 
     /// Skips the entries up to `index`, which a Raft snapshot covers. The outcome of the proposals among them is unknown.
-    pub(super) fn pass_over(&mut self, index: Index, effects: &mut Effects) {
-        while let Some(first) = self.placed.pop_front_if(|first| first.index <= index) {
+    pub(super) fn skip_to(&mut self, index: Index, effects: &mut Effects) {
+        while let Some(first) = self.in_log.pop_front_if(|first| first.index <= index) {
             effects.fail_proposal(first.waiter, Refusal::Timeout);
         }
-        while let Some((_, number)) = self.places.first().copied().filter(|(place, _)| *place <= index) {
-            self.places.pop_first();
-            if let Some(passed) = self.take_sent(number) {
+        while let Some((_, request_id)) = self.positions.first().copied().filter(|(position, _)| *position <= index) {
+            self.positions.pop_first();
+            if let Some(passed) = self.take_sent(request_id) {
                 effects.fail_proposal(passed.waiter, Refusal::Timeout);
             }
         }
@@ -254,7 +254,7 @@ impl Proposals {
     /// Returns the waiter of an entry that has just been committed.
     pub(super) fn waiter_of(&mut self, entry: &LogEntry, effects: &mut Effects) -> Waiter {
         let mut found = Waiter::None;
-        while let Some(first) = self.placed.pop_front_if(|first| first.index <= entry.index) {
+        while let Some(first) = self.in_log.pop_front_if(|first| first.index <= entry.index) {
             if first.index == entry.index && first.term == entry.term {
                 found = first.waiter;
             } else {
@@ -263,21 +263,21 @@ impl Proposals {
             }
         }
         if !self.sent.is_empty()
-            && let Some(number) = command::number(&entry.data)
-            && let Some(sent) = self.take_sent(number)
+            && let Some(request_id) = command::request_id(&entry.data)
+            && let Some(sent) = self.take_sent(request_id)
         {
             found = sent.waiter;
         }
-        while let Some((_, number)) = self.places.first().copied().filter(|(index, _)| *index <= entry.index) {
-            self.places.pop_first();
-            if let Some(lost) = self.take_sent(number) {
+        while let Some((_, request_id)) = self.positions.first().copied().filter(|(index, _)| *index <= entry.index) {
+            self.positions.pop_first();
+            if let Some(lost) = self.take_sent(request_id) {
                 effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
             }
         }
         if self.orphaned_in.take_if(|term| entry.term > *term).is_some() {
             // This is the first entry of a later leader, so every entry of the exited one has been seen.
             for (_, lost) in self.sent.extract_if(.., |_, sent| sent.is_orphan) {
-                self.elsewhere_bytes -= lost.payload.data.len();
+                self.unappended_bytes -= lost.payload.data.len();
                 effects.fail_proposal(lost.waiter, Refusal::LeaderChanged);
             }
         }
@@ -286,36 +286,36 @@ impl Proposals {
 
     /// Fails the proposals that have timed out.
     pub(super) fn expire(&mut self, now_ticks: u64, effects: &mut Effects) {
-        while let Some(late) = self.placed.pop_front_if(|first| first.expires_ticks <= now_ticks) {
+        while let Some(late) = self.in_log.pop_front_if(|first| first.deadline_ticks <= now_ticks) {
             effects.fail_proposal(late.waiter, Refusal::Timeout);
         }
         // Declined proposals are queued after younger ones, so the queue is not sorted by deadline.
-        let is_late = |held: &Held| held.expires_ticks <= now_ticks;
+        let is_late = |held: &HeldProposal| held.deadline_ticks <= now_ticks;
         if self.held.iter().any(is_late) {
             let (late, rest): (VecDeque<_>, _) = std::mem::take(&mut self.held).into_iter().partition(is_late);
             self.held = rest;
             for late in late {
-                self.elsewhere_bytes -= late.proposal.payload.data.len();
+                self.unappended_bytes -= late.proposal.payload.data.len();
                 effects.fail_proposal(late.proposal.waiter, Refusal::Timeout);
             }
         }
         if self.sent.is_empty() || self.next_expiry > now_ticks {
             return;
         }
-        for (_, late) in self.sent.extract_if(.., |_, sent| sent.expires_ticks <= now_ticks) {
-            self.elsewhere_bytes -= late.payload.data.len();
+        for (_, late) in self.sent.extract_if(.., |_, sent| sent.deadline_ticks <= now_ticks) {
+            self.unappended_bytes -= late.payload.data.len();
             effects.fail_proposal(late.waiter, Refusal::Timeout);
         }
-        self.next_expiry = self.sent.values().map(|sent| sent.expires_ticks).min().unwrap_or(0);
+        self.next_expiry = self.sent.values().map(|sent| sent.deadline_ticks).min().unwrap_or(0);
     }
 
     /// Removes and returns all waiters.
     pub(super) fn drain(&mut self) -> Vec<Waiter> {
-        let placed = self.placed.drain(..).map(|placed| placed.waiter);
+        let in_log = self.in_log.drain(..).map(|in_log| in_log.waiter);
         let sent = std::mem::take(&mut self.sent).into_values().map(|sent| sent.waiter);
         let held = self.held.drain(..).map(|held| held.proposal.waiter);
-        self.places.clear();
-        self.elsewhere_bytes = 0;
-        placed.chain(sent).chain(held).collect()
+        self.positions.clear();
+        self.unappended_bytes = 0;
+        in_log.chain(sent).chain(held).collect()
     }
 }

@@ -5,67 +5,67 @@
 //! because an older round could answer a resent one (etcd#20418). A read waits while there is no leader or the leader has not
 //! committed in its term, because raft-rs would drop it silently.
 
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 use raft::ReadState;
 
-use crate::consensus::answers::Waiter;
+use crate::consensus::pending::Waiter;
 use crate::consensus::effects::Effects;
 
 /// The reads that wait for a read index.
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct PendingReads {
     /// Reads that are in no round yet, each with its deadline in ticks.
     new: Vec<(Waiter, u64)>,
     /// The rounds in flight, oldest first.
-    asked: Vec<Round>,
+    inflight: Vec<ReadRound>,
     counter: u64,
     /// The last term in which a leader has committed.
-    begun: Term,
+    committed_term: Term,
 }
 
-struct Round {
+struct ReadRound {
     waiters: Vec<(Waiter, u64)>,
     /// The counters of all contexts sent for this round. A round trip may take longer than the retry interval, so a response to
     /// any of them counts.
     counters: Vec<u64>,
     retry_ticks: u64,
     /// Whether the round must be retried.
-    is_late: bool,
+    needs_retry: bool,
 }
 
-impl Reads {
-    pub(super) fn add(&mut self, waiter: Waiter, expires_ticks: u64) {
-        self.new.push((waiter, expires_ticks));
+impl PendingReads {
+    pub(super) fn add(&mut self, waiter: Waiter, deadline_ticks: u64) {
+        self.new.push((waiter, deadline_ticks));
     }
 
     /// Retries a late round, or else begins one for all waiting reads. With several voters, no round begins while another runs.
     /// Returns the counter for the context.
-    pub(super) fn begin(&mut self, alone: bool, retry_ticks: u64) -> Option<u64> {
-        let late = self.asked.iter().position(|round| round.is_late);
-        if late.is_none() && (self.new.is_empty() || !(alone || self.asked.is_empty())) {
+    pub(super) fn begin(&mut self, is_sole_voter: bool, retry_ticks: u64) -> Option<u64> {
+        let late = self.inflight.iter().position(|round| round.needs_retry);
+        if late.is_none() && (self.new.is_empty() || !(is_sole_voter || self.inflight.is_empty())) {
             return None;
         }
-        self.counter += u64::from(!is_on(Sabotage::ReusedReadContext));
+        self.counter += u64::from(!is_enabled(Failpoint::ReusedReadContext));
         match late {
             Some(late) => {
-                let round = &mut self.asked[late];
+                let round = &mut self.inflight[late];
                 round.counters.push(self.counter);
-                (round.retry_ticks, round.is_late) = (retry_ticks, false);
+                (round.retry_ticks, round.needs_retry) = (retry_ticks, false);
             }
             None => {
                 let (waiters, counters) = (std::mem::take(&mut self.new), vec![self.counter]);
-                self.asked.push(Round { waiters, counters, retry_ticks, is_late: false });
+                self.inflight.push(ReadRound { waiters, counters, retry_ticks, needs_retry: false });
             }
         }
         Some(self.counter)
     }
 
     /// Records a commit in this term. Before its first commit a leader drops ReadIndex requests, so running rounds are retried.
-    pub(super) fn leader_has_begun(&mut self, term: Term) {
-        if std::mem::replace(&mut self.begun, term) != term {
-            self.asked.iter_mut().for_each(|round| round.is_late = true);
+    pub(super) fn note_commit(&mut self, term: Term) {
+        if std::mem::replace(&mut self.committed_term, term) != term {
+            self.inflight.iter_mut().for_each(|round| round.needs_retry = true);
         }
     }
 
@@ -76,32 +76,32 @@ impl Reads {
                 continue;
             };
             // The round is complete already, or was abandoned.
-            let Some(place) = self.asked.iter().position(|round| round.counters.contains(&counter)) else { continue };
-            let round = self.asked.remove(place);
+            let Some(position) = self.inflight.iter().position(|round| round.counters.contains(&counter)) else { continue };
+            let round = self.inflight.remove(position);
             effects.reads.extend(round.waiters.into_iter().map(|(waiter, _)| (Index::new(state.index), waiter)));
         }
     }
 
     /// Abandons every running round, because leadership may have changed. Their reads wait for the next round.
     pub(super) fn restart(&mut self) {
-        self.new.extend(self.asked.drain(..).flat_map(|round| round.waiters));
+        self.new.extend(self.inflight.drain(..).flat_map(|round| round.waiters));
     }
 
     /// Marks late rounds for a retry, and fails the reads that have timed out.
     pub(super) fn expire(&mut self, now_ticks: u64, has_leader: bool, effects: &mut Effects) {
-        for round in self.asked.iter_mut().filter(|round| round.retry_ticks <= now_ticks && !round.is_late) {
+        for round in self.inflight.iter_mut().filter(|round| round.retry_ticks <= now_ticks && !round.needs_retry) {
             effects.reads_slow += 1;
-            round.is_late = true;
+            round.needs_retry = true;
         }
         let refusal = if has_leader { Refusal::Timeout } else { Refusal::NoLeader };
-        let waiting = self.asked.iter_mut().map(|round| &mut round.waiters).chain([&mut self.new]);
+        let waiting = self.inflight.iter_mut().map(|round| &mut round.waiters).chain([&mut self.new]);
         for waiters in waiting {
             for (waiter, _) in waiters.extract_if(.., |(_, expires)| *expires <= now_ticks) {
                 effects.reads_failed += 1;
                 effects.answers.push((waiter, Err(refusal.clone())));
             }
         }
-        self.asked.retain(|round| !round.waiters.is_empty());
+        self.inflight.retain(|round| !round.waiters.is_empty());
     }
 
     /// Removes and returns all waiters.
@@ -111,7 +111,7 @@ impl Reads {
     }
 
     #[cfg(test)]
-    pub(super) fn asked(&self) -> Vec<u64> {
-        self.asked.iter().flat_map(|round| round.counters.iter().copied()).collect()
+    pub(super) fn inflight(&self) -> Vec<u64> {
+        self.inflight.iter().flat_map(|round| round.counters.iter().copied()).collect()
     }
 }

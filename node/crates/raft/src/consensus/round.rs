@@ -1,7 +1,7 @@
 //! One round of the raft thread: it passes the queued events to the driver, and executes the driver's effects.
 //!
 //! Safety depends on the order of the effects, so only this module defines it. The server and the simulation both run this code,
-//! each with its own [`Outside`].
+//! each with its own [`RaftIo`].
 //!
 //! ```text
 //!               messages           appends         committed entries
@@ -27,107 +27,107 @@ use kuorum_wal::Index;
 use raft::eraftpb::Message;
 
 use crate::apply_thread;
-use crate::consensus::answers::{Delivery, Waiter};
-use crate::consensus::driver::{Driver, Standing};
-use crate::consensus::effects::{Append, Committed, Effects, Forward, SendSnapshot};
-use crate::consensus::event::Event;
-use crate::consensus::handle::Shared;
-use crate::consensus::log_writer::Job;
-use crate::consensus::older::Lacked;
+use crate::consensus::pending::{ResultBatch, Waiter};
+use crate::consensus::driver::{RaftDriver, DriverStatus};
+use crate::consensus::effects::{WalAppend, CommittedEntry, Effects, ForwardedProposals, SendSnapshot};
+use crate::consensus::event::RaftEvent;
+use crate::consensus::handle::SharedStatus;
+use crate::consensus::wal_writer::WalJob;
+use crate::consensus::evicted::WalReadRequest;
 use crate::consensus::proposals::{Declined, Placement};
 use crate::consensus::wire;
-use crate::transport::{Kind, Stream};
+use crate::transport::{FrameKind, PeerStream};
 
 /// The largest append that a sole voter's raft thread writes by itself.
 const INLINE_ENTRIES_MAX: usize = 1;
 /// Missed ticks that are replayed after the thread stalled. More would only start needless elections.
-const CATCH_UP_TICKS_MAX: u32 = 3;
+const MISSED_TICKS_MAX: u32 = 3;
 
 /// The I/O of a round: peer connections, the WAL, and snapshot transfers.
-pub trait Outside {
+pub trait RaftIo {
     /// Observes a Raft message before it is sent.
-    fn notice(&mut self, message: &Message);
+    fn before_send(&mut self, message: &Message);
 
     /// Sends a frame that `write` fills. Returns false if the frame was dropped.
-    fn send(&mut self, frame: Frame, write: impl FnOnce(&mut Vec<u8>)) -> bool;
+    fn send(&mut self, frame: FrameRoute, write: impl FnOnce(&mut Vec<u8>)) -> bool;
 
     /// Writes to the WAL on this thread. Returns false if the disk is full.
-    fn write(&mut self, append: &Append) -> bool;
+    fn write(&mut self, append: &WalAppend) -> bool;
 
     /// Queues a job for the WAL thread. Never blocks: the driver bounds the queue.
-    fn give(&mut self, job: Job);
+    fn enqueue(&mut self, job: WalJob);
 
-    /// Reads entries from the WAL, and reports them with [`Event::Reread`]. Never waits for the disk.
-    fn reread(&mut self, lacked: Lacked);
+    /// Reads entries from the WAL, and reports them with [`RaftEvent::EntriesFetched`]. Never waits for the disk.
+    fn read_entries(&mut self, request: WalReadRequest);
 
     /// Prepares a Raft snapshot for a member that needs compacted entries.
-    fn prepare_rows(&mut self);
+    fn prepare_snapshot(&mut self);
 
-    fn send_rows(&mut self, order: SendSnapshot);
+    fn send_snapshot(&mut self, order: SendSnapshot);
 
     /// Observes committed entries before they are applied.
-    fn commit(&mut self, _: &[Committed]) {}
+    fn before_apply(&mut self, _: &[CommittedEntry]) {}
 
     /// Reports a change of leader or term.
-    fn announce(&mut self, _: Standing) {}
+    fn leader_changed(&mut self, _: DriverStatus) {}
 
     /// Stops this member with a fatal error.
-    fn end(&mut self, why: String);
+    fn fatal(&mut self, why: String);
 }
 
 /// The routing of a frame to a peer.
 #[derive(Clone, Copy, Debug)]
-pub struct Frame {
+pub struct FrameRoute {
     pub to: MemberId,
-    pub stream: Stream,
-    pub kind: Kind,
+    pub stream: PeerStream,
+    pub kind: FrameKind,
     /// Whether the frame overtakes queued bulk frames.
     pub is_urgent: bool,
 }
 
 /// Everything a round works with.
-pub struct Parts<O> {
-    pub driver: Driver,
-    pub inbox: Arc<Inbox<Event>>,
-    pub apply: apply_thread::Queue,
-    pub delivery: Delivery,
-    pub shared: Arc<Shared>,
+pub struct RoundParts<O> {
+    pub driver: RaftDriver,
+    pub inbox: Arc<Inbox<RaftEvent>>,
+    pub apply: apply_thread::ApplyQueue,
+    pub delivery: ResultBatch,
+    pub shared: Arc<SharedStatus>,
     /// Signalled when the store should be synced so that the Raft log can be compacted.
-    pub durability: Sender<()>,
+    pub sync_requests: Sender<()>,
     pub tick: Duration,
-    pub outside: O,
+    pub io: O,
 }
 
-pub struct Round<O> {
-    parts: Parts<O>,
+pub struct RaftRound<O> {
+    parts: RoundParts<O>,
     /// The numbers of the last append queued for the WAL thread, and of the last that it reported as persisted.
-    given: u64,
-    reported: u64,
+    queued: u64,
+    persisted: u64,
     /// The time of the next tick on the caller's clock, which begins at zero.
     next_tick: Duration,
 }
 
-impl<O: Outside> Round<O> {
-    pub fn new(parts: Parts<O>) -> Round<O> {
+impl<O: RaftIo> RaftRound<O> {
+    pub fn new(parts: RoundParts<O>) -> RaftRound<O> {
         let next_tick = parts.tick;
-        Round { parts, given: 0, reported: 0, next_tick }
+        RaftRound { parts, queued: 0, persisted: 0, next_tick }
     }
 
-    pub fn outside_mut(&mut self) -> &mut O {
-        &mut self.parts.outside
-    }
-
-    #[cfg(any(test, feature = "testing"))]
-    pub fn outside(&self) -> &O {
-        &self.parts.outside
-    }
-
-    pub(crate) fn into_outside(self) -> O {
-        self.parts.outside
+    pub fn io_mut(&mut self) -> &mut O {
+        &mut self.parts.io
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub fn driver(&self) -> &Driver {
+    pub fn io(&self) -> &O {
+        &self.parts.io
+    }
+
+    pub(crate) fn into_io(self) -> O {
+        self.parts.io
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub fn driver(&self) -> &RaftDriver {
         &self.parts.driver
     }
 
@@ -137,71 +137,71 @@ impl<O: Outside> Round<O> {
     }
 
     /// Handles these events and the ticks that are due, and executes the effects.
-    pub fn run(&mut self, events: &mut Vec<Event>, now: Duration) {
+    pub fn run(&mut self, events: &mut Vec<RaftEvent>, now: Duration) {
         for event in &*events {
-            if let Event::Persisted { number } = event {
+            if let RaftEvent::Persisted { number } = event {
                 assert!(
-                    (self.reported..=self.given).contains(number),
+                    (self.persisted..=self.queued).contains(number),
                     "the WAL reports append {number}, outside the range from {} (last persisted) to {} (last queued)",
-                    self.reported,
-                    self.given
+                    self.persisted,
+                    self.queued
                 );
-                self.reported = *number;
+                self.persisted = *number;
             }
         }
-        let mut made_up = 0;
-        while self.next_tick <= now && made_up < CATCH_UP_TICKS_MAX {
+        let mut replayed = 0;
+        while self.next_tick <= now && replayed < MISSED_TICKS_MAX {
             self.parts.driver.tick();
             self.next_tick += self.parts.tick;
-            made_up += 1;
+            replayed += 1;
         }
         self.next_tick = self.next_tick.max(now);
         self.parts.driver.handle(events, self.parts.shared.applied());
-        self.carry_out();
+        self.execute();
     }
 
     /// Executes the driver's effects until it has none. An append written inline may commit more entries.
-    pub fn carry_out(&mut self) {
+    pub fn execute(&mut self) {
         loop {
             let effects = self.parts.driver.effects();
-            if !self.parts.driver.standing().is_sole {
-                self.parts.shared.is_sole_no_more();
+            if !self.parts.driver.status().is_only_member {
+                self.parts.shared.clear_only_member();
             }
-            if !self.carry_out_once(effects) {
+            if !self.execute_once(effects) {
                 break;
             }
         }
-        let Parts { driver, shared, durability, outside, .. } = &mut self.parts;
+        let RoundParts { driver, shared, sync_requests, io, .. } = &mut self.parts;
         shared.set_pending(driver.pending());
-        let (applied, standing) = (shared.applied(), driver.standing());
+        let (applied, status) = (shared.applied(), driver.status());
         assert!(
-            applied <= standing.committed,
+            applied <= status.committed,
             "entry {applied} is applied, and only {} are committed",
-            standing.committed
+            status.committed
         );
-        let is_news = shared.publish(standing);
-        if driver.wants_durable_store(shared.applied()) {
+        let has_changed = shared.publish(status);
+        if driver.wants_store_sync(shared.applied()) {
             // If the channel is full, a sync request is pending already and serves for both.
-            durability.try_send(()).ok();
+            sync_requests.try_send(()).ok();
         }
-        if is_news {
-            outside.announce(standing);
+        if has_changed {
+            io.leader_changed(status);
         }
         self.parts.delivery.send();
     }
 
-    fn carry_out_once(&mut self, effects: Effects) -> bool {
+    fn execute_once(&mut self, effects: Effects) -> bool {
         let metrics = &metrics::get().server;
         metrics.slow_read_indexes.increment(effects.reads_slow);
         metrics.read_indexes_failed.increment(effects.reads_failed);
         metrics.proposals_failed.increment(effects.proposals_failed);
-        if let Some(why) = effects.dead {
-            self.parts.outside.end(why);
+        if let Some(why) = effects.fatal {
+            self.parts.io.fatal(why);
         }
-        for remark in effects.remarks {
-            warn!("a message of another member is dropped", reason = remark);
+        for warning in effects.warnings {
+            warn!("a message of another member is dropped", reason = warning);
         }
-        if effects.disk_stands_still {
+        if effects.disk_stalled {
             warn!("the leader's disk has stalled; transferring leadership");
         }
         for (waiter, answer) in effects.answers {
@@ -209,63 +209,63 @@ impl<O: Outside> Round<O> {
         }
         self.send(&effects.messages, effects.forwards, effects.placements);
         let wrote = self.write(effects.appends);
-        self.hand_on(effects.committed, effects.reads);
+        self.dispatch(effects.committed, effects.reads);
         if effects.snapshot_wanted {
-            self.parts.outside.prepare_rows();
+            self.parts.io.prepare_snapshot();
         }
         if let Some(order) = effects.snapshot {
-            self.parts.outside.send_rows(order);
+            self.parts.io.send_snapshot(order);
         }
-        if let Some(lacked) = effects.lacked {
-            self.parts.outside.reread(lacked);
+        if let Some(request) = effects.wal_read {
+            self.parts.io.read_entries(request);
         }
         if let Some(index) = effects.install {
-            self.parts.apply.push(apply_thread::Task::Install(index));
+            self.parts.apply.push(apply_thread::ApplyTask::Install(index));
         }
-        if let Some(release) = effects.release {
-            self.parts.outside.give(Job::Release(release));
+        if let Some(release) = effects.compaction {
+            self.parts.io.enqueue(WalJob::Compact(release));
         }
         wrote
     }
 
     /// Sends to peers. Proposals that can't be forwarded return as declined. A dropped Raft message is not reported: Raft detects
     /// the loss at the next one. A report would resend the earlier messages, which may still be queued.
-    fn send(&mut self, messages: &[Message], forwards: Vec<Forward>, placements: Vec<(MemberId, Placement)>) {
-        let Parts { outside, inbox, .. } = &mut self.parts;
+    fn send(&mut self, messages: &[Message], forwards: Vec<ForwardedProposals>, placements: Vec<(MemberId, Placement)>) {
+        let RoundParts { io, inbox, .. } = &mut self.parts;
         for message in messages {
-            outside.notice(message);
+            io.before_send(message);
             let (to, is_urgent) = (MemberId(message.to), wire::is_urgent(message.get_msg_type()));
-            let frame = Frame { to, stream: Stream::Messages, kind: Kind::Message, is_urgent };
-            outside.send(frame, |out| wire::encode(message, out));
+            let frame = FrameRoute { to, stream: PeerStream::Messages, kind: FrameKind::Message, is_urgent };
+            io.send(frame, |out| wire::encode(message, out));
         }
-        for Forward { to, entries } in forwards {
-            let frame = Frame { to, stream: Stream::Requests, kind: Kind::Forward, is_urgent: false };
-            if !outside.send(frame, |out| wire::encode_forward(&entries, out)) {
-                let numbers = entries.iter().map(|payload| payload.number).collect();
-                inbox.push(Event::Placed(Placement { numbers, outcome: Err(Declined::NotLeader) }));
+        for ForwardedProposals { to, entries } in forwards {
+            let frame = FrameRoute { to, stream: PeerStream::Requests, kind: FrameKind::Forward, is_urgent: false };
+            if !io.send(frame, |out| wire::encode_forward(&entries, out)) {
+                let request_ids = entries.iter().map(|payload| payload.request_id).collect();
+                inbox.push(RaftEvent::Placed(Placement { request_ids, outcome: Err(Declined::NotLeader) }));
             }
         }
         for (to, placement) in placements {
-            let frame = Frame { to, stream: Stream::Requests, kind: Kind::Placed, is_urgent: true };
+            let frame = FrameRoute { to, stream: PeerStream::Requests, kind: FrameKind::Placed, is_urgent: true };
             // If this frame is lost, the follower still finds the entry by its request id, or times out.
-            outside.send(frame, |out| wire::encode_placement(&placement, out));
+            io.send(frame, |out| wire::encode_placement(&placement, out));
         }
     }
 
     /// Writes appends inline, or queues them for the WAL thread. Returns true after an inline write: more effects may follow.
-    fn write(&mut self, appends: Vec<Append>) -> bool {
-        let Parts { driver, outside, shared, .. } = &mut self.parts;
+    fn write(&mut self, appends: Vec<WalAppend>) -> bool {
+        let RoundParts { driver, io, shared, .. } = &mut self.parts;
         let mut wrote = false;
         for append in appends {
             // Only a sole voter writes inline. A leader with peers must send heartbeats however slow its disk is.
-            let is_idle = self.given == self.reported && append.entries.len() <= INLINE_ENTRIES_MAX;
-            if is_idle && driver.is_alone() && outside.write(&append) {
-                driver.handle(&mut vec![Event::Persisted { number: append.number }], shared.applied());
+            let is_idle = self.queued == self.persisted && append.entries.len() <= INLINE_ENTRIES_MAX;
+            if is_idle && driver.is_sole_voter() && io.write(&append) {
+                driver.handle(&mut vec![RaftEvent::Persisted { number: append.number }], shared.applied());
                 wrote = true;
             } else {
-                assert!(append.number > self.given, "append {} is queued after {}", append.number, self.given);
-                self.given = append.number;
-                outside.give(Job::Append(append));
+                assert!(append.number > self.queued, "append {} is queued after {}", append.number, self.queued);
+                self.queued = append.number;
+                io.enqueue(WalJob::Append(append));
             }
         }
         wrote
@@ -273,30 +273,30 @@ impl<O: Outside> Round<O> {
 
     /// Passes committed entries and reads to the apply thread. An idle sole voter applies a single entry inline, because it has
     /// no peer to serve. Reads whose index is applied already complete at once.
-    fn hand_on(&mut self, committed: Vec<Committed>, mut reads: Vec<(Index, Waiter)>) {
-        let Parts { driver, apply, delivery, shared, outside, .. } = &mut self.parts;
-        outside.commit(&committed);
-        let here = committed.len() == 1 && driver.is_alone();
-        if let Some(last) = committed.last().filter(|_| here) {
+    fn dispatch(&mut self, committed: Vec<CommittedEntry>, mut reads: Vec<(Index, Waiter)>) {
+        let RoundParts { driver, apply, delivery, shared, io, .. } = &mut self.parts;
+        io.before_apply(&committed);
+        let is_inline = committed.len() == 1 && driver.is_sole_voter();
+        if let Some(last) = committed.last().filter(|_| is_inline) {
             // Publishes the commit first: applying may take long, and leases must not expire meanwhile.
             shared.set_committed(last.entry.index);
         }
-        let committed = if here { apply.try_apply(committed).err().unwrap_or_default() } else { committed };
+        let committed = if is_inline { apply.try_apply(committed).err().unwrap_or_default() } else { committed };
         if !committed.is_empty() {
-            apply.push(apply_thread::Task::Apply(committed));
+            apply.push(apply_thread::ApplyTask::Apply(committed));
         }
         let applied = shared.applied();
         for (_, waiter) in reads.extract_if(.., |(index, _)| *index <= applied) {
             delivery.add(waiter, Ok(Reply::Empty));
         }
         if !reads.is_empty() {
-            apply.push(apply_thread::Task::Read(reads));
+            apply.push(apply_thread::ApplyTask::Read(reads));
         }
     }
 
     /// The newest commit index, for a last write before a clean stop. All queued appends must be written before it.
-    pub fn last_append(&mut self) -> Option<Append> {
+    pub fn last_append(&mut self) -> Option<WalAppend> {
         let hard_state = self.parts.driver.unsaved_commit()?;
-        Some(Append { number: 0, mark: None, entries: Vec::new(), hard_state: Some(hard_state), sync: true })
+        Some(WalAppend { number: 0, mark: None, entries: Vec::new(), hard_state: Some(hard_state), sync: true })
     }
 }

@@ -1,7 +1,7 @@
 //! The tail of the Raft log in memory. It implements raft-rs's `Storage`.
 //!
 //! The driver bounds its size: after a number of entries or bytes it has the store synced and compacts the log, see
-//! [`Tail::held_bytes`]. Entries that a member lacks may be evicted from memory and stay in the WAL (see [`super::older`]).
+//! [`LogTail::held_bytes`]. Entries that a member lacks may be evicted from memory and stay in the WAL (see [`super::evicted`]).
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -12,17 +12,17 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::convert;
-use crate::consensus::older::{Lacked, Older};
+use crate::consensus::evicted::{WalReadRequest, EvictedEntries};
 
 /// The memory overhead of an entry: here, in the queues of the WAL and of apply, and for its waiter.
 const ENTRY_BYTES: u64 = 256;
 
-pub struct Tail {
+pub struct LogTail {
     entries: VecDeque<Entry>,
     /// Index and term of the entry before the first one held.
     before: (Index, Term),
     /// The evicted entries, up to `before`, that the WAL still has.
-    older: Older,
+    evicted: EvictedEntries,
     held_bytes: u64,
     /// Entries up to here are applied.
     applied: Index,
@@ -35,15 +35,15 @@ pub struct Tail {
     wanted: Cell<bool>,
 }
 
-impl Tail {
+impl LogTail {
     /// A tail that starts after the entry `before` (index, term).
-    pub fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> Tail {
+    pub fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> LogTail {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let conf_state = convert::to_conf_state(&SnapshotMark { voters, learners, ..SnapshotMark::default() });
-        Tail {
+        LogTail {
             entries: VecDeque::new(),
             before,
-            older: Older::new(before),
+            evicted: EvictedEntries::new(before),
             held_bytes: 0,
             applied: before.0,
             unapplied_bytes: 0,
@@ -55,13 +55,13 @@ impl Tail {
     }
 
     /// The tail of a recovered WAL, with the members that the store has at the index `applied`.
-    pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> Tail {
+    pub fn recovered(recovered: Recovered, members: &Members, applied: Index) -> LogTail {
         let mut hard_state = recovered.hard_state;
         // An applied entry was committed, though the process may have died before the WAL recorded that.
         hard_state.commit = hard_state.commit.max(applied);
         let before = (recovered.snapshot.index, recovered.snapshot.term);
-        let SnapshotMark { voters, learners, .. } = members.mark(applied, Term::new(0));
-        let mut tail = Tail::new(before, &hard_state, &voters, &learners);
+        let SnapshotMark { voters, learners, .. } = members.snapshot_mark(applied, Term::new(0));
+        let mut tail = LogTail::new(before, &hard_state, &voters, &learners);
         tail.extend(recovered.entries);
         tail
     }
@@ -121,7 +121,7 @@ impl Tail {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
         (self.before, self.applied) = ((mark.index, mark.term), mark.index);
-        self.older.restart(self.before);
+        self.evicted.restart(self.before);
         self.conf_state = convert::to_conf_state(mark);
         self.hard_state.commit = self.hard_state.commit.max(mark.index.get());
     }
@@ -162,20 +162,20 @@ impl Tail {
     }
 
     /// Compacts the log up to `through`. An earlier index has no effect.
-    pub fn release(&mut self, through: Index) {
-        self.unload(through);
-        self.older.release(through.min(self.before.0));
+    pub fn compact(&mut self, through: Index) {
+        self.evict(through);
+        self.evicted.compact(through.min(self.before.0));
     }
 
     /// Evicts the entries up to `through` from memory. The WAL keeps them until they are compacted.
-    pub(crate) fn unload(&mut self, through: Index) {
+    pub(crate) fn evict(&mut self, through: Index) {
         // Evicted entries are applied, though that may not have been reported here yet.
         self.set_applied(through);
         while self.first() <= through {
             let Some(entry) = self.entries.pop_front() else { return };
             self.held_bytes -= bytes_of(&entry);
             self.before = (Index::new(entry.index), Term::new(entry.term));
-            self.older.push(&entry);
+            self.evicted.push(&entry);
         }
         assert!(
             self.applied >= self.before.0,
@@ -186,19 +186,19 @@ impl Tail {
     }
 
     /// The entries to read from the WAL for a lagging member.
-    pub fn lacked(&mut self) -> Option<Lacked> {
-        self.older.lacked(self.before.0)
+    pub fn next_read(&mut self) -> Option<WalReadRequest> {
+        self.evicted.next_read(self.before.0)
     }
 
     /// Stores entries read from the WAL, none if it has lost the first. Returns the context of the fetch that Raft can retry.
-    pub(crate) fn take_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
-        self.older.take(entries)
+    pub(crate) fn finish_read(&mut self, entries: Vec<LogEntry>) -> Option<GetEntriesContext> {
+        self.evicted.finish_read(entries)
     }
 
     /// The term of an entry. `None` for entries that the log does not have, save for the one before the first.
     pub(crate) fn term_of(&self, index: Index) -> Option<Term> {
         if index <= self.before.0 {
-            return self.older.term_of(index);
+            return self.evicted.term_of(index);
         }
         self.at(index).map(|entry| Term::new(entry.term))
     }
@@ -214,13 +214,13 @@ fn bytes_of(entry: &Entry) -> u64 {
 }
 
 /// The first entries that fit into `max_size`. One is returned whatever its size, or replication would stop at it.
-fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64>) -> Vec<Entry> {
-    let room = max_size.unwrap_or(u64::MAX);
+fn limit_size<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64>) -> Vec<Entry> {
+    let bytes_max = max_size.unwrap_or(u64::MAX);
     let mut size = 0;
     let mut found = Vec::new();
     for entry in entries {
         size += entry.data.len() as u64;
-        if size > room && !found.is_empty() {
+        if size > bytes_max && !found.is_empty() {
             break;
         }
         found.push(entry.clone());
@@ -228,7 +228,7 @@ fn fitting<'a>(entries: impl Iterator<Item = &'a Entry>, max_size: Option<u64>) 
     found
 }
 
-impl Storage for Tail {
+impl Storage for LogTail {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.hard_state.clone(), self.conf_state.clone()))
     }
@@ -238,26 +238,26 @@ impl Storage for Tail {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        question: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low < self.first().get() {
-            let read = self.older.entries(Index::new(low), question)?;
-            return Ok(fitting(read.iter().take_while(|entry| entry.index < high), max_size.into()));
+            let read = self.evicted.entries(Index::new(low), context)?;
+            return Ok(limit_size(read.iter().take_while(|entry| entry.index < high), max_size.into()));
         }
         assert!(high <= self.last().next().get(), "entries up to {high} asked of a log that ends at {}", self.last());
-        Ok(fitting((low..high).filter_map(|index| self.at(Index::new(index))), max_size.into()))
+        Ok(limit_size((low..high).filter_map(|index| self.at(Index::new(index))), max_size.into()))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.term_of(Index::new(index)) {
             Some(term) => Ok(term.get()),
-            None if index < self.older.before().get() => Err(StorageError::Compacted.into()),
+            None if index < self.evicted.before().get() => Err(StorageError::Compacted.into()),
             None => Err(StorageError::Unavailable.into()),
         }
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.older.before().next().get())
+        Ok(self.evicted.before().next().get())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
@@ -265,7 +265,7 @@ impl Storage for Tail {
     }
 
     fn snapshot(&self, request_index: u64, _: u64) -> raft::Result<Snapshot> {
-        let least = self.older.before().max(Index::new(request_index));
+        let least = self.evicted.before().max(Index::new(request_index));
         match self.prepared.take().filter(|mark| mark.index >= least) {
             Some(mark) => Ok(convert::to_snapshot(&mark)),
             None => {
@@ -293,13 +293,13 @@ mod tests {
     }
 
     /// After entry 5 of term 1, entries 6 to 10 of term 2, ten bytes each.
-    fn tail() -> Tail {
-        let mut tail = Tail::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
+    fn tail() -> LogTail {
+        let mut tail = LogTail::new((Index::new(5), Term::new(1)), &wal::HardState::default(), &[1], &[]);
         tail.extend(entries(6..=10, 2, 10));
         tail
     }
 
-    fn indexes(tail: &Tail, low: u64, high: u64, max_size: Option<u64>) -> Vec<u64> {
+    fn indexes(tail: &LogTail, low: u64, high: u64, max_size: Option<u64>) -> Vec<u64> {
         let found = tail.entries(low, high, max_size, GetEntriesContext::empty(false)).unwrap();
         found.iter().map(|entry| entry.index).collect()
     }
@@ -321,11 +321,11 @@ mod tests {
         assert_eq!((tail.term(5), tail.term(6)), (Ok(1), Ok(2)));
         assert_eq!(tail.term(4), Err(StorageError::Compacted.into()));
         assert_eq!(tail.term(11), Err(StorageError::Unavailable.into()));
-        tail.release(Index::new(8));
+        tail.compact(Index::new(8));
         assert_eq!((tail.first().get(), tail.last().get(), tail.term(8)), (9, 10, Ok(2)));
         assert_eq!(tail.term(7), Err(StorageError::Compacted.into()));
-        tail.release(Index::new(3));
-        tail.release(Index::new(99));
+        tail.compact(Index::new(3));
+        tail.compact(Index::new(99));
         assert_eq!((tail.first().get(), tail.last().get(), tail.held_bytes()), (11, 10, 0));
         assert_eq!(tail.term(10), Ok(2));
         assert_eq!((tail.term(9), tail.first_index()), (Err(StorageError::Compacted.into()), Ok(11)));
@@ -334,21 +334,21 @@ mod tests {
     }
 
     #[test]
-    fn what_has_left_memory_is_read_from_the_log_when_a_member_lacks_it() {
+    fn evicted_entries_are_read_from_the_wal_for_a_lagging_member() {
         let mut tail = tail();
-        let ask = |tail: &Tail, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
+        let ask = |tail: &LogTail, low| tail.entries(low, 11, Some(15), GetEntriesContext::empty(true));
         let later = Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
-        tail.unload(Index::new(9));
+        tail.evict(Index::new(9));
         assert_eq!((tail.first().get(), tail.first_index(), tail.term(5), tail.term(7)), (10, Ok(6), Ok(1), Ok(2)));
-        assert!(tail.lacked().is_none(), "nobody has asked");
+        assert!(tail.next_read().is_none(), "nobody has asked");
         assert_eq!(ask(&tail, 7), later);
-        assert!(tail.lacked().is_some() && tail.lacked().is_none(), "one after the other");
+        assert!(tail.next_read().is_some() && tail.next_read().is_none(), "one after the other");
         // A second fetch during the read.
         assert_eq!(ask(&tail, 7), later);
-        assert!(tail.take_read(entries(7..=8, 2, 10)).is_some());
-        assert!(tail.lacked().is_none() && ask(&tail, 8).is_ok_and(|found| found.len() == 1));
+        assert!(tail.finish_read(entries(7..=8, 2, 10)).is_some());
+        assert!(tail.next_read().is_none() && ask(&tail, 8).is_ok_and(|found| found.len() == 1));
         assert_eq!(ask(&tail, 9), later);
-        assert!(tail.lacked().is_some() && tail.take_read(Vec::new()).is_some());
+        assert!(tail.next_read().is_some() && tail.finish_read(Vec::new()).is_some());
         assert_eq!(ask(&tail, 9), Err(StorageError::Compacted.into()), "the log no longer has it");
         assert_eq!((tail.first_index(), tail.term(9)), (Ok(10), Ok(2)));
     }

@@ -16,19 +16,19 @@
 //! the message's index. The driver makes the checks that need the receiver's own log.
 
 use bytes::{Buf, BufMut, Bytes};
-use kuorum_state::cluster::Change;
+use kuorum_state::cluster::MemberChange;
 use kuorum_wal::{EntryKind, Index, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
-use crate::consensus::proposals::{Declined, Payload, Place, Placement};
+use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Placement};
 
 /// The position that is encoded for declined proposals.
-const NOWHERE: Place = Place { index: Index::new(0), term: Term::new(0) };
+const NO_POSITION: EntryPosition = EntryPosition { index: Index::new(0), term: Term::new(0) };
 const REJECT: u8 = 1;
 /// Bytes of a message without context and entries.
-const HEAD_BYTES: usize = 2 + 10 * 8;
+const HEADER_BYTES: usize = 2 + 10 * 8;
 /// Bytes of an entry without its data.
-const ENTRY_HEAD_BYTES: usize = 1 + 2 * 8 + 4;
+const ENTRY_HEADER_BYTES: usize = 1 + 2 * 8 + 4;
 
 /// The message types that peers may send. The others are local, and raft-rs would treat them as this member's own.
 const KINDS: [(MessageType, u8); 11] = [
@@ -52,8 +52,8 @@ pub fn is_urgent(kind: MessageType) -> bool {
 
 /// Bytes that [`encode`] adds.
 pub fn encoded_len(message: &Message) -> usize {
-    let entries: usize = message.entries.iter().map(|entry| ENTRY_HEAD_BYTES + entry.data.len()).sum();
-    HEAD_BYTES + 2 + message.context.len() + 4 + entries
+    let entries: usize = message.entries.iter().map(|entry| ENTRY_HEADER_BYTES + entry.data.len()).sum();
+    HEADER_BYTES + 2 + message.context.len() + 4 + entries
 }
 
 /// Appends the message to `out`.
@@ -102,7 +102,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
 /// What is wrong with it, in a few words.
 pub fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
     let bytes = &mut bytes;
-    if bytes.remaining() < HEAD_BYTES + 2 {
+    if bytes.remaining() < HEADER_BYTES + 2 {
         return Err("cut short");
     }
     let mut message = Message::default();
@@ -146,7 +146,7 @@ pub fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
 }
 
 fn entry(bytes: &mut &[u8]) -> Result<Entry, &'static str> {
-    if bytes.remaining() < ENTRY_HEAD_BYTES {
+    if bytes.remaining() < ENTRY_HEADER_BYTES {
         return Err("cut short");
     }
     let mut entry = Entry::default();
@@ -194,9 +194,9 @@ fn check(message: &Message) -> Result<(), &'static str> {
 }
 
 /// Appends forwarded proposals to `out`.
-pub(crate) fn encode_forward(entries: &[Payload], out: &mut Vec<u8>) {
-    for Payload { number, kind, data } in entries {
-        out.put_u64_le(*number);
+pub(crate) fn encode_forward(entries: &[ProposalPayload], out: &mut Vec<u8>) {
+    for ProposalPayload { request_id, kind, data } in entries {
+        out.put_u64_le(*request_id);
         out.put_u8(match kind {
             EntryKind::Normal => 0,
             EntryKind::ConfChange => 1,
@@ -209,13 +209,13 @@ pub(crate) fn encode_forward(entries: &[Payload], out: &mut Vec<u8>) {
 
 /// # Errors
 /// What is wrong with the bytes.
-pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<Payload>, &'static str> {
+pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<ProposalPayload>, &'static str> {
     let mut entries = Vec::new();
     while bytes.has_remaining() {
         if bytes.remaining() < 8 + 1 + 4 {
             return Err("cut short");
         }
-        let number = bytes.get_u64_le();
+        let request_id = bytes.get_u64_le();
         let kind = match bytes.get_u8() {
             0 => EntryKind::Normal,
             1 => EntryKind::ConfChange,
@@ -234,28 +234,28 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<Payload>, &'static 
         // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a network.
         let data = match kind {
             EntryKind::Normal => data,
-            _ => match Change::decode(&data) {
-                Ok(change) => change.encode(number),
+            _ => match MemberChange::decode(&data) {
+                Ok(change) => change.encode(request_id),
                 Err(_) => return Err("with a malformed ConfChange"),
             },
         };
-        entries.push(Payload { number, kind, data });
+        entries.push(ProposalPayload { request_id, kind, data });
     }
     Ok(entries)
 }
 
 /// Appends a leader's placement to `out`.
 pub(crate) fn encode_placement(placement: &Placement, out: &mut Vec<u8>) {
-    let (outcome, place) = match placement.outcome {
-        Ok(place) => (0, place),
-        Err(Declined::NotLeader) => (1, NOWHERE),
-        Err(Declined::TooManyRequests) => (2, NOWHERE),
-        Err(Declined::ReconfigurationPending) => (3, NOWHERE),
+    let (outcome, position) = match placement.outcome {
+        Ok(position) => (0, position),
+        Err(Declined::NotLeader) => (1, NO_POSITION),
+        Err(Declined::TooManyRequests) => (2, NO_POSITION),
+        Err(Declined::ReconfigurationPending) => (3, NO_POSITION),
     };
     out.put_u8(outcome);
-    out.put_u64_le(place.index.get());
-    out.put_u64_le(place.term.get());
-    for number in &placement.numbers {
+    out.put_u64_le(position.index.get());
+    out.put_u64_le(position.term.get());
+    for number in &placement.request_ids {
         out.put_u64_le(*number);
     }
 }
@@ -267,20 +267,20 @@ pub(crate) fn decode_placement(mut bytes: &[u8]) -> Result<Placement, &'static s
         return Err("cut short");
     }
     let outcome = bytes.get_u8();
-    let place = Place { index: Index::new(bytes.get_u64_le()), term: Term::new(bytes.get_u64_le()) };
+    let position = EntryPosition { index: Index::new(bytes.get_u64_le()), term: Term::new(bytes.get_u64_le()) };
     let outcome = match outcome {
-        0 if place.index.get() > u64::MAX / 2 => return Err("with an impossible log index"),
-        0 => Ok(place),
+        0 if position.index.get() > u64::MAX / 2 => return Err("with an impossible log index"),
+        0 => Ok(position),
         1 => Err(Declined::NotLeader),
         2 => Err(Declined::TooManyRequests),
         3 => Err(Declined::ReconfigurationPending),
         _ => return Err("with an unknown outcome"),
     };
-    let mut numbers = Vec::with_capacity(bytes.remaining() / 8);
+    let mut request_ids = Vec::with_capacity(bytes.remaining() / 8);
     while bytes.has_remaining() {
-        numbers.push(bytes.get_u64_le());
+        request_ids.push(bytes.get_u64_le());
     }
-    Ok(Placement { numbers, outcome })
+    Ok(Placement { request_ids, outcome })
 }
 
 #[cfg(test)]
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_as_they_were() {
+    fn messages_round_trip() {
         assert_eq!(decode(&encoded(&append())), Ok(append()));
         let mut vote = Message::default();
         vote.set_msg_type(MessageType::MsgRequestVoteResponse);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_cut_short_anywhere_is_refused() {
+    fn a_truncated_message_is_refused() {
         let bytes = encoded(&append());
         for length in 0..bytes.len() {
             assert_eq!(decode(&bytes[..length]), Err("cut short"), "at {length}");
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_would_die_of_is_refused() {
+    fn messages_that_would_panic_raft_are_refused() {
         let refused = |change: &dyn Fn(&mut Message)| {
             let mut message = append();
             change(&mut message);
@@ -350,23 +350,23 @@ mod tests {
     #[test]
     fn bytes_that_mean_nothing_are_refused() {
         let mut bytes = encoded(&append());
-        for (place, value, words) in
+        for (position, value, text) in
             [(0, 0, "of an unknown kind"), (0, 99, "of an unknown kind"), (1, 2, "with an unknown flag")]
         {
-            let before = std::mem::replace(&mut bytes[place], value);
-            assert_eq!(decode(&bytes), Err(words));
-            bytes[place] = before;
+            let before = std::mem::replace(&mut bytes[position], value);
+            assert_eq!(decode(&bytes), Err(text));
+            bytes[position] = before;
         }
-        let first_entry = HEAD_BYTES + 2 + 4;
+        let first_entry = HEADER_BYTES + 2 + 4;
         bytes[first_entry] = 3;
         assert_eq!(decode(&bytes), Err("with an entry of an unknown kind"));
     }
 
     #[test]
-    fn commands_and_placements_come_back_as_they_were() {
-        let change = Change::Remove(MemberId(5)).encode(u64::MAX);
+    fn commands_and_placements_round_trip() {
+        let change = MemberChange::Remove(MemberId(5)).encode(u64::MAX);
         let change_bytes = change.len();
-        let payload = |number, kind, data| Payload { number, kind, data };
+        let payload = |request_id, kind, data| ProposalPayload { request_id, kind, data };
         let entries = vec![
             payload(7, EntryKind::Normal, Bytes::from_static(b"put")),
             payload(u64::MAX, EntryKind::ConfChange, change),
@@ -385,10 +385,10 @@ mod tests {
         bytes[last] = 0xff;
         assert_eq!(decode_forward(&bytes), Err("with a malformed ConfChange"));
 
-        let place = Place { index: Index::new(5), term: Term::new(2) };
+        let position = EntryPosition { index: Index::new(5), term: Term::new(2) };
         let declined = [Declined::NotLeader, Declined::TooManyRequests, Declined::ReconfigurationPending];
-        for outcome in declined.into_iter().map(Err).chain([Ok(place)]) {
-            let placement = Placement { numbers: vec![1, u64::MAX], outcome };
+        for outcome in declined.into_iter().map(Err).chain([Ok(position)]) {
+            let placement = Placement { request_ids: vec![1, u64::MAX], outcome };
             let mut bytes = Vec::new();
             encode_placement(&placement, &mut bytes);
             assert_eq!(decode_placement(&bytes), Ok(placement));

@@ -3,33 +3,33 @@
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use super::frame::{self, Kind, Reader};
-use super::socket::Socket;
+use super::frame::{self, FrameKind, FrameReader};
+use super::socket::PeerSocket;
 
 /// How long the receiver may take to read, because it writes to its disk meanwhile.
-const WRITE_PATIENCE: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection whose handshake is complete.
-pub struct Conversation {
-    connection: Reader<Socket>,
+pub struct TransferConnection {
+    connection: FrameReader<PeerSocket>,
     buffer: Vec<u8>,
     /// Whether the peer is a known member. Guests create no metric series.
     pub(crate) is_with_member: bool,
 }
 
-impl Conversation {
-    pub(super) fn new(connection: Reader<Socket>, is_with_member: bool) -> Conversation {
-        Conversation { connection, buffer: Vec::new(), is_with_member }
+impl TransferConnection {
+    pub(super) fn new(connection: FrameReader<PeerSocket>, is_with_member: bool) -> TransferConnection {
+        TransferConnection { connection, buffer: Vec::new(), is_with_member }
     }
 
     /// # Errors
     /// An I/O error. The connection is then unusable.
-    pub fn send(&mut self, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    pub fn send(&mut self, kind: FrameKind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.buffer.clear();
         frame::write(&mut self.buffer, kind, write);
         let socket = self.connection.source();
-        socket.set_write_patience(WRITE_PATIENCE)?;
-        socket.set_unread_patience(WRITE_PATIENCE);
+        socket.set_write_timeout(WRITE_TIMEOUT)?;
+        socket.set_user_timeout(WRITE_TIMEOUT);
         socket.write_all(&self.buffer)
     }
 
@@ -37,15 +37,15 @@ impl Conversation {
     ///
     /// # Errors
     /// A timeout, or an I/O error that makes the connection unusable.
-    pub fn receive(&mut self, patience: Duration) -> io::Result<(Kind, &[u8])> {
-        self.connection.source().set_read_patience(patience)?;
+    pub fn receive(&mut self, timeout: Duration) -> io::Result<(FrameKind, &[u8])> {
+        self.connection.source().set_read_timeout(timeout)?;
         self.connection.next()
     }
 
     /// Sends a refusal and closes the connection.
-    pub fn refuse(mut self, sentence: &str) {
+    pub fn refuse(mut self, detail: &str) {
         // The peer may be gone, and then the refusal is not needed.
-        self.send(Kind::Refused, |out| out.extend_from_slice(sentence.as_bytes())).ok();
-        self.connection.source().finish();
+        self.send(FrameKind::Refused, |out| out.extend_from_slice(detail.as_bytes())).ok();
+        self.connection.source().shutdown_write();
     }
 }

@@ -9,7 +9,7 @@
 use std::io::{self, Read};
 
 /// Bytes of length and checksum.
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// Kind and payload of one frame. An append holds some mebibytes of entries, or a single larger one; a request of more than
 /// this many bytes can't be replicated.
 pub(super) const FRAME_BYTES_MAX: usize = 512 << 20;
@@ -20,7 +20,7 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 
 /// The type of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum FrameKind {
     /// A keepalive without payload.
     Ping,
     /// A Raft message.
@@ -49,43 +49,43 @@ pub enum Kind {
     Taken,
 }
 
-const KINDS: [Kind; 13] = [
-    Kind::Ping,
-    Kind::Message,
-    Kind::Forward,
-    Kind::Placed,
-    Kind::Ask,
-    Kind::Answer,
-    Kind::Hello,
-    Kind::Welcome,
-    Kind::Refused,
-    Kind::Head,
-    Kind::Rows,
-    Kind::End,
-    Kind::Taken,
+const KINDS: [FrameKind; 13] = [
+    FrameKind::Ping,
+    FrameKind::Message,
+    FrameKind::Forward,
+    FrameKind::Placed,
+    FrameKind::Ask,
+    FrameKind::Answer,
+    FrameKind::Hello,
+    FrameKind::Welcome,
+    FrameKind::Refused,
+    FrameKind::Head,
+    FrameKind::Rows,
+    FrameKind::End,
+    FrameKind::Taken,
 ];
 
 /// Appends a frame to `out` whose payload `write` appends.
 ///
 /// # Panics
 /// When the payload is larger than a frame may be, which admission rules out.
-pub(super) fn write(out: &mut Vec<u8>, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn write(out: &mut Vec<u8>, kind: FrameKind, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; HEAD_BYTES]);
+    out.extend_from_slice(&[0; HEADER_BYTES]);
     out.push(kind as u8);
     write(out);
-    let (head, body) = out[start..].split_at_mut(HEAD_BYTES);
+    let (header, body) = out[start..].split_at_mut(HEADER_BYTES);
     assert!(body.len() <= FRAME_BYTES_MAX, "a frame of {} bytes", body.len());
     let length = u32::try_from(body.len()).expect("FRAME_BYTES_MAX fits");
-    head[..4].copy_from_slice(&length.to_le_bytes());
-    head[4..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
+    header[..4].copy_from_slice(&length.to_le_bytes());
+    header[4..].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
 }
 
 /// The length of the first frames in `bytes`, up to `bytes_max` or one frame that is larger.
-pub(super) fn whole_bytes(bytes: &[u8], bytes_max: usize) -> usize {
+pub(super) fn whole_frames_len(bytes: &[u8], bytes_max: usize) -> usize {
     let mut end = 0;
     while let Some(length) = bytes[end..].first_chunk::<4>() {
-        let next = end + HEAD_BYTES + u32::from_le_bytes(*length) as usize;
+        let next = end + HEADER_BYTES + u32::from_le_bytes(*length) as usize;
         if end > 0 && next > bytes_max {
             break;
         }
@@ -95,7 +95,7 @@ pub(super) fn whole_bytes(bytes: &[u8], bytes_max: usize) -> usize {
 }
 
 /// Reads frames off a connection.
-pub(super) struct Reader<R> {
+pub(super) struct FrameReader<R> {
     source: R,
     /// The bytes that were read and not yet returned are at `start..end`.
     buffer: Vec<u8>,
@@ -105,9 +105,9 @@ pub(super) struct Reader<R> {
     pub(super) frame_bytes_max: usize,
 }
 
-impl<R: Read> Reader<R> {
-    pub(super) fn new(source: R) -> Reader<R> {
-        Reader { source, buffer: Vec::new(), start: 0, end: 0, frame_bytes_max: FRAME_BYTES_MAX }
+impl<R: Read> FrameReader<R> {
+    pub(super) fn new(source: R) -> FrameReader<R> {
+        FrameReader { source, buffer: Vec::new(), start: 0, end: 0, frame_bytes_max: FRAME_BYTES_MAX }
     }
 
     /// The underlying connection, which may be written to as well.
@@ -124,18 +124,18 @@ impl<R: Read> Reader<R> {
     ///
     /// # Errors
     /// `InvalidData` for an invalid frame, `UnexpectedEof` at the end, or any I/O error of the connection.
-    pub(super) fn next(&mut self) -> io::Result<(Kind, &[u8])> {
+    pub(super) fn next(&mut self) -> io::Result<(FrameKind, &[u8])> {
         let length = loop {
             match self.length()? {
-                Some(length) if self.end - self.start >= HEAD_BYTES + length => break length,
-                wanted => self.fill(HEAD_BYTES + wanted.unwrap_or(0))?,
+                Some(length) if self.end - self.start >= HEADER_BYTES + length => break length,
+                wanted => self.fill(HEADER_BYTES + wanted.unwrap_or(0))?,
             }
         };
         let start = self.start;
-        self.start += HEAD_BYTES + length;
-        let body = &self.buffer[start + HEAD_BYTES..start + HEAD_BYTES + length];
-        let sum = u32::from_le_bytes(self.buffer[start + 4..start + 8].try_into().expect("four bytes"));
-        if crc32c::crc32c(body) != sum {
+        self.start += HEADER_BYTES + length;
+        let body = &self.buffer[start + HEADER_BYTES..start + HEADER_BYTES + length];
+        let checksum = u32::from_le_bytes(self.buffer[start + 4..start + 8].try_into().expect("four bytes"));
+        if crc32c::crc32c(body) != checksum {
             return Err(invalid("a frame with a wrong checksum"));
         }
         let (code, payload) = body.split_first().ok_or_else(|| invalid("an empty frame"))?;
@@ -145,8 +145,8 @@ impl<R: Read> Reader<R> {
     }
 
     fn length(&self) -> io::Result<Option<usize>> {
-        let Some(head) = self.buffer[self.start..self.end].first_chunk::<4>() else { return Ok(None) };
-        let length = usize::try_from(u32::from_le_bytes(*head)).unwrap_or(usize::MAX);
+        let Some(header) = self.buffer[self.start..self.end].first_chunk::<4>() else { return Ok(None) };
+        let length = usize::try_from(u32::from_le_bytes(*header)).unwrap_or(usize::MAX);
         if length == 0 || length > self.frame_bytes_max {
             return Err(invalid("no frame of this protocol"));
         }
@@ -200,9 +200,9 @@ mod tests {
 
     fn frames() -> Vec<u8> {
         let mut bytes = Vec::new();
-        write(&mut bytes, Kind::Ping, |_| ());
-        write(&mut bytes, Kind::Message, |out| out.extend_from_slice(&[7; 1_000]));
-        write(&mut bytes, Kind::Refused, |out| out.extend_from_slice(b"no"));
+        write(&mut bytes, FrameKind::Ping, |_| ());
+        write(&mut bytes, FrameKind::Message, |out| out.extend_from_slice(&[7; 1_000]));
+        write(&mut bytes, FrameKind::Refused, |out| out.extend_from_slice(b"no"));
         bytes
     }
 
@@ -210,10 +210,10 @@ mod tests {
     fn frames_come_back_however_they_arrive() {
         let bytes = frames();
         for step in [1, 7, 1_000, 1 << 20] {
-            let mut reader = Reader::new(Trickle(&bytes, step));
-            assert_eq!(reader.next().unwrap(), (Kind::Ping, &[][..]));
-            assert_eq!(reader.next().unwrap(), (Kind::Message, &[7; 1_000][..]));
-            assert_eq!(reader.next().unwrap(), (Kind::Refused, &b"no"[..]));
+            let mut reader = FrameReader::new(Trickle(&bytes, step));
+            assert_eq!(reader.next().unwrap(), (FrameKind::Ping, &[][..]));
+            assert_eq!(reader.next().unwrap(), (FrameKind::Message, &[7; 1_000][..]));
+            assert_eq!(reader.next().unwrap(), (FrameKind::Refused, &b"no"[..]));
             assert_eq!(reader.next().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         }
     }
@@ -221,21 +221,21 @@ mod tests {
     #[test]
     fn frames_are_told_apart_without_being_read() {
         let bytes = frames();
-        let first = HEAD_BYTES + 1;
-        assert_eq!([0, first, first + 1].map(|max| whole_bytes(&bytes, max)), [first; 3]);
-        assert_eq!(whole_bytes(&bytes[first..], first), HEAD_BYTES + 1_001);
-        assert_eq!((whole_bytes(&bytes, usize::MAX), whole_bytes(&[], 9)), (bytes.len(), 0));
+        let first = HEADER_BYTES + 1;
+        assert_eq!([0, first, first + 1].map(|max| whole_frames_len(&bytes, max)), [first; 3]);
+        assert_eq!(whole_frames_len(&bytes[first..], first), HEADER_BYTES + 1_001);
+        assert_eq!((whole_frames_len(&bytes, usize::MAX), whole_frames_len(&[], 9)), (bytes.len(), 0));
     }
 
     #[test]
     fn a_large_frame_takes_memory_for_its_time_only() {
         let mut bytes = Vec::new();
-        write(&mut bytes, Kind::Message, |out| out.resize(out.len() + 2 * KEPT_BYTES_MAX, 1));
-        write(&mut bytes, Kind::Ping, |_| ());
+        write(&mut bytes, FrameKind::Message, |out| out.resize(out.len() + 2 * KEPT_BYTES_MAX, 1));
+        write(&mut bytes, FrameKind::Ping, |_| ());
         bytes.extend(frames());
-        let mut reader = Reader::new(Trickle(&bytes, 100_000));
+        let mut reader = FrameReader::new(Trickle(&bytes, 100_000));
         assert_eq!(reader.next().unwrap().1.len(), 2 * KEPT_BYTES_MAX);
-        for kind in [Kind::Ping, Kind::Ping, Kind::Message, Kind::Refused] {
+        for kind in [FrameKind::Ping, FrameKind::Ping, FrameKind::Message, FrameKind::Refused] {
             assert_eq!(reader.next().unwrap().0, kind);
         }
         drop(reader.next().unwrap_err());
@@ -243,22 +243,22 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found() {
+    fn corruption_is_detected() {
         let bytes = frames();
-        for place in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[place] ^= 0x40;
-            let mut reader = Reader::new(&damaged[..]);
+        for offset in 0..bytes.len() {
+            let mut corrupt = bytes.clone();
+            corrupt[offset] ^= 0x40;
+            let mut reader = FrameReader::new(&corrupt[..]);
             let found = (0..3).find_map(|_| reader.next().err());
-            assert!(found.is_some(), "a flipped bit in byte {place} went unseen");
+            assert!(found.is_some(), "a flipped bit in byte {offset} went unseen");
         }
         let claims_much = [&u32::MAX.to_le_bytes()[..], &[0; 4]].concat();
-        let error = Reader::new(&claims_much[..]).next().unwrap_err();
+        let error = FrameReader::new(&claims_much[..]).next().unwrap_err();
         assert_eq!(error.to_string(), "no frame of this protocol");
-        assert_eq!(Reader::new(&[0; 8][..]).next().unwrap_err().to_string(), "no frame of this protocol");
+        assert_eq!(FrameReader::new(&[0; 8][..]).next().unwrap_err().to_string(), "no frame of this protocol");
         let mut unknown = 2_u32.to_le_bytes().to_vec();
         unknown.extend(crc32c::crc32c(&[99, 0]).to_le_bytes());
         unknown.extend([99, 0]);
-        assert_eq!(Reader::new(&unknown[..]).next().unwrap_err().to_string(), "a frame of an unknown kind");
+        assert_eq!(FrameReader::new(&unknown[..]).next().unwrap_err().to_string(), "a frame of an unknown kind");
     }
 }

@@ -2,17 +2,17 @@
 
 use kuorum_state::cluster::{ClusterId, MemberId};
 
-use super::frame::{self, Kind, Reader};
-use super::hello::{self, Hello, Reason, Stream};
+use super::frame::{self, FrameKind, FrameReader};
+use super::handshake::{self, Handshake, RefusalReason, PeerStream};
 
 /// Makes a seed of each payload, and one of a handshake and its refusal.
-pub fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
+pub fn seeds(payloads: Vec<(FrameKind, Vec<u8>)>) -> Vec<Vec<u8>> {
     let (cluster, from, to) = (ClusterId(1), MemberId(2), MemberId(3));
-    let greeting =
-        Hello { stream: Stream::Messages, cluster, from, to, data_dir: 4, peer_urls: vec!["http://a:1".into()] };
+    let handshake =
+        Handshake { stream: PeerStream::Messages, cluster, from, to, data_dir: 4, peer_urls: vec!["http://a:1".into()] };
     let mut seeds = vec![Vec::new(); payloads.len() + 1];
-    frame::write(&mut seeds[0], Kind::Hello, |out| greeting.encode(out));
-    frame::write(&mut seeds[0], Kind::Refused, |out| hello::encode_refusal(Reason::Removed, "removed", out));
+    frame::write(&mut seeds[0], FrameKind::Hello, |out| handshake.encode(out));
+    frame::write(&mut seeds[0], FrameKind::Refused, |out| handshake::encode_refusal(RefusalReason::Removed, "removed", out));
     for (seed, (kind, payload)) in seeds[1..].iter_mut().zip(payloads) {
         frame::write(seed, kind, |out| out.extend(payload));
     }
@@ -20,7 +20,7 @@ pub fn seeds(payloads: Vec<(Kind, Vec<u8>)>) -> Vec<Vec<u8>> {
 }
 
 /// `check_payload` gets the frames whose content other modules read.
-pub fn check(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
+pub fn check(input: &[u8], check_payload: fn(FrameKind, &[u8]) -> bool) -> bool {
     // Wraps the whole input in one frame with a correct length and checksum.
     if let Some(body) = input.get(8..) {
         let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -29,18 +29,18 @@ pub fn check(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
     check_frames(input, check_payload)
 }
 
-fn check_frames(input: &[u8], check_payload: fn(Kind, &[u8]) -> bool) -> bool {
-    let (mut reader, mut written, mut is_understood) = (Reader::new(input), Vec::new(), true);
+fn check_frames(input: &[u8], check_payload: fn(FrameKind, &[u8]) -> bool) -> bool {
+    let (mut reader, mut written, mut is_understood) = (FrameReader::new(input), Vec::new(), true);
     while let Ok((kind, payload)) = reader.next() {
         frame::write(&mut written, kind, |out| out.extend(payload));
         is_understood &= match kind {
-            Kind::Hello => Hello::decode(payload).is_ok_and(|greeting| {
+            FrameKind::Hello => Handshake::decode(payload).is_ok_and(|handshake| {
                 let mut again = Vec::new();
-                greeting.encode(&mut again);
-                assert_eq!(Hello::decode(&again), Ok(greeting));
+                handshake.encode(&mut again);
+                assert_eq!(Handshake::decode(&again), Ok(handshake));
                 true
             }),
-            Kind::Refused => hello::decode_refusal(payload).0 != Reason::Protocol,
+            FrameKind::Refused => handshake::decode_refusal(payload).0 != RefusalReason::Protocol,
             _ => check_payload(kind, payload),
         };
     }

@@ -14,15 +14,15 @@ pub const MAGIC: [u8; 8] = *b"kuorum\0\x01";
 /// The protocol version that both sides must speak.
 const PROTOCOL: u16 = 2;
 /// Bytes of a handshake without the URLs.
-const HELLO_BYTES: usize = 2 + 1 + 4 * 8;
+const FIXED_BYTES: usize = 2 + 1 + 4 * 8;
 /// Bytes of the URLs in a handshake.
 const URLS_BYTES_MAX: usize = 4_096;
 /// Bytes of a handshake frame, including its kind.
-pub(super) const GREETING_BYTES_MAX: usize = 1 + HELLO_BYTES + URLS_BYTES_MAX;
+pub(super) const HANDSHAKE_BYTES_MAX: usize = 1 + FIXED_BYTES + URLS_BYTES_MAX;
 
 /// The purpose of a connection. Each pair of members has one of each, in each direction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Stream {
+pub enum PeerStream {
     /// Raft messages.
     Messages,
     /// Forwarded proposals and peer RPCs, and their responses.
@@ -31,14 +31,14 @@ pub enum Stream {
     Snapshot,
 }
 
-impl Stream {
-    pub const ALL: [Stream; 3] = [Stream::Messages, Stream::Requests, Stream::Snapshot];
+impl PeerStream {
+    pub const ALL: [PeerStream; 3] = [PeerStream::Messages, PeerStream::Requests, PeerStream::Snapshot];
 }
 
 /// The handshake request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Hello {
-    pub stream: Stream,
+pub struct Handshake {
+    pub stream: PeerStream,
     pub cluster: ClusterId,
     pub from: MemberId,
     pub to: MemberId,
@@ -50,7 +50,7 @@ pub struct Hello {
 
 /// Why a handshake is refused. The dialling member decides by it whether to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum RefusalReason {
     /// The sender belongs to another cluster, or meant another member.
     Stranger,
     /// The sender was permanently removed from the cluster.
@@ -61,9 +61,9 @@ pub enum Reason {
     Protocol,
 }
 
-const REASONS: [Reason; 4] = [Reason::Stranger, Reason::Removed, Reason::Wiped, Reason::Protocol];
+const REASONS: [RefusalReason; 4] = [RefusalReason::Stranger, RefusalReason::Removed, RefusalReason::Wiped, RefusalReason::Protocol];
 
-impl Hello {
+impl Handshake {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16_le(PROTOCOL);
         out.put_u8(self.stream as u8);
@@ -79,8 +79,8 @@ impl Hello {
 
     /// # Errors
     /// Why the handshake is malformed.
-    pub(super) fn decode(mut bytes: &[u8]) -> Result<Hello, (Reason, String)> {
-        let wrong = |what: String| (Reason::Protocol, what);
+    pub(super) fn decode(mut bytes: &[u8]) -> Result<Handshake, (RefusalReason, String)> {
+        let wrong = |what: String| (RefusalReason::Protocol, what);
         if bytes.len() < 2 {
             return Err(wrong("a greeting cut short".to_owned()));
         }
@@ -90,30 +90,30 @@ impl Hello {
                 "the caller speaks protocol {protocol} of members, this member speaks {PROTOCOL}; run the same version"
             )));
         }
-        if !(HELLO_BYTES - 2..=HELLO_BYTES - 2 + URLS_BYTES_MAX).contains(&bytes.len()) {
+        if !(FIXED_BYTES - 2..=FIXED_BYTES - 2 + URLS_BYTES_MAX).contains(&bytes.len()) {
             return Err(wrong("a greeting of the wrong length".to_owned()));
         }
         let code = bytes.get_u8();
-        let stream = Stream::ALL.into_iter().find(|stream| *stream as u8 == code);
+        let stream = PeerStream::ALL.into_iter().find(|stream| *stream as u8 == code);
         let stream = stream.ok_or_else(|| wrong(format!("the caller wants a stream of unknown kind {code}")))?;
         let mut number = || bytes.get_u64_le();
         let (cluster, from, to) = (ClusterId(number()), MemberId(number()), MemberId(number()));
         let data_dir = number();
         let urls = str::from_utf8(bytes).map_err(|_| wrong("a greeting with URLs that are no text".to_owned()))?;
         let peer_urls = urls.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect();
-        Ok(Hello { stream, cluster, from, to, data_dir, peer_urls })
+        Ok(Handshake { stream, cluster, from, to, data_dir, peer_urls })
     }
 }
 
-pub(super) fn encode_refusal(reason: Reason, sentence: &str, out: &mut Vec<u8>) {
+pub(super) fn encode_refusal(reason: RefusalReason, detail: &str, out: &mut Vec<u8>) {
     out.put_u8(reason as u8);
-    out.put_slice(sentence.as_bytes());
+    out.put_slice(detail.as_bytes());
 }
 
-pub(super) fn decode_refusal(bytes: &[u8]) -> (Reason, String) {
-    let (code, sentence) = bytes.split_first().unwrap_or((&u8::MAX, &[]));
-    let reason = REASONS.into_iter().find(|reason| *reason as u8 == *code).unwrap_or(Reason::Protocol);
-    (reason, String::from_utf8_lossy(sentence).into_owned())
+pub(super) fn decode_refusal(bytes: &[u8]) -> (RefusalReason, String) {
+    let (code, detail) = bytes.split_first().unwrap_or((&u8::MAX, &[]));
+    let reason = REASONS.into_iter().find(|reason| *reason as u8 == *code).unwrap_or(RefusalReason::Protocol);
+    (reason, String::from_utf8_lossy(detail).into_owned())
 }
 
 #[cfg(test)]
@@ -121,31 +121,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greetings_come_back_as_they_were() {
-        for stream in Stream::ALL {
+    fn handshakes_round_trip() {
+        for stream in PeerStream::ALL {
             let (from, to) = (MemberId(u64::MAX), MemberId(2));
             let peer_urls = vec!["http://a:1".to_owned(), "http://b:2".to_owned()];
-            let hello = Hello { stream, cluster: ClusterId(7), from, to, data_dir: 3, peer_urls };
+            let hello = Handshake { stream, cluster: ClusterId(7), from, to, data_dir: 3, peer_urls };
             let mut bytes = Vec::new();
             hello.encode(&mut bytes);
-            assert_eq!(Hello::decode(&bytes), Ok(hello));
-            for length in 0..HELLO_BYTES {
-                assert_eq!(Hello::decode(&bytes[..length]).unwrap_err().0, Reason::Protocol);
+            assert_eq!(Handshake::decode(&bytes), Ok(hello));
+            for length in 0..FIXED_BYTES {
+                assert_eq!(Handshake::decode(&bytes[..length]).unwrap_err().0, RefusalReason::Protocol);
             }
-            assert_eq!(Hello::decode(&bytes[..HELLO_BYTES]).unwrap().peer_urls, [""; 0]);
-            bytes[HELLO_BYTES] = 0xff;
-            assert_eq!(Hello::decode(&bytes).unwrap_err().1, "a greeting with URLs that are no text");
-            bytes.resize(HELLO_BYTES + URLS_BYTES_MAX + 1, b'u');
-            assert_eq!(Hello::decode(&bytes).unwrap_err().1, "a greeting of the wrong length");
+            assert_eq!(Handshake::decode(&bytes[..FIXED_BYTES]).unwrap().peer_urls, [""; 0]);
+            bytes[FIXED_BYTES] = 0xff;
+            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "a greeting with URLs that are no text");
+            bytes.resize(FIXED_BYTES + URLS_BYTES_MAX + 1, b'u');
+            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "a greeting of the wrong length");
             bytes[0] = 9;
-            let words = "the caller speaks protocol 9 of members, this member speaks 2; run the same version";
-            assert_eq!(Hello::decode(&bytes).unwrap_err().1, words);
+            let text = "the caller speaks protocol 9 of members, this member speaks 2; run the same version";
+            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, text);
         }
         for reason in REASONS {
             let mut bytes = Vec::new();
             encode_refusal(reason, "no", &mut bytes);
             assert_eq!(decode_refusal(&bytes), (reason, "no".to_owned()));
         }
-        assert_eq!(decode_refusal(&[]), (Reason::Protocol, String::new()));
+        assert_eq!(decode_refusal(&[]), (RefusalReason::Protocol, String::new()));
     }
 }

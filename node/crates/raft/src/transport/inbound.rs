@@ -9,86 +9,86 @@ use kuorum_base::warn;
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
-use super::conversation::Conversation;
-use super::frame::{self, FRAME_BYTES_MAX, Kind, Reader};
-use super::hello::{self, GREETING_BYTES_MAX, Hello, MAGIC, Reason, Stream};
-use super::socket::{Closer, Socket};
-use super::{DEAD_AFTER, Inlet, Inner, Peers};
+use super::transfer::TransferConnection;
+use super::frame::{self, FRAME_BYTES_MAX, FrameKind, FrameReader};
+use super::handshake::{self, HANDSHAKE_BYTES_MAX, Handshake, MAGIC, RefusalReason, PeerStream};
+use super::socket::{SocketCloser, PeerSocket};
+use super::{IO_TIMEOUT, PeerHandler, PeersInner, Peers};
 
 /// Connections that may wait for their handshake: fewer than the peer URL accepts. A silent one is closed after
-/// [`GREETING_TIMEOUT`], or when this many newer ones have come.
-const GREETINGS_MAX: usize = 12;
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// [`HANDSHAKE_TIMEOUT`], or when this many newer ones have come.
+const HANDSHAKES_MAX: usize = 12;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest frame from a guest: several appends. A larger one ends the connection. By the next connection, a new member's log
 /// lists the leader.
 const GUEST_FRAME_BYTES_MAX: usize = 8 << 20;
 
 /// The inbound connections. Each peer has one for each stream, and a newer one closes the older.
-pub(super) struct Inbound {
+pub(super) struct InboundConnections {
     // A lock, because connections come and go on their own threads. It is held only for map operations.
-    open: Mutex<Open>,
+    open: Mutex<InboundState>,
     /// The transport, which knows the members and dials them.
-    peers: Weak<Inner>,
-    inlet: Arc<dyn Inlet>,
+    peers: Weak<PeersInner>,
+    handler: Arc<dyn PeerHandler>,
 }
 
 #[derive(Default)]
-struct Open {
+struct InboundState {
     /// The connections in their handshake, oldest first.
-    greeting: VecDeque<(u64, Closer)>,
+    handshaking: VecDeque<(u64, SocketCloser)>,
     serial: u64,
-    streams: HashMap<(MemberId, Stream), (u64, Closer)>,
+    streams: HashMap<(MemberId, PeerStream), (u64, SocketCloser)>,
     stopping: bool,
 }
 
-impl Open {
+impl InboundState {
     /// Takes a handshake slot for a connection. If none is free, closes the oldest pending one.
-    fn begin_greeting(&mut self, connection: &Socket) -> Option<u64> {
+    fn begin_handshake(&mut self, connection: &PeerSocket) -> Option<u64> {
         if self.stopping {
             return None;
         }
-        if self.greeting.len() >= GREETINGS_MAX
-            && let Some((_, silent)) = self.greeting.pop_front()
+        if self.handshaking.len() >= HANDSHAKES_MAX
+            && let Some((_, silent)) = self.handshaking.pop_front()
         {
             silent.close();
         }
         self.serial += 1;
-        self.greeting.push_back((self.serial, connection.closer()));
+        self.handshaking.push_back((self.serial, connection.closer()));
         Some(self.serial)
     }
 
-    fn end_greeting(&mut self, serial: u64) {
-        self.greeting.retain(|(other, _)| *other != serial);
+    fn end_handshake(&mut self, serial: u64) {
+        self.handshaking.retain(|(other, _)| *other != serial);
     }
 }
 
-impl Inbound {
-    pub(super) fn new(peers: Weak<Inner>, inlet: Arc<dyn Inlet>) -> Inbound {
-        Inbound { open: Mutex::default(), peers, inlet }
+impl InboundConnections {
+    pub(super) fn new(peers: Weak<PeersInner>, handler: Arc<dyn PeerHandler>) -> InboundConnections {
+        InboundConnections { open: Mutex::default(), peers, handler }
     }
 
-    /// Serves a connection that begins with [`MAGIC`], on a thread of its own. `guest` is dropped when it ends.
-    pub(super) fn accept(self: &Arc<Inbound>, connection: Socket, guest: impl Send + 'static) {
-        let Some(serial) = self.open.lock().begin_greeting(&connection) else { return };
+    /// Serves a connection that begins with [`MAGIC`], on a thread of its own. `permit` is dropped when it ends.
+    pub(super) fn accept(self: &Arc<InboundConnections>, connection: PeerSocket, permit: impl Send + 'static) {
+        let Some(serial) = self.open.lock().begin_handshake(&connection) else { return };
         let inbound = Arc::clone(self);
         let thread = std::thread::Builder::new().name("peer-in".into()).spawn(move || {
-            let greeted = inbound.greet(connection);
-            inbound.open.lock().end_greeting(serial);
-            match greeted {
+            let accepted = inbound.handshake(connection);
+            inbound.open.lock().end_handshake(serial);
+            match accepted {
                 Ok(Some((connection, hello))) => inbound.serve(connection, &hello),
                 Ok(None) => {}
                 Err(error) => warn!("a connection to the peer URL failed its handshake", error = error.to_string()),
             }
-            drop(guest);
+            drop(permit);
         });
         if let Err(error) = thread {
-            self.open.lock().end_greeting(serial);
+            self.open.lock().end_handshake(serial);
             warn!("can't start a thread for a peer connection", error = error.to_string());
         }
     }
 
     /// Ends every connection of a member, or of all.
-    pub(super) fn end(&self, member: Option<MemberId>) {
+    pub(super) fn close(&self, member: Option<MemberId>) {
         let mut open = self.open.lock();
         open.stopping |= member.is_none();
         for ((from, _), (_, connection)) in &open.streams {
@@ -99,44 +99,44 @@ impl Inbound {
     }
 
     /// Reads and answers the handshake. `None` if it was refused.
-    fn greet(&self, mut socket: Socket) -> io::Result<Option<(Reader<Socket>, Hello)>> {
-        socket.set_hurry(Some(GREETING_TIMEOUT));
-        socket.set_write_patience(GREETING_TIMEOUT)?;
+    fn handshake(&self, mut socket: PeerSocket) -> io::Result<Option<(FrameReader<PeerSocket>, Handshake)>> {
+        socket.set_deadline(Some(HANDSHAKE_TIMEOUT));
+        socket.set_write_timeout(HANDSHAKE_TIMEOUT)?;
         let mut magic = [0; MAGIC.len()];
         socket.read_exact(&mut magic)?;
-        let mut reader = Reader::new(socket);
-        reader.frame_bytes_max = GREETING_BYTES_MAX;
+        let mut reader = FrameReader::new(socket);
+        reader.frame_bytes_max = HANDSHAKE_BYTES_MAX;
         let (kind, payload) = reader.next()?;
         let checked = match kind {
-            Kind::Hello => Hello::decode(payload).and_then(|hello| self.peers()?.admit(&hello).map(|()| hello)),
-            _ => Err((Reason::Protocol, "the first frame is no greeting".to_owned())),
+            FrameKind::Hello => Handshake::decode(payload).and_then(|hello| self.peers()?.admit(&hello).map(|()| hello)),
+            _ => Err((RefusalReason::Protocol, "the first frame is no greeting".to_owned())),
         };
         let mut answer = Vec::new();
         match &checked {
-            Ok(_) => frame::write(&mut answer, Kind::Welcome, |_| ()),
-            Err((reason, sentence)) => {
-                frame::write(&mut answer, Kind::Refused, |out| hello::encode_refusal(*reason, sentence, out));
+            Ok(_) => frame::write(&mut answer, FrameKind::Welcome, |_| ()),
+            Err((reason, detail)) => {
+                frame::write(&mut answer, FrameKind::Refused, |out| handshake::encode_refusal(*reason, detail, out));
             }
         }
         reader.source().write_all(&answer)?;
         match checked {
             Ok(hello) => {
                 reader.frame_bytes_max = FRAME_BYTES_MAX;
-                reader.source().set_hurry(None);
+                reader.source().set_deadline(None);
                 Ok(Some((reader, hello)))
             }
-            Err((_, sentence)) => {
-                warn!("refused a connection on the peer URL", reason = sentence);
+            Err((_, detail)) => {
+                warn!("refused a connection on the peer URL", reason = detail);
                 Ok(None)
             }
         }
     }
 
-    fn peers(&self) -> Result<Peers, (Reason, String)> {
-        self.peers.upgrade().map(Peers).ok_or_else(|| (Reason::Protocol, "this member stops".to_owned()))
+    fn peers(&self) -> Result<Peers, (RefusalReason, String)> {
+        self.peers.upgrade().map(Peers).ok_or_else(|| (RefusalReason::Protocol, "this member stops".to_owned()))
     }
 
-    fn serve(&self, mut connection: Reader<Socket>, hello: &Hello) {
+    fn serve(&self, mut connection: FrameReader<PeerSocket>, hello: &Handshake) {
         let name = (hello.from, hello.stream);
         let Ok(peers) = self.peers() else { return };
         let serial = {
@@ -150,19 +150,19 @@ impl Inbound {
                 older.close();
             }
             // Under the lock, because the end of an older connection may have just dropped the peer's links.
-            peers.meet(hello);
+            peers.register_inbound(hello);
             serial
         };
         let ended = match hello.stream {
-            Stream::Snapshot => {
-                let is_with_member = peers.counts(hello.from).is_some();
-                self.inlet.converse(hello.from, Conversation::new(connection, is_with_member));
+            PeerStream::Snapshot => {
+                let is_with_member = peers.member_metrics(hello.from).is_some();
+                self.handler.receive_snapshot(hello.from, TransferConnection::new(connection, is_with_member));
                 "the transfer is over".to_owned()
             }
-            Stream::Messages => self.read_all(&peers, connection, hello),
-            Stream::Requests => {
+            PeerStream::Messages => self.read_all(&peers, connection, hello),
+            PeerStream::Requests => {
                 let ended = self.read_all(&peers, connection, hello);
-                self.inlet.unheard(hello.from);
+                self.handler.requests_lost(hello.from);
                 ended
             }
         };
@@ -170,11 +170,11 @@ impl Inbound {
         if open.streams.get(&name).is_some_and(|(current, _)| *current == serial) {
             open.streams.remove(&name);
             let is_last = !open.streams.keys().any(|(from, _)| *from == hello.from);
-            peers.caller_left(hello.from, is_last);
+            peers.inbound_closed(hello.from, is_last);
         }
         let stopping = open.stopping;
         drop(open);
-        if !stopping && hello.stream != Stream::Snapshot {
+        if !stopping && hello.stream != PeerStream::Snapshot {
             warn!(
                 "lost TCP streaming connection with remote peer",
                 "remote-peer-id" = hello.from.to_string(),
@@ -184,8 +184,8 @@ impl Inbound {
         }
     }
 
-    fn read_all(&self, peers: &Peers, mut reader: Reader<Socket>, hello: &Hello) -> String {
-        if let Err(error) = reader.source().set_read_patience(DEAD_AFTER) {
+    fn read_all(&self, peers: &Peers, mut reader: FrameReader<PeerSocket>, hello: &Handshake) -> String {
+        if let Err(error) = reader.source().set_read_timeout(IO_TIMEOUT) {
             return error.to_string();
         }
         // `None` while the peer is not a known member.
@@ -193,7 +193,7 @@ impl Inbound {
         let mut is_known = false;
         loop {
             if received.is_none() {
-                received = peers.counts(hello.from);
+                received = peers.member_metrics(hello.from);
                 reader.frame_bytes_max = if received.is_some() { FRAME_BYTES_MAX } else { GUEST_FRAME_BYTES_MAX };
             }
             let next = reader.next();
@@ -201,14 +201,14 @@ impl Inbound {
                 received.received_bytes.increment(payload.len() as u64);
             }
             if !is_known {
-                match peers.look_again(hello) {
+                match peers.recheck(hello) {
                     Ok(known) => is_known = known,
-                    Err(sentence) => return sentence,
+                    Err(detail) => return detail,
                 }
             }
             let taken = match next {
-                Ok((Kind::Ping, _)) => Ok(()),
-                Ok((kind, payload)) => self.inlet.frame(hello.from, kind, payload),
+                Ok((FrameKind::Ping, _)) => Ok(()),
+                Ok((kind, payload)) => self.handler.frame(hello.from, kind, payload),
                 Err(error) => {
                     if let Some(received) = &received {
                         received.received_failures.increment(1);
@@ -216,8 +216,8 @@ impl Inbound {
                     return error.to_string();
                 }
             };
-            if let Err(words) = taken {
-                return words;
+            if let Err(text) = taken {
+                return text;
             }
         }
     }

@@ -4,7 +4,7 @@
 //! notified. Urgent frames overtake bulk frames.
 //!
 //! The exit of a peer's process is detected at once. The OS closes its connections. The end of the inbound one makes the link
-//! probe its own ([`Link::look`]), and redialling the same address finds nothing listening. A peer that is only slow still
+//! probe its own ([`PeerLink::look`]), and redialling the same address finds nothing listening. A peer that is only slow still
 //! accepts the connection, and a partitioned one does not respond at all.
 
 use std::io::{self, Write as _};
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use kuorum_base::{info, metrics, warn};
 use parking_lot::{Condvar, Mutex};
 
-use super::Inlet;
-use super::call::{Call, Failure, Place};
-use super::frame::{self, Kind, Reader};
-use super::hello::Stream;
-use super::socket::{Closer, Socket};
+use super::PeerHandler;
+use super::dial::{DialParams, DialError, ResolvedPeer};
+use super::frame::{self, FrameKind, FrameReader};
+use super::handshake::PeerStream;
+use super::socket::{SocketCloser, PeerSocket};
 
 /// Bytes that may be queued. Beyond it frames are dropped, and Raft probes until the peer keeps up again.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -30,39 +30,39 @@ const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Bytes of bulk that are written at a time, or one larger frame.
 const BULK_BYTES: usize = 256 << 10;
 /// How long requests may take to be written. Their waiters time out soon after.
-const REQUESTS_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reconnect backoff. It is short at first, because a member that restarts is soon back.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The idle time after which a ping is sent. It fits several times into [`super::DEAD_AFTER`].
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The idle time after which a ping is sent. It fits several times into [`super::IO_TIMEOUT`].
 const PING_AFTER: Duration = Duration::from_secs(1);
 /// How many claimed URLs are tried. Seven members with two URLs each may have swapped addresses.
 const CLAIMED_MAX: usize = 12;
 /// How long a connection to a claimed URL lasts, unless the member list confirms that URL.
 const CLAIMED_FOR: Duration = Duration::from_secs(10);
 /// The first interval between probes of a suspect connection. An exiting process closes its connections one after another.
-const LOOK_AFTER: Duration = Duration::from_millis(1);
+const PROBE_AFTER: Duration = Duration::from_millis(1);
 
-/// A running link. Ends when told to by [`Link::stop`].
-pub(super) struct Link {
-    stream: Stream,
-    shared: Arc<Shared>,
+/// A running link. Ends when told to by [`PeerLink::stop`].
+pub(super) struct PeerLink {
+    stream: PeerStream,
+    shared: Arc<LinkShared>,
     thread: JoinHandle<()>,
 }
 
-struct Shared {
-    queue: Mutex<Queue>,
+struct LinkShared {
+    queue: Mutex<LinkQueue>,
     changed: Condvar,
     /// Set once the peer is a known member. A guest creates no metric series.
-    counts: OnceLock<metrics::Peer>,
+    peer_metrics: OnceLock<metrics::PeerMetrics>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct LinkQueue {
     urgent: Vec<u8>,
     bulk: Vec<u8>,
     /// Closes the connection when the link stops, which aborts a running write.
-    connection: Option<Closer>,
+    connection: Option<SocketCloser>,
     /// When the connection was established.
     since: Option<Instant>,
     urls: Vec<String>,
@@ -71,43 +71,43 @@ struct Queue {
     /// anyone can connect and make such a claim.
     claimed_urls: Vec<String>,
     /// The connection must be probed.
-    look: bool,
+    should_probe: bool,
     /// The peer has connected to this member since the last dial, so it is up.
-    has_called: bool,
+    has_connected: bool,
     stopping: bool,
 }
 
-impl Link {
+impl PeerLink {
     /// Starts a link that dials these URLs.
-    pub(super) fn start(call: Call, urls: Vec<String>, inlet: Arc<dyn Inlet>) -> io::Result<Link> {
-        let own_urls = call.hello.peer_urls.clone();
-        let queue = Mutex::new(Queue { urls, own_urls, ..Queue::default() });
-        let shared = Arc::new(Shared { queue, changed: Condvar::new(), counts: OnceLock::new() });
-        let stream = call.hello.stream;
+    pub(super) fn start(params: DialParams, urls: Vec<String>, handler: Arc<dyn PeerHandler>) -> io::Result<PeerLink> {
+        let own_urls = params.hello.peer_urls.clone();
+        let queue = Mutex::new(LinkQueue { urls, own_urls, ..LinkQueue::default() });
+        let shared = Arc::new(LinkShared { queue, changed: Condvar::new(), peer_metrics: OnceLock::new() });
+        let stream = params.hello.stream;
         let dialer = Dialer {
             shared: Arc::clone(&shared),
-            call,
-            inlet,
-            said: Default::default(),
-            led_to: None,
+            params,
+            handler,
+            last_warnings: Default::default(),
+            last_peer: None,
             url: String::new(),
             is_claimed: false,
         };
         let thread = std::thread::Builder::new().name("peer-out".into()).spawn(move || dialer.run())?;
-        Ok(Link { stream, shared, thread })
+        Ok(PeerLink { stream, shared, thread })
     }
 
     /// Queues a frame. Returns false if it was dropped because the queue is full.
-    pub(super) fn send(&self, urgent: bool, kind: Kind, write: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(super) fn send(&self, urgent: bool, kind: FrameKind, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut queue = self.shared.queue.lock();
-        let room = match (&queue.connection, self.stream) {
+        let bytes_max = match (&queue.connection, self.stream) {
             (Some(_), _) => QUEUE_BYTES_MAX,
             // Raft messages may be lost, but a request has a waiter and must fail at once.
-            (None, Stream::Messages) => UNCONNECTED_BYTES_MAX,
-            (None, Stream::Requests | Stream::Snapshot) => return false,
+            (None, PeerStream::Messages) => UNCONNECTED_BYTES_MAX,
+            (None, PeerStream::Requests | PeerStream::Snapshot) => return false,
         };
         let waiting = queue.urgent.len() + queue.bulk.len();
-        if waiting > room {
+        if waiting > bytes_max {
             return false;
         }
         let buffer = if urgent { &mut queue.urgent } else { &mut queue.bulk };
@@ -120,32 +120,32 @@ impl Link {
     }
 
     /// Marks the peer as a known member. From now on its refusals are trusted, and it has metrics.
-    pub(super) fn is_to_member(&self, counts: impl FnOnce() -> metrics::Peer) {
-        self.shared.counts.get_or_init(|| {
-            let counts = counts();
-            counts.known.set(1.0);
-            if self.stream == Stream::Messages && self.connected_for().is_some() {
-                counts.active.set(1.0);
+    pub(super) fn mark_member(&self, peer_metrics: impl FnOnce() -> metrics::PeerMetrics) {
+        self.shared.peer_metrics.get_or_init(|| {
+            let peer_metrics = peer_metrics();
+            peer_metrics.known.set(1.0);
+            if self.stream == PeerStream::Messages && self.connected_for().is_some() {
+                peer_metrics.active.set(1.0);
             }
-            counts
+            peer_metrics
         });
     }
 
     /// Has the link probe its connection, which may have ended.
-    pub(super) fn look(&self) {
-        self.shared.queue.lock().look = true;
+    pub(super) fn probe(&self) {
+        self.shared.queue.lock().should_probe = true;
         self.shared.changed.notify_one();
     }
 
     /// Reports that the peer has connected and advertises these URLs. The link redials without further backoff.
-    pub(super) fn call_back(&self, urls: &[String]) {
-        self.may_be_at(urls);
-        self.shared.queue.lock().has_called = true;
+    pub(super) fn dial_back(&self, urls: &[String]) {
+        self.set_claimed_urls(urls);
+        self.shared.queue.lock().has_connected = true;
         self.shared.changed.notify_one();
     }
 
     /// Sets the URLs to try if the peer is not at those in the member list.
-    pub(super) fn may_be_at(&self, urls: &[String]) {
+    pub(super) fn set_claimed_urls(&self, urls: &[String]) {
         let mut queue = self.shared.queue.lock();
         // A peer that is known to use TLS is never dialled without it.
         let is_plain = |url: &String| !url.starts_with("https://") && !url.starts_with("unixs://");
@@ -184,7 +184,7 @@ impl Link {
     }
 }
 
-impl Queue {
+impl LinkQueue {
     /// The URL for a dial attempt, and whether it is a claimed one. After a failure, every second attempt uses a claimed URL.
     fn url(&self, attempt: usize, failed: usize) -> Option<(&String, bool)> {
         let is_claimed = failed % 2 == 1 && !self.claimed_urls.is_empty();
@@ -194,30 +194,30 @@ impl Queue {
     }
 }
 
-impl Shared {
-    /// Takes the queued frames, waiting up to `patience` for some. Returns whether the connection must be probed, or `None` when
+impl LinkShared {
+    /// Takes the queued frames, waiting up to `timeout` for some. Returns whether the connection must be probed, or `None` when
     /// the link stops.
-    fn take(&self, urgent: &mut Vec<u8>, bulk: &mut Vec<u8>, patience: Duration) -> Option<bool> {
+    fn take(&self, urgent: &mut Vec<u8>, bulk: &mut Vec<u8>, timeout: Duration) -> Option<bool> {
         let mut queue = self.queue.lock();
-        if queue.urgent.is_empty() && queue.bulk.is_empty() && !queue.stopping && !queue.look {
-            self.changed.wait_for(&mut queue, patience);
+        if queue.urgent.is_empty() && queue.bulk.is_empty() && !queue.stopping && !queue.should_probe {
+            self.changed.wait_for(&mut queue, timeout);
         }
         if queue.stopping {
             return None;
         }
         std::mem::swap(&mut queue.urgent, urgent);
         std::mem::swap(&mut queue.bulk, bulk);
-        Some(std::mem::take(&mut queue.look))
+        Some(std::mem::take(&mut queue.should_probe))
     }
 
     /// Backs off between two attempts. Returns `None` at once when the link stops. An inbound connection from the peer ends the
-    /// backoff after [`PAUSE_MIN`], which still limits the rate if connections keep failing.
-    fn pause(&self, pause: Duration) -> Option<()> {
+    /// backoff after [`BACKOFF_MIN`], which still limits the rate if connections keep failing.
+    fn backoff(&self, backoff: Duration) -> Option<()> {
         let mut queue = self.queue.lock();
-        self.changed.wait_while_for(&mut queue, |queue| !queue.stopping, pause.min(PAUSE_MIN));
-        let rest = pause.saturating_sub(PAUSE_MIN);
-        self.changed.wait_while_for(&mut queue, |queue| !queue.stopping && !queue.has_called, rest);
-        queue.has_called = false;
+        self.changed.wait_while_for(&mut queue, |queue| !queue.stopping, backoff.min(BACKOFF_MIN));
+        let remaining = backoff.saturating_sub(BACKOFF_MIN);
+        self.changed.wait_while_for(&mut queue, |queue| !queue.stopping && !queue.has_connected, remaining);
+        queue.has_connected = false;
         (!queue.stopping).then_some(())
     }
 
@@ -231,14 +231,14 @@ impl Shared {
 }
 
 struct Dialer {
-    shared: Arc<Shared>,
-    call: Call,
-    inlet: Arc<dyn Inlet>,
+    shared: Arc<LinkShared>,
+    params: DialParams,
+    handler: Arc<dyn PeerHandler>,
     /// The last warnings about this link, so that each is logged once. The second is for claimed URLs, which are dialled in
     /// turn with the others.
-    said: [String; 2],
+    last_warnings: [String; 2],
     /// The address of the last connection, if it should be redialled at once.
-    led_to: Option<Place>,
+    last_peer: Option<ResolvedPeer>,
     /// The URL that was dialled last, and whether it is a claimed one.
     url: String,
     is_claimed: bool,
@@ -246,111 +246,111 @@ struct Dialer {
 
 impl Dialer {
     fn run(mut self) {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         let (mut attempt, mut failed) = (0, 0);
         loop {
-            let led_to = self.led_to.take();
-            let dialed = self.dial(led_to.as_ref(), attempt, failed);
+            let last_peer = self.last_peer.take();
+            let dialed = self.dial(last_peer.as_ref(), attempt, failed);
             failed = if dialed.is_ok() && !self.is_claimed { 0 } else { failed + 1 };
             match dialed {
-                Ok((mut connection, leads_to)) => {
-                    self.said = Default::default();
-                    pause = PAUSE_MIN;
-                    if self.call.hello.stream == Stream::Messages {
-                        self.inlet.reached(self.call.hello.to);
+                Ok((mut connection, peer)) => {
+                    self.last_warnings = Default::default();
+                    backoff = BACKOFF_MIN;
+                    if self.params.hello.stream == PeerStream::Messages {
+                        self.handler.connected(self.params.hello.to);
                     }
                     let ended = self.write_all(&mut connection);
                     let Some(error) = ended else { return };
-                    self.ended(leads_to, &error);
+                    self.ended(peer, &error);
                 }
-                Err(Failure::Io(error)) => {
+                Err(DialError::Io(error)) => {
                     self.count_failure();
-                    self.say(&error);
+                    self.warn_once(&error);
                 }
-                Err(Failure::Nobody(error)) => {
+                Err(DialError::NotListening(error)) => {
                     self.count_failure();
-                    self.say(&error);
-                    if led_to.is_some() && self.call.hello.stream == Stream::Messages {
-                        self.inlet.gone(self.call.hello.to);
+                    self.warn_once(&error);
+                    if last_peer.is_some() && self.params.hello.stream == PeerStream::Messages {
+                        self.handler.exited(self.params.hello.to);
                     }
                 }
-                Err(Failure::Refused(reason, sentence)) => {
-                    self.say(&sentence);
+                Err(DialError::Refused(reason, detail)) => {
+                    self.warn_once(&detail);
                     // Anyone can make this member dial them, so only a known member at its listed URL is trusted.
-                    if self.shared.counts.get().is_some() && self.is_agreed() {
-                        self.inlet.refused(self.call.hello.to, reason, &sentence);
+                    if self.shared.peer_metrics.get().is_some() && self.is_listed_url() {
+                        self.handler.refused(self.params.hello.to, reason, &detail);
                     }
                 }
             }
             for frames in self.shared.disconnect() {
-                self.give_back(&frames);
+                self.report_unsent(&frames);
             }
-            match self.call.hello.stream {
-                Stream::Messages => self.inlet.lost(self.call.hello.to),
+            match self.params.hello.stream {
+                PeerStream::Messages => self.handler.unreachable(self.params.hello.to),
                 // Raft messages use another connection.
-                Stream::Requests | Stream::Snapshot => self.inlet.unheard(self.call.hello.to),
+                PeerStream::Requests | PeerStream::Snapshot => self.handler.requests_lost(self.params.hello.to),
             }
             attempt += 1;
-            let pause_now = if self.led_to.is_some() { Duration::ZERO } else { pause };
-            if self.shared.pause(pause_now).is_none() {
+            let delay = if self.last_peer.is_some() { Duration::ZERO } else { backoff };
+            if self.shared.backoff(delay).is_none() {
                 return;
             }
-            pause = (pause * 2).min(PAUSE_MAX);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
     /// Handles the end of a connection. One that lasted a while is redialled at once, at the same address.
-    fn ended(&mut self, led_to: Place, error: &io::Error) {
-        self.say(&format!("lost the connection to the member: {error}"));
-        let stood_for = self.shared.queue.lock().since.map(|since| since.elapsed());
-        let is_worth_it = stood_for.is_some_and(|stood_for| stood_for >= PAUSE_MIN) && !self.is_claimed;
-        self.led_to = is_worth_it.then_some(led_to);
-        if let Some(counts) = self.shared.counts.get() {
-            counts.sent_failures.increment(1);
-            if self.call.hello.stream == Stream::Messages {
-                counts.active.set(0.0);
-                counts.disconnected.increment(1);
+    fn ended(&mut self, last_peer: ResolvedPeer, error: &io::Error) {
+        self.warn_once(&format!("lost the connection to the member: {error}"));
+        let lasted = self.shared.queue.lock().since.map(|since| since.elapsed());
+        let should_redial = lasted.is_some_and(|lasted| lasted >= BACKOFF_MIN) && !self.is_claimed;
+        self.last_peer = should_redial.then_some(last_peer);
+        if let Some(peer_metrics) = self.shared.peer_metrics.get() {
+            peer_metrics.sent_failures.increment(1);
+            if self.params.hello.stream == PeerStream::Messages {
+                peer_metrics.active.set(0.0);
+                peer_metrics.disconnected.increment(1);
             }
         }
     }
 
     /// etcd counts each message that it can't send. Alerts check whether the counter grows.
     fn count_failure(&self) {
-        if let Some(counts) = self.shared.counts.get() {
-            counts.sent_failures.increment(1);
+        if let Some(peer_metrics) = self.shared.peer_metrics.get() {
+            peer_metrics.sent_failures.increment(1);
         }
     }
 
-    fn say(&mut self, what: &str) {
-        let said = &mut self.said[usize::from(self.is_claimed)];
-        if *said != what {
-            what.clone_into(said);
+    fn warn_once(&mut self, what: &str) {
+        let last_warnings = &mut self.last_warnings[usize::from(self.is_claimed)];
+        if *last_warnings != what {
+            what.clone_into(last_warnings);
             warn!(
                 "a peer can't be reached",
-                "remote-peer-id" = self.call.hello.to.to_string(),
-                stream = format!("{:?}", self.call.hello.stream),
+                "remote-peer-id" = self.params.hello.to.to_string(),
+                stream = format!("{:?}", self.params.hello.stream),
                 error = what
             );
         }
     }
 
     /// Whether the member list has the URL that was dialled last.
-    fn is_agreed(&self) -> bool {
+    fn is_listed_url(&self) -> bool {
         self.shared.queue.lock().urls.contains(&self.url)
     }
 
     /// Dials the peer's last address, or else its URLs in rotation, and performs the handshake.
-    fn dial(&mut self, led_to: Option<&Place>, attempt: usize, failed: usize) -> Result<(Socket, Place), Failure> {
-        let (connection, place) = match led_to {
-            Some(place) => (self.call.place(place)?, place.clone()),
+    fn dial(&mut self, last_peer: Option<&ResolvedPeer>, attempt: usize, failed: usize) -> Result<(PeerSocket, ResolvedPeer), DialError> {
+        let (connection, peer) = match last_peer {
+            Some(peer) => (self.params.dial_resolved(peer)?, peer.clone()),
             None => {
                 let queue = self.shared.queue.lock();
-                self.call.hello.peer_urls.clone_from(&queue.own_urls);
+                self.params.hello.peer_urls.clone_from(&queue.own_urls);
                 let url = queue.url(attempt, failed).map(|(url, is_claimed)| (url.clone(), is_claimed));
                 drop(queue);
                 (self.url, self.is_claimed) =
-                    url.ok_or_else(|| Failure::Io("the member has no peer URL".to_owned()))?;
-                self.call.url(&self.url)?
+                    url.ok_or_else(|| DialError::Io("the member has no peer URL".to_owned()))?;
+                self.params.dial_url(&self.url)?
             }
         };
         // A peer sends nothing after accepting the handshake.
@@ -359,39 +359,39 @@ impl Dialer {
         queue.connection = Some(connection.closer());
         queue.since = Some(now());
         drop(queue);
-        if let Some(counts) = self.shared.counts.get().filter(|_| self.call.hello.stream == Stream::Messages) {
-            counts.active.set(1.0);
+        if let Some(peer_metrics) = self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages) {
+            peer_metrics.active.set(1.0);
         }
         info!(
             "established TCP streaming connection with remote peer",
-            "remote-peer-id" = self.call.hello.to.to_string(),
-            stream = format!("{:?}", self.call.hello.stream)
+            "remote-peer-id" = self.params.hello.to.to_string(),
+            stream = format!("{:?}", self.params.hello.stream)
         );
-        Ok((connection, place))
+        Ok((connection, peer))
     }
 
     /// Writes queued frames until the connection fails or the link stops. Returns the error in the first case.
-    fn write_all(&self, connection: &mut Socket) -> Option<io::Error> {
+    fn write_all(&self, connection: &mut PeerSocket) -> Option<io::Error> {
         let (mut urgent, mut bulk) = (Vec::new(), Vec::new());
-        let mut patience = PING_AFTER;
+        let mut timeout = PING_AFTER;
         let mut claimed_until = self.is_claimed.then(|| now() + CLAIMED_FOR);
         loop {
             if claimed_until.is_some_and(|until| now() > until) {
                 claimed_until = None;
-                if !self.is_agreed() {
+                if !self.is_listed_url() {
                     return Some(io::Error::other("the member list does not confirm its claimed URL"));
                 }
             }
-            let is_doubtful = self.shared.take(&mut urgent, &mut bulk, patience)?;
-            patience = if is_doubtful { LOOK_AFTER } else { (patience * 2).min(PING_AFTER) };
-            if let Err(error) = connection.is_silent() {
+            let is_suspect = self.shared.take(&mut urgent, &mut bulk, timeout)?;
+            timeout = if is_suspect { PROBE_AFTER } else { (timeout * 2).min(PING_AFTER) };
+            if let Err(error) = connection.probe() {
                 // Frames written now would be lost silently.
-                self.give_back(&urgent);
-                self.give_back(&bulk);
+                self.report_unsent(&urgent);
+                self.report_unsent(&bulk);
                 return Some(error);
             }
             if urgent.is_empty() && bulk.is_empty() {
-                frame::write(&mut urgent, Kind::Ping, |_| ());
+                frame::write(&mut urgent, FrameKind::Ping, |_| ());
             }
             if let Err(error) = self.write(connection, &mut urgent, &bulk) {
                 return Some(error);
@@ -403,21 +403,21 @@ impl Dialer {
 
     /// Writes both buffers, and inserts newly queued urgent frames between bulk frames. Returns requests as unsent if the
     /// connection is too slow: their waiters may have timed out, and they would still be executed.
-    fn write(&self, connection: &mut Socket, urgent: &mut Vec<u8>, mut bulk: &[u8]) -> io::Result<()> {
+    fn write(&self, connection: &mut PeerSocket, urgent: &mut Vec<u8>, mut bulk: &[u8]) -> io::Result<()> {
         let begun = now();
         loop {
-            if self.call.hello.stream == Stream::Requests && begun.elapsed() > REQUESTS_WITHIN {
-                self.give_back(std::mem::take(&mut bulk));
+            if self.params.hello.stream == PeerStream::Requests && begun.elapsed() > REQUEST_WRITE_TIMEOUT {
+                self.report_unsent(std::mem::take(&mut bulk));
             }
             let now;
-            (now, bulk) = bulk.split_at(frame::whole_bytes(bulk, BULK_BYTES));
+            (now, bulk) = bulk.split_at(frame::whole_frames_len(bulk, BULK_BYTES));
             if let Err(error) = connection.write_all(urgent).and_then(|()| connection.write_all(now)) {
                 // How much of that write arrived is unknown. The rest was certainly not sent.
-                self.give_back(bulk);
+                self.report_unsent(bulk);
                 return Err(error);
             }
-            if let Some(counts) = self.shared.counts.get() {
-                counts.sent_bytes.increment((urgent.len() + now.len()) as u64);
+            if let Some(peer_metrics) = self.shared.peer_metrics.get() {
+                peer_metrics.sent_bytes.increment((urgent.len() + now.len()) as u64);
             }
             urgent.clear();
             urgent.shrink_to(KEPT_BYTES_MAX);
@@ -429,10 +429,10 @@ impl Dialer {
     }
 
     /// Reports frames that were never written.
-    fn give_back(&self, frames: &[u8]) {
-        let mut reader = Reader::new(frames);
+    fn report_unsent(&self, frames: &[u8]) {
+        let mut reader = FrameReader::new(frames);
         while let Ok((kind, payload)) = reader.next() {
-            self.inlet.unsent(self.call.hello.to, kind, payload);
+            self.handler.unsent(self.params.hello.to, kind, payload);
         }
     }
 }
@@ -447,12 +447,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_has_called_is_called_back_soon() {
-        let shared = Shared { queue: Mutex::default(), changed: Condvar::new(), counts: OnceLock::new() };
-        shared.queue.lock().has_called = true;
+    fn an_inbound_connection_ends_the_backoff() {
+        let shared = LinkShared { queue: Mutex::default(), changed: Condvar::new(), peer_metrics: OnceLock::new() };
+        shared.queue.lock().has_connected = true;
         let begun = now();
-        assert!(shared.pause(Duration::from_secs(600)).is_some());
+        assert!(shared.backoff(Duration::from_secs(600)).is_some());
         assert!(begun.elapsed() < Duration::from_secs(60));
-        assert!(!shared.queue.lock().has_called, "the next attempt has to fail first");
+        assert!(!shared.queue.lock().has_connected, "the next attempt has to fail first");
     }
 }

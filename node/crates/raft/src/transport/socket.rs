@@ -1,5 +1,5 @@
 //! A TCP or TLS connection to a peer. One thread reads and writes it, so nothing is shared. Other threads can only close it,
-//! through its [`Closer`].
+//! through its [`SocketCloser`].
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::Stopwatch;
-use kuorum_net::tls::{self, Credentials};
+use kuorum_net::tls::{self, TlsCredentials};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustix::net::sockopt::set_tcp_user_timeout;
@@ -18,82 +18,82 @@ use rustls::{AlertDescription, ClientConnection, Connection, Error, ServerConnec
 pub const PROTOCOL: &[u8] = b"kuorum";
 
 /// A connection and its one owner.
-pub struct Socket {
+pub struct PeerSocket {
     tcp: Arc<TcpStream>,
     /// `None` without TLS.
     tls: Option<Box<Connection>>,
     /// The time allowed for all reads together, and its start.
-    hurry: Option<(Duration, Stopwatch)>,
+    deadline: Option<(Duration, Stopwatch)>,
 }
 
 /// Closes a connection from another thread. Running reads and writes fail.
-pub(super) struct Closer(Arc<TcpStream>);
+pub(super) struct SocketCloser(Arc<TcpStream>);
 
-impl Closer {
+impl SocketCloser {
     pub(super) fn close(&self) {
         // An error means that it is closed already.
         self.0.shutdown(Shutdown::Both).ok();
     }
 }
 
-impl From<TcpStream> for Socket {
-    fn from(tcp: TcpStream) -> Socket {
-        Socket { tcp: Arc::new(tcp), tls: None, hurry: None }
+impl From<TcpStream> for PeerSocket {
+    fn from(tcp: TcpStream) -> PeerSocket {
+        PeerSocket { tcp: Arc::new(tcp), tls: None, deadline: None }
     }
 }
 
-impl Socket {
-    pub(super) fn closer(&self) -> Closer {
-        Closer(Arc::clone(&self.tcp))
+impl PeerSocket {
+    pub(super) fn closer(&self) -> SocketCloser {
+        SocketCloser(Arc::clone(&self.tcp))
     }
 
     /// An inbound connection whose TLS handshake is complete.
-    pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> Socket {
-        Socket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), hurry: None }
+    pub fn accepted(tcp: TcpStream, tls: ServerConnection) -> PeerSocket {
+        PeerSocket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }
     }
 
     /// Performs the TLS handshake on an outbound connection.
     ///
     /// # Errors
     /// When either side does not trust the other's certificate, or the other side is not a Kuorum member.
-    pub(super) fn secured(tcp: TcpStream, credentials: &Credentials, host: ServerName<'static>) -> io::Result<Socket> {
-        let mut tls = ClientConnection::new(credentials.for_called(&[PROTOCOL]), host).map_err(io::Error::other)?;
+    pub(super) fn connect_tls(tcp: TcpStream, credentials: &TlsCredentials, host: ServerName<'static>) -> io::Result<PeerSocket> {
+        let mut tls = ClientConnection::new(credentials.for_outgoing(&[PROTOCOL]), host).map_err(io::Error::other)?;
         while tls.is_handshaking() {
-            tls.complete_io(&mut &tcp).map_err(plainly)?;
+            tls.complete_io(&mut &tcp).map_err(explain_error)?;
         }
         match tls.alpn_protocol() {
-            Some(PROTOCOL) => Ok(Socket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), hurry: None }),
+            Some(PROTOCOL) => Ok(PeerSocket { tcp: Arc::new(tcp), tls: Some(Box::new(tls.into())), deadline: None }),
             _ => Err(io::Error::other(NO_MEMBER)),
         }
     }
 
     /// Sets the timeout of each read.
-    pub(super) fn set_read_patience(&self, patience: Duration) -> io::Result<()> {
-        self.tcp.set_read_timeout(Some(patience))
+    pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.tcp.set_read_timeout(Some(timeout))
     }
 
     /// Sets a deadline for all reads from now on. `None` clears it, and leaves the read timeout as it is.
-    pub(super) fn set_hurry(&mut self, time: Option<Duration>) {
-        self.hurry = time.map(|time| (time, Stopwatch::start()));
+    pub(super) fn set_deadline(&mut self, time: Option<Duration>) {
+        self.deadline = time.map(|time| (time, Stopwatch::start()));
     }
 
     /// Sets the read timeout to the time left until the deadline.
-    fn hurry_up(&self) -> io::Result<()> {
-        let Some((time, since)) = self.hurry else { return Ok(()) };
+    fn apply_deadline(&self) -> io::Result<()> {
+        let Some((time, since)) = self.deadline else { return Ok(()) };
         match time.checked_sub(since.elapsed()).filter(|left| !left.is_zero()) {
-            Some(left) => self.set_read_patience(left),
+            Some(left) => self.set_read_timeout(left),
             None => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
     /// Sets the timeout of each write.
-    pub(super) fn set_write_patience(&self, patience: Duration) -> io::Result<()> {
-        self.tcp.set_write_timeout(Some(patience))
+    pub(super) fn set_write_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.tcp.set_write_timeout(Some(timeout))
     }
 
     /// Sets TCP_USER_TIMEOUT: how long the peer may leave written data unread. A unix socket needs no such bound.
-    pub(super) fn set_unread_patience(&self, patience: Duration) {
-        let ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
+    pub(super) fn set_user_timeout(&self, timeout: Duration) {
+        let ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         set_tcp_user_timeout(&*self.tcp, ms).ok();
     }
 
@@ -101,7 +101,7 @@ impl Socket {
     ///
     /// # Errors
     /// When the peer has closed the connection, or has sent data.
-    pub(super) fn is_silent(&mut self) -> io::Result<()> {
+    pub(super) fn probe(&mut self) -> io::Result<()> {
         loop {
             match rustix::net::recv(&*self.tcp, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
                 Ok((0, _)) => return Err(io::ErrorKind::ConnectionReset.into()),
@@ -122,7 +122,7 @@ impl Socket {
     }
 
     /// Shuts down the writing side.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn shutdown_write(&mut self) {
         // Errors are ignored, because the peer may be gone.
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
@@ -141,7 +141,7 @@ fn receive(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
     let taken = tls.process_new_packets();
     // Sends TLS's own response, or its alert.
     let sent = send(tls, tcp);
-    taken.map_err(|error| plainly(io::Error::new(io::ErrorKind::InvalidData, error)))?;
+    taken.map_err(|error| explain_error(io::Error::new(io::ErrorKind::InvalidData, error)))?;
     sent
 }
 
@@ -158,25 +158,25 @@ fn send(tls: &mut Connection, mut tcp: &TcpStream) -> io::Result<()> {
 }
 
 /// Turns a TLS error or alert into a message for operators.
-fn plainly(error: io::Error) -> io::Error {
-    let words = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+fn explain_error(error: io::Error) -> io::Error {
+    let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::AlertReceived(AlertDescription::NoApplicationProtocol)) => NO_MEMBER.to_owned(),
-        Some(Error::AlertReceived(alert)) => format!("the member there refuses the connection: {}", tls::told(*alert)),
+        Some(Error::AlertReceived(alert)) => format!("the member there refuses the connection: {}", tls::alert_message(*alert)),
         Some(Error::InvalidMessage(_)) => "no TLS is spoken there; correct the URL to http://".to_owned(),
         _ => return tls::explain(error),
     };
-    io::Error::new(io::ErrorKind::InvalidData, words)
+    io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-impl Read for Socket {
+impl Read for PeerSocket {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.hurry_up()?;
+        self.apply_deadline()?;
         loop {
             let Some(tls) = &mut self.tls else { return (&*self.tcp).read(into) };
             match tls.reader().read(into) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     receive(tls, &self.tcp)?;
-                    self.hurry_up()?;
+                    self.apply_deadline()?;
                 }
                 // Closed without close_notify. A truncated frame is detected by its length.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(0),
@@ -186,7 +186,7 @@ impl Read for Socket {
     }
 }
 
-impl Write for Socket {
+impl Write for PeerSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return (&*self.tcp).write(bytes) };
         let taken = tls.writer().write(bytes)?;

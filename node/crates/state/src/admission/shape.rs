@@ -117,14 +117,14 @@ fn check_range(request: &RangeRequest) -> Result<(), Refusal> {
 
 /// The keys that a list of operations puts and deletes, at any depth.
 #[derive(Default)]
-struct Writes<'a> {
+struct TxnWrites<'a> {
     puts: HashSet<&'a [u8]>,
     deletes: HashSet<&'a [u8]>,
     /// The deleted ranges.
     ranges: KeyRanges,
 }
 
-impl<'a> Writes<'a> {
+impl<'a> TxnWrites<'a> {
     fn delete(&mut self, delete: &'a DeleteRangeRequest) {
         match KeyRange::from_wire(&delete.key, &delete.range_end) {
             KeyRange::One(key) => {
@@ -140,7 +140,7 @@ impl<'a> Writes<'a> {
 
     /// Adds the keys of a nested transaction. Moves the smaller set into the larger one, because otherwise each level
     /// would cost as much as all levels below it.
-    fn append(&mut self, nested: Writes<'a>) {
+    fn append(&mut self, nested: TxnWrites<'a>) {
         append(&mut self.puts, nested.puts);
         append(&mut self.deletes, nested.deletes);
         self.ranges.append(nested.ranges);
@@ -155,8 +155,8 @@ fn append<'a>(keys: &mut HashSet<&'a [u8]>, mut more: HashSet<&'a [u8]>) {
 }
 
 /// Refuses a key that is put twice, or put and deleted, by operations that can both run.
-fn check_overlaps(operations: &[RequestOp]) -> Result<Writes<'_>, Refusal> {
-    let mut writes = Writes::default();
+fn check_overlaps(operations: &[RequestOp]) -> Result<TxnWrites<'_>, Refusal> {
+    let mut writes = TxnWrites::default();
     for operation in operations {
         if let Some(request_op::Request::RequestDeleteRange(delete)) = &operation.request {
             writes.delete(delete);
@@ -201,11 +201,11 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 /// of who holds a lock, is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = operations(request).peekable();
-    let is_content = |operation: &RequestOp| match &operation.request {
+    let is_serializable_read = |operation: &RequestOp| match &operation.request {
         Some(request_op::Request::RequestRange(range)) => range.serializable,
         _ => false,
     };
-    operations.peek().is_some() && operations.all(is_content)
+    operations.peek().is_some() && operations.all(is_serializable_read)
 }
 
 fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {

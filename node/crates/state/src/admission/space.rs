@@ -13,24 +13,24 @@ const KEY_COST: u64 = 256;
 
 /// The last known sizes of the store and its disk. Background jobs measure them. Cheap to clone and to read.
 #[derive(Clone, Default)]
-pub struct Sizes(Arc<SizesState>);
+pub struct DiskUsage(Arc<DiskUsageState>);
 
 #[derive(Default)]
-struct SizesState {
+struct DiskUsageState {
     allocated_bytes: AtomicU64,
     /// The part of `allocated_bytes` that a running defragmentation frees.
-    superfluous_bytes: AtomicU64,
+    reclaimable_bytes: AtomicU64,
     disk_free_bytes: AtomicU64,
 }
 
-impl Sizes {
+impl DiskUsage {
     pub fn set_allocated_bytes(&self, bytes: u64) {
         self.0.allocated_bytes.store(bytes, Ordering::Release);
     }
 
     /// Sets how many allocated bytes a running defragmentation frees. 0 once it has ended.
-    pub fn set_superfluous_bytes(&self, bytes: u64) {
-        self.0.superfluous_bytes.store(bytes, Ordering::Release);
+    pub fn set_reclaimable_bytes(&self, bytes: u64) {
+        self.0.reclaimable_bytes.store(bytes, Ordering::Release);
     }
 
     /// Sets the free space of the store's disk.
@@ -50,64 +50,64 @@ impl Sizes {
     /// The size of the store, less the bytes that a running defragmentation frees.
     pub fn allocated_bytes(&self) -> u64 {
         // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a bit more.
-        let superfluous_bytes = self.0.superfluous_bytes.load(Ordering::Acquire);
-        self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(superfluous_bytes)
+        let reclaimable_bytes = self.0.reclaimable_bytes.load(Ordering::Acquire);
+        self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(reclaimable_bytes)
     }
 }
 
 /// The free space on the disk, less the writes admitted since it was measured. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Room(Arc<RoomState>);
+pub struct FreeSpace(Arc<FreeSpaceState>);
 
-struct RoomState {
+struct FreeSpaceState {
     /// Free bytes above the reserve, as last measured.
     spare_bytes: AtomicU64,
     /// Bytes admitted since that measurement.
     admitted_bytes: AtomicU64,
-    log_waits: AtomicBool,
+    is_wal_blocked: AtomicBool,
     /// True after a refusal was logged, until there is ample free space again.
-    said: AtomicBool,
+    is_logged: AtomicBool,
     /// Whether the other members' free space was queried since the last measurement.
-    asked: AtomicBool,
+    has_queried_peers: AtomicBool,
 }
 
-impl Default for RoomState {
-    fn default() -> RoomState {
+impl Default for FreeSpaceState {
+    fn default() -> FreeSpaceState {
         // Everything is admitted until the first measurement.
-        RoomState {
+        FreeSpaceState {
             spare_bytes: AtomicU64::new(u64::MAX),
             admitted_bytes: AtomicU64::new(0),
-            log_waits: AtomicBool::new(false),
-            said: AtomicBool::new(false),
-            asked: AtomicBool::new(false),
+            is_wal_blocked: AtomicBool::new(false),
+            is_logged: AtomicBool::new(false),
+            has_queried_peers: AtomicBool::new(false),
         }
     }
 }
 
 /// Worst-case write amplification: an admitted byte goes to the WAL, to the store's journal and to a table.
-const WRITTEN_TIMES: u64 = 3;
+const WRITE_AMPLIFICATION: u64 = 3;
 
-impl Room {
+impl FreeSpace {
     /// Records a new measurement of the disk.
-    pub fn look(&self, free_bytes: u64, reserve_bytes: u64) {
+    pub fn update(&self, free_bytes: u64, reserve_bytes: u64) {
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes);
         self.0.admitted_bytes.store(0, Ordering::Release);
-        self.0.asked.store(false, Ordering::Release);
+        self.0.has_queried_peers.store(false, Ordering::Release);
         self.0.spare_bytes.store(spare_bytes, Ordering::Release);
-        if spare_bytes > reserve_bytes && self.0.said.swap(false, Ordering::AcqRel) {
+        if spare_bytes > reserve_bytes && self.0.is_logged.swap(false, Ordering::AcqRel) {
             info!("the disk has free space again", free_bytes = free_bytes);
         }
     }
 
     /// Returns true when a request of this cost still fits.
     pub fn fits(&self, cost_bytes: u64) -> bool {
-        if self.log_waits() {
+        if self.is_wal_blocked() {
             return false;
         }
         let admitted = self.0.admitted_bytes.load(Ordering::Acquire).saturating_add(cost_bytes);
         let spare_bytes = self.0.spare_bytes.load(Ordering::Acquire);
-        let fits = admitted.saturating_mul(WRITTEN_TIMES) < spare_bytes;
-        if !fits && !self.0.said.swap(true, Ordering::AcqRel) {
+        let fits = admitted.saturating_mul(WRITE_AMPLIFICATION) < spare_bytes;
+        if !fits && !self.0.is_logged.swap(true, Ordering::AcqRel) {
             error!(
                 "writes are refused: the disk is nearly full; free up space, then disarm the alarm if there is one",
                 spare_bytes = spare_bytes
@@ -116,22 +116,22 @@ impl Room {
         fits
     }
 
-    pub(crate) fn may_ask(&self) -> bool {
-        !self.0.asked.swap(true, Ordering::AcqRel)
+    pub(crate) fn may_query_peers(&self) -> bool {
+        !self.0.has_queried_peers.swap(true, Ordering::AcqRel)
     }
 
     /// Counts the cost of a request that is about to be proposed. It counts until the next measurement.
-    pub fn take(&self, cost_bytes: u64) {
+    pub fn reserve(&self, cost_bytes: u64) {
         self.0.admitted_bytes.fetch_add(cost_bytes, Ordering::AcqRel);
     }
 
     /// Sets whether a WAL write is blocked by a full disk. Returns the old value.
-    pub fn set_log_waits(&self, waits: bool) -> bool {
-        self.0.log_waits.swap(waits, Ordering::AcqRel)
+    pub fn set_wal_blocked(&self, is_blocked: bool) -> bool {
+        self.0.is_wal_blocked.swap(is_blocked, Ordering::AcqRel)
     }
 
-    pub fn log_waits(&self) -> bool {
-        self.0.log_waits.load(Ordering::Acquire)
+    pub fn is_wal_blocked(&self) -> bool {
+        self.0.is_wal_blocked.load(Ordering::Acquire)
     }
 }
 

@@ -5,32 +5,32 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
-use super::{Applier, Failure, Reply};
-use crate::admission::permission::Check;
-use crate::auth::change::Change;
-use crate::auth::token::Tokens;
-use crate::auth::{Access, Auth, Author, ROWS, Refused, RowChange, State, Writer};
+use super::{Applier, ApplyError, Reply};
+use crate::admission::permission::PermissionCheck;
+use crate::auth::change::AuthChange;
+use crate::auth::token::SimpleTokens;
+use crate::auth::{KeyAccess, Auth, Author, RECORD_PREFIX, AuthError, RecordChange, AuthState, AuthWriter};
 use crate::command::Command;
 use crate::lease::LeaseId;
 use crate::refusal::Refusal;
 
 /// Apply's RBAC state: users, roles and simple tokens.
-pub(super) struct Users {
-    pub(super) writer: Writer,
+pub(super) struct AuthApplyState {
+    pub(super) writer: AuthWriter,
     /// `None` where nobody can log in, as in tests and tools.
-    pub(super) tokens: Option<Tokens>,
+    pub(super) tokens: Option<SimpleTokens>,
 }
 
-impl Users {
-    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged. `show` switches
+impl AuthApplyState {
+    /// Reloads users and roles from another store. A token stays valid if its user's password is unchanged. `switch_readers` switches
     /// readers to that store.
-    pub(super) fn replace(&mut self, store: &Store, show: impl FnOnce()) -> Result<(), StorageError> {
-        let rows = store.sys_scan(ROWS)?;
+    pub(super) fn replace(&mut self, store: &Store, switch_readers: impl FnOnce()) -> Result<(), StorageError> {
+        let records = store.sys_scan(RECORD_PREFIX)?;
         if let Some(tokens) = &self.tokens {
-            let (old, new) = (self.writer.state(), State::from_rows(rows.clone()).ok_or(DAMAGED)?);
-            tokens.end_but(|user| old.has_password_of(&new, user));
+            let (old, new) = (self.writer.state(), AuthState::from_records(records.clone()).ok_or(CORRUPT)?);
+            tokens.retain_users(|user| old.has_same_password(&new, user));
         }
-        if self.writer.replace(rows, show) { Ok(()) } else { Err(DAMAGED) }
+        if self.writer.replace(records, switch_readers) { Ok(()) } else { Err(CORRUPT) }
     }
 }
 
@@ -41,24 +41,24 @@ pub(super) fn author_of(header: RequestHeader) -> Author {
 
 impl Applier {
     /// Makes the applier authorize entries by `auth`, and publish RBAC changes there.
-    pub fn guarded_by(self, auth: &Auth, tokens: Option<Tokens>) -> Applier {
-        Applier { users: Users { writer: auth.writer(), tokens }, ..self }
+    pub fn with_auth(self, auth: &Auth, tokens: Option<SimpleTokens>) -> Applier {
+        Applier { auth_state: AuthApplyState { writer: auth.writer(), tokens }, ..self }
     }
 
     /// Refuses a command that its author may not run, or whose auth revision is stale.
-    pub(super) fn check_author(&self, command: &Command, header: &RequestHeader) -> Result<(), Refused> {
-        let users = self.users.writer.state();
+    pub(super) fn authorize(&self, command: &Command, header: &RequestHeader) -> Result<(), AuthError> {
+        let users = self.auth_state.writer.state();
         if !users.is_enabled() {
             return Ok(());
         }
         let author = Author { user: header.username.clone(), revision: header.auth_revision };
-        let check = Check::new(users, &author, &self.leases);
+        let check = PermissionCheck::new(users, &author, &self.leases);
         match command {
             Command::Put(put) => check.put(put),
             Command::DeleteRange(delete) => check.delete(delete),
             Command::Txn(txn) => check.txn(txn),
-            Command::LeaseRevoke(revoke) => check.lease(Access::Write, LeaseId(revoke.id)),
-            // Authorized in `change_users`.
+            Command::LeaseRevoke(revoke) => check.lease(KeyAccess::Write, LeaseId(revoke.id)),
+            // Authorized in `apply_auth_change`.
             Command::Auth(_)
             // Authorized only in the API layer, as in etcd: only root may request these, or the cluster proposes them itself.
             | Command::Compact(_)
@@ -75,22 +75,22 @@ impl Applier {
     }
 
     /// Applies the RBAC change in the entry at `index`.
-    pub(super) fn change_users(&mut self, change: Change, author: &Author, index: Index) -> Result<Reply, Failure> {
-        let changed = self.users.writer.change(&change, author).map_err(Refusal::from)?;
-        for row in changed.rows {
-            self.keep_row(row);
+    pub(super) fn apply_auth_change(&mut self, change: AuthChange, author: &Author, index: Index) -> Result<Reply, ApplyError> {
+        let changed = self.auth_state.writer.change(&change, author).map_err(Refusal::from)?;
+        for record in changed.records {
+            self.save_record(record);
         }
-        let Some(tokens) = &self.users.tokens else { return Ok(Reply::Auth(None)) };
-        tokens.end(&changed.ended);
+        let Some(tokens) = &self.auth_state.tokens else { return Ok(Reply::Auth(None)) };
+        tokens.invalidate(&changed.invalidated);
         match change {
-            Change::Authenticate(login) => Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name)))),
+            AuthChange::Authenticate(login) => Ok(Reply::Auth(Some(tokens.add(index, login.simple_token, &login.name)))),
             _ => Ok(Reply::Auth(None)),
         }
     }
 
-    fn keep_row(&mut self, (name, row): RowChange) {
-        match row {
-            Some(row) => self.writer.sys_put(&name, row),
+    fn save_record(&mut self, (name, record): RecordChange) {
+        match record {
+            Some(record) => self.writer.sys_put(&name, record),
             None => self.writer.sys_remove(&name),
         }
     }
@@ -101,10 +101,10 @@ impl Applier {
 /// # Errors
 /// When a record can't be read.
 pub fn recover(store: &Store, auth: &Auth) -> Result<(), StorageError> {
-    if auth.recover(store.sys_scan(ROWS)?) { Ok(()) } else { Err(DAMAGED) }
+    if auth.recover(store.sys_scan(RECORD_PREFIX)?) { Ok(()) } else { Err(CORRUPT) }
 }
 
-const DAMAGED: StorageError = StorageError::Damaged { what: "a user or role record" };
+const CORRUPT: StorageError = StorageError::CorruptRecord { what: "a user or role record" };
 
 #[cfg(test)]
 mod tests {
@@ -113,52 +113,52 @@ mod tests {
         AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
         AuthUserRevokeRoleRequest, InternalAuthenticateRequest, PutRequest,
     };
-    use kuorum_store::mvcc::filter::Floor;
-    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
     use kuorum_wal::{EntryKind, LogEntry, Term};
 
     use super::*;
     use crate::alarm::Alarms;
-    use crate::apply::Asked;
-    use crate::auth::token::{Known, Lookup};
+    use crate::apply::EntryOrigin;
+    use crate::auth::token::{TokenStatus, TokenUse};
     use crate::cluster::Members;
-    use crate::command::Judgement;
+    use crate::command::AdmissionStamp;
     use crate::lease::Leases;
-    use crate::policy::plugins::Registry;
+    use crate::policy::plugins::PluginRegistry;
 
-    struct Member {
+    struct TestMember {
         _dir: tempfile::TempDir,
         store: Store,
         applier: Applier,
         auth: Auth,
-        tokens: Tokens,
-        applied: AppliedMark,
+        tokens: SimpleTokens,
+        applied: LastApplied,
     }
 
-    impl Member {
-        fn new() -> Member {
+    impl TestMember {
+        fn new() -> TestMember {
             let dir = tempfile::tempdir().unwrap();
-            let floor = Floor::new();
+            let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
             let (store, writer, applied) =
                 mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
             let members = Members::new(Vec::new());
-            let applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, Registry::default());
-            let (auth, tokens) = (Auth::default(), Tokens::new(1_000));
-            let applier = applier.guarded_by(&auth, Some(tokens.clone()));
-            Member { _dir: dir, store, applier, auth, tokens, applied }
+            let applier = Applier::new(writer, Leases::new(1), Alarms::default(), members, PluginRegistry::default());
+            let (auth, tokens) = (Auth::default(), SimpleTokens::new(1_000));
+            let applier = applier.with_auth(&auth, Some(tokens.clone()));
+            TestMember { _dir: dir, store, applier, auth, tokens, applied }
         }
 
         /// Applies a command in the open batch.
         fn apply(&mut self, command: Command, author: &Author) -> Result<Reply, Refusal> {
             self.applied.index = self.applied.index.next();
-            let data = command.encode(0, Judgement { author: author.clone(), ..Judgement::default() });
+            let data = command.encode(0, AdmissionStamp { author: author.clone(), ..AdmissionStamp::default() });
             let entry = LogEntry { term: Term::new(1), index: self.applied.index, kind: EntryKind::Normal, data };
-            self.applier.apply(entry, Asked::Here).unwrap()
+            self.applier.apply(entry, EntryOrigin::Local).unwrap()
         }
 
-        fn change(&mut self, change: Change, author: &Author) {
+        fn change(&mut self, change: AuthChange, author: &Author) {
             self.apply(Command::Auth(Box::new(change)), author).unwrap();
         }
 
@@ -166,36 +166,36 @@ mod tests {
             self.applier.commit(self.applied).unwrap();
         }
 
-        fn known(&self, user: &str) -> Author {
-            Author { user: user.to_owned(), revision: self.auth.see().revision() }
+        fn author(&self, user: &str) -> Author {
+            Author { user: user.to_owned(), revision: self.auth.view().revision() }
         }
 
         /// Root, and Ann who may write `a`.
-        fn with_ann() -> Member {
-            let mut member = Member::new();
-            let nobody = Author::default();
+        fn with_ann() -> TestMember {
+            let mut member = TestMember::new();
+            let anonymous = Author::default();
             let permission =
                 Permission { perm_type: permission::Type::Write.into(), key: "a".into(), ..Permission::default() };
-            member.change(add_user("root"), &nobody);
-            member.change(grant("root", "root"), &nobody);
-            member.change(add_user("ann"), &nobody);
-            member.change(Change::AddRole(AuthRoleAddRequest { name: "writer".into() }), &nobody);
+            member.change(add_user("root"), &anonymous);
+            member.change(grant("root", "root"), &anonymous);
+            member.change(add_user("ann"), &anonymous);
+            member.change(AuthChange::AddRole(AuthRoleAddRequest { name: "writer".into() }), &anonymous);
             let grants = AuthRoleGrantPermissionRequest { name: "writer".into(), perm: Some(permission) };
-            member.change(Change::GrantPermission(grants), &nobody);
-            member.change(grant("ann", "writer"), &nobody);
-            member.change(Change::Enable, &nobody);
+            member.change(AuthChange::GrantPermission(grants), &anonymous);
+            member.change(grant("ann", "writer"), &anonymous);
+            member.change(AuthChange::Enable, &anonymous);
             member.commit();
             member
         }
     }
 
-    fn add_user(name: &str) -> Change {
+    fn add_user(name: &str) -> AuthChange {
         let options = Some(UserAddOptions { no_password: false });
-        Change::AddUser(AuthUserAddRequest { name: name.to_owned(), options, ..AuthUserAddRequest::default() })
+        AuthChange::AddUser(AuthUserAddRequest { name: name.to_owned(), options, ..AuthUserAddRequest::default() })
     }
 
-    fn grant(user: &str, role: &str) -> Change {
-        Change::GrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() })
+    fn grant(user: &str, role: &str) -> AuthChange {
+        AuthChange::GrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() })
     }
 
     fn put(key: &str) -> Command {
@@ -203,73 +203,73 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_judged_by_the_users_as_of_that_entry() {
-        let mut member = Member::with_ann();
-        let ann = member.known("ann");
+    fn an_entry_is_authorized_as_of_its_index() {
+        let mut member = TestMember::with_ann();
+        let ann = member.author("ann");
         assert!(member.apply(put("a"), &ann).is_ok());
-        assert_eq!(member.apply(put("b"), &ann), Err(Refused::Denied.into()));
-        assert_eq!(member.apply(put("a"), &Author::default()), Err(Refused::NoName.into()));
+        assert_eq!(member.apply(put("b"), &ann), Err(AuthError::Denied.into()));
+        assert_eq!(member.apply(put("a"), &Author::default()), Err(AuthError::NoName.into()));
         // A token from before a restore may name a later revision.
         let later = Author { revision: ann.revision + 1, ..ann.clone() };
-        assert_eq!(member.apply(put("a"), &later), Err(Refused::OldRevision.into()));
-        let root = member.known("root");
+        assert_eq!(member.apply(put("a"), &later), Err(AuthError::OldRevision.into()));
+        let root = member.author("root");
         let revoke = AuthUserRevokeRoleRequest { name: "ann".into(), role: "writer".into() };
-        member.change(Change::RevokeRole(revoke), &root);
+        member.change(AuthChange::RevokeRole(revoke), &root);
         // Authorized before the revocation, and applied after it in the same batch.
-        assert_eq!(member.apply(put("a"), &ann), Err(Refused::OldRevision.into()));
+        assert_eq!(member.apply(put("a"), &ann), Err(AuthError::OldRevision.into()));
         assert!(member.apply(put("b"), &Author::cluster()).is_ok());
         member.commit();
-        assert_eq!(member.apply(put("a"), &member.known("ann")), Err(Refused::Denied.into()));
+        assert_eq!(member.apply(put("a"), &member.author("ann")), Err(AuthError::Denied.into()));
     }
 
     #[test]
-    fn what_a_reader_saw_counts_until_users_change() {
-        let mut member = Member::with_ann();
-        let root = member.known("root");
-        let seen = member.auth.see();
-        assert!(member.auth.still_counts(&seen));
+    fn a_view_is_valid_until_users_change() {
+        let mut member = TestMember::with_ann();
+        let root = member.author("root");
+        let view = member.auth.view();
+        assert!(member.auth.is_current(&view));
         member.change(add_user("bob"), &root);
         // The batch is not visible yet.
-        assert!(member.auth.still_counts(&seen) && member.auth.see().revision() == seen.revision());
+        assert!(member.auth.is_current(&view) && member.auth.view().revision() == view.revision());
         member.commit();
-        assert!(!member.auth.still_counts(&seen) && member.auth.still_counts(&member.auth.see()));
-        member.change(Change::Disable, &root);
+        assert!(!member.auth.is_current(&view) && member.auth.is_current(&member.auth.view()));
+        member.change(AuthChange::Disable, &root);
         assert!(member.auth.is_enabled());
         member.commit();
         assert!(!member.auth.is_enabled());
     }
 
     #[test]
-    fn a_store_gives_its_users_back() {
-        let member = Member::with_ann();
+    fn users_are_recovered_from_the_store() {
+        let member = TestMember::with_ann();
         let again = Auth::default();
         recover(&member.store, &again).unwrap();
-        assert_eq!(*again.see(), *member.auth.see());
-        let (ann, state) = (member.known("ann"), again.see());
+        assert_eq!(*again.view(), *member.auth.view());
+        let (ann, state) = (member.author("ann"), again.view());
         let leases = Leases::new(1);
-        let check = Check::new(&state, &ann, &leases);
-        assert_eq!(check.keys(Access::Write, b"a", b""), Ok(()));
-        assert_eq!(check.keys(Access::Read, b"a", b""), Err(Refused::Denied));
+        let check = PermissionCheck::new(&state, &ann, &leases);
+        assert_eq!(check.keys(KeyAccess::Write, b"a", b""), Ok(()));
+        assert_eq!(check.keys(KeyAccess::Read, b"a", b""), Err(AuthError::Denied));
         assert!(again.is_enabled());
     }
 
     #[test]
     fn a_login_gives_a_token_that_ends_with_the_password() {
-        let mut member = Member::with_ann();
-        let (ann, root) = (member.known("ann"), member.known("root"));
+        let mut member = TestMember::with_ann();
+        let (ann, root) = (member.author("ann"), member.author("root"));
         let login = || {
             let login =
                 InternalAuthenticateRequest { name: "ann".into(), simple_token: "abc".into(), ..Default::default() };
-            Command::Auth(Box::new(Change::Authenticate(login)))
+            Command::Auth(Box::new(AuthChange::Authenticate(login)))
         };
         let Ok(Reply::Auth(Some(token))) = member.apply(login(), &ann) else { panic!("no token") };
         assert_eq!(token, format!("abc.{}", member.applied.index));
-        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, Lookup::Use), Known::User("ann".into()));
+        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, TokenUse::Refresh), TokenStatus::User("ann".into()));
         let password =
             kuorum_proto::etcdserverpb::AuthUserChangePasswordRequest { name: "ann".into(), ..Default::default() };
-        member.change(Change::SetPassword(password), &root);
-        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, Lookup::Use), Known::Nobody);
+        member.change(AuthChange::SetPassword(password), &root);
+        assert_eq!(member.tokens.user_of(&token, member.applied.index, 1, TokenUse::Refresh), TokenStatus::Invalid);
         // The login was verified against the old password.
-        assert_eq!(member.apply(login(), &ann), Err(Refused::OldRevision.into()));
+        assert_eq!(member.apply(login(), &ann), Err(AuthError::OldRevision.into()));
     }
 }

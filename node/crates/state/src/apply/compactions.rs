@@ -8,16 +8,16 @@ const COMPACTIONS_MAX: usize = 16;
 
 /// Compactions run one by one, because each has its own hash of the changes since the previous one. Cheap to clone.
 #[derive(Clone)]
-pub struct Compactions {
-    to_do: Sender<Revision>,
+pub struct CompactionQueue {
+    sender: Sender<Revision>,
     due: Receiver<Revision>,
 }
 
-impl Compactions {
+impl CompactionQueue {
     /// `newest` is the last compaction before this start. If a crash interrupted it, it resumes.
-    pub fn new(newest: Revision) -> Compactions {
-        let (to_do, due) = crossbeam_channel::bounded(COMPACTIONS_MAX);
-        let compactions = Compactions { to_do, due };
+    pub fn new(newest: Revision) -> CompactionQueue {
+        let (sender, due) = crossbeam_channel::bounded(COMPACTIONS_MAX);
+        let compactions = CompactionQueue { sender, due };
         compactions.push(newest);
         compactions
     }
@@ -25,7 +25,7 @@ impl Compactions {
     /// Never blocks, because writes would block too. A full queue drops its oldest compaction: later ones remove the same
     /// records, and its hash would be evicted before they finish.
     pub fn push(&self, mut to: Revision) {
-        while let Err(TrySendError::Full(refused)) = self.to_do.try_send(to) {
+        while let Err(TrySendError::Full(refused)) = self.sender.try_send(to) {
             self.due.try_recv().ok();
             to = refused;
         }
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compactions_that_nobody_carries_out_hold_nobody_up() {
-        let compactions = Compactions::new(Revision(-1));
+    fn a_full_queue_drops_the_oldest_compaction() {
+        let compactions = CompactionQueue::new(Revision(-1));
         (0..1_000).for_each(|revision| compactions.push(Revision(revision)));
         let due: Vec<i64> = compactions.due().try_iter().map(|revision| revision.0).collect();
         assert_eq!(due, (1_000 - 16..1_000).collect::<Vec<_>>());

@@ -5,9 +5,9 @@ use kuorum_proto::kuorum::v1::{PluginCommand, plugin_command};
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 
-use super::{Applier, Failure, Reply};
+use super::{Applier, ApplyError, Reply};
 use crate::policy::epoch;
-use crate::policy::plugins::{self, COMPONENTS_ROW, PLUGIN_ROWS, State};
+use crate::policy::plugins::{self, COMPONENTS_KEY, PLUGIN_PREFIX, RegistryState};
 use crate::refusal::Refusal;
 
 /// Whether a command grows the store. Other commands work under NOSPACE, so that an operator can recover.
@@ -20,20 +20,20 @@ pub(super) fn needs_space(command: &PluginCommand) -> bool {
 }
 
 impl Applier {
-    pub(super) fn plugin(&mut self, command: &PluginCommand) -> Result<Reply, Failure> {
+    pub(super) fn plugin(&mut self, command: &PluginCommand) -> Result<Reply, ApplyError> {
         let changed = self.registry.change(command, &self.members.list()).map_err(Refusal::from)?;
-        self.plugins_changed |= !changed.rows.is_empty();
-        self.end_decision()?;
-        for (name, row) in changed.rows {
-            match row {
-                Some(row) => self.writer.sys_put(&name, row),
+        self.plugins_changed |= !changed.records.is_empty();
+        self.drop_stale_decision()?;
+        for (name, record) in changed.records {
+            match record {
+                Some(record) => self.writer.sys_put(&name, record),
                 None => self.writer.sys_remove(&name),
             }
         }
         // Set after the plugins. Admission reads the epoch first, so an old plugin's verdict never gets the new epoch.
         if changed.epoch != self.registry.epoch().get() {
-            let row = self.registry.epoch().set(changed.epoch);
-            self.writer.sys_put(epoch::ROW, row);
+            let record = self.registry.epoch().set(changed.epoch);
+            self.writer.sys_put(epoch::RECORD_KEY, record);
         }
         Ok(Reply::Plugin(changed.outcome, changed.epoch))
     }
@@ -43,10 +43,10 @@ impl Applier {
 ///
 /// # Errors
 /// When a record can't be read.
-pub fn read(store: &Store) -> Result<State, StorageError> {
-    let components = store.sys_get(COMPONENTS_ROW)?;
-    let state = State::from_rows(components.as_deref(), store.sys_scan(PLUGIN_ROWS)?);
-    state.ok_or(StorageError::Damaged { what: "a plugin record" })
+pub fn read(store: &Store) -> Result<RegistryState, StorageError> {
+    let components = store.sys_get(COMPONENTS_KEY)?;
+    let state = RegistryState::from_records(components.as_deref(), store.sys_scan(PLUGIN_PREFIX)?);
+    state.ok_or(StorageError::CorruptRecord { what: "a plugin record" })
 }
 
 /// Reads a component of `bytes` bytes. `None` if a chunk is missing, as after its revision was removed.
@@ -56,8 +56,8 @@ pub fn read(store: &Store) -> Result<State, StorageError> {
 pub fn component(store: &Store, sha256: &[u8], bytes: u64) -> Result<Option<Bytes>, StorageError> {
     let mut component = BytesMut::new();
     for number in 0..plugins::chunk_count(bytes) {
-        let Some(piece) = store.sys_get(&plugins::chunk_row(sha256, number))? else { return Ok(None) };
-        component.extend_from_slice(&piece);
+        let Some(chunk) = store.sys_get(&plugins::chunk_key(sha256, number))? else { return Ok(None) };
+        component.extend_from_slice(&chunk);
     }
     Ok(Some(component.freeze()))
 }

@@ -6,21 +6,21 @@
 use kuorum_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest, request_op};
 use kuorum_proto::kuorum::v1::{QuotaCommand, QuotaDecision, quota_command};
 use kuorum_store::mvcc::key_range::KeyRange;
-use kuorum_store::mvcc::limits::Outline;
+use kuorum_store::mvcc::limits::WriteSet;
 use kuorum_store::storage::StorageError;
 
-use super::{Applier, Failure, Reply};
+use super::{Applier, ApplyError, Reply};
 use crate::alarm;
 use crate::policy::quota;
 use crate::refusal::Refusal;
 
 impl Applier {
-    pub(super) fn quota(&mut self, command: QuotaCommand) -> Result<Reply, Failure> {
+    pub(super) fn quota(&mut self, command: QuotaCommand) -> Result<Reply, ApplyError> {
         match command.change {
             Some(quota_command::Change::Resize(size)) => {
                 quota::check_size(size).map_err(Refusal::Invalid)?;
-                let row = self.registry.quota().resize(size);
-                self.writer.sys_put(quota::ROW, row);
+                let record = self.registry.quota().resize(size);
+                self.writer.sys_put(quota::RECORD_KEY, record);
             }
             Some(quota_command::Change::Decide(decision)) if decision.plugin.is_empty() => self.decide(None)?,
             Some(quota_command::Change::Decide(decision)) => {
@@ -38,7 +38,7 @@ impl Applier {
     }
 
     /// Drops the decision of a plugin that is no longer enforced. Call it before the entry writes anything.
-    pub(super) fn end_decision(&mut self) -> Result<(), StorageError> {
+    pub(super) fn drop_stale_decision(&mut self) -> Result<(), StorageError> {
         let is_over = |decision: QuotaDecision| self.registry.enforced_revision(&decision.plugin).is_none();
         if self.registry.quota().decision().is_some_and(is_over) { self.decide(None) } else { Ok(()) }
     }
@@ -51,21 +51,21 @@ impl Applier {
         let (was_full, is_full) = (quota::is_full(before.as_ref()), quota::is_full(decision.as_ref()));
         let changes_limits = limits(&before) != limits(&decision);
         if changes_limits {
-            self.settle()?;
+            self.commit_early()?;
         }
-        let row = quota.decide(decision);
+        let record = quota.decide(decision);
         if changes_limits {
             self.writer.set_limits(quota.limits());
         }
-        self.writer.sys_put(quota::ROW, row);
+        self.writer.sys_put(quota::RECORD_KEY, record);
         if was_full != is_full {
             let no_space = AlarmType::Nospace.into();
             if is_full {
-                self.alarms.activate(alarm::NOBODY, no_space);
+                self.alarms.activate(alarm::NO_MEMBER, no_space);
             } else {
-                self.alarms.deactivate(alarm::NOBODY, no_space);
+                self.alarms.deactivate(alarm::NO_MEMBER, no_space);
             }
-            self.writer.sys_put(alarm::ROW, self.alarms.to_row());
+            self.writer.sys_put(alarm::RECORD_KEY, self.alarms.to_record());
         }
         Ok(())
     }
@@ -82,17 +82,17 @@ pub(super) fn deletes_ranges(request: &TxnRequest) -> bool {
 }
 
 /// Adds an operation's puts and deletes to the outline. Ignores nested transactions.
-pub(super) fn add_operation<'a>(outline: &mut Outline<'a>, operation: &'a RequestOp) {
+pub(super) fn add_operation<'a>(write_set: &mut WriteSet<'a>, operation: &'a RequestOp) {
     match &operation.request {
         // With `ignore_value` the usage does not grow.
         Some(request_op::Request::RequestPut(put)) if !put.ignore_value => {
-            outline.puts.push((&put.key[..], put.value.len()));
+            write_set.puts.push((&put.key[..], put.value.len()));
         }
         Some(request_op::Request::RequestDeleteRange(delete)) if delete.range_end.is_empty() => {
-            outline.deleted_keys.insert(&delete.key);
+            write_set.deleted_keys.insert(&delete.key);
         }
         Some(request_op::Request::RequestDeleteRange(delete)) => {
-            outline.deleted_ranges.insert(KeyRange::from_wire(&delete.key, &delete.range_end));
+            write_set.deleted_ranges.insert(KeyRange::from_wire(&delete.key, &delete.range_end));
         }
         Some(_) | None => {}
     }

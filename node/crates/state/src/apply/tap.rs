@@ -2,7 +2,7 @@
 //!
 //! Apply appends to a buffer, and the backup collector drains it several times a second. So a batch costs apply one almost
 //! uncontended lock and no wakeup. Apply never waits for the collector. If the collector is too slow, only index ranges are
-//! buffered, and it reads the entries from the WAL. [`Refused`] tells it which of those to skip.
+//! buffered, and it reads the entries from the WAL. [`RefusedEntries`] tells it which of those to skip.
 //!
 //! Point-in-time restore needs the time of each entry. So entries are grouped into runs, each with its apply time. On a busy
 //! machine the collector may be seconds late without shifting those times.
@@ -13,21 +13,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use kuorum_base::clock::unix_ms;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_wal::{EntryKind, Index, LogEntry, Refused};
+use kuorum_wal::{EntryKind, Index, LogEntry, RefusedEntries};
 use parking_lot::Mutex;
 
-use crate::apply::Answer;
+use crate::apply::ProposalResult;
 
 /// Bytes of entries that may be buffered.
-const WAITING_BYTES_MAX: usize = 16 << 20;
+const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// The longest time between the first and the last batch of a run. This is also the precision of point-in-time restore.
-const PIECE_MS: u64 = 50;
+const RUN_MS: u64 = 50;
 /// Runs that may be buffered: an hour's worth. Past that the last run grows.
-const PIECES_MAX: usize = 72_000;
+const RUNS_MAX: usize = 72_000;
 
 /// A run: the entries of consecutive batches that were applied at about the same time.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Applied {
+pub struct AppliedRun {
     /// The entry before the first batch.
     pub after: Index,
     /// The last entry of the last batch.
@@ -44,29 +44,29 @@ pub struct Applied {
 
 /// The buffer of applied entries. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Tap(Arc<Shared>);
+pub struct BackupTap(Arc<TapState>);
 
 #[derive(Default)]
-struct Shared {
+struct TapState {
     is_open: AtomicBool,
     // A lock, because apply appends and the collector drains. It is held for one append or one swap.
-    waiting: Mutex<Waiting>,
-    refused: Refused,
+    buffer: Mutex<RunBuffer>,
+    refused: RefusedEntries,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct RunBuffer {
     /// Each run starts where the previous one ends, unless a Raft snapshot was installed between them.
-    pieces: Vec<Applied>,
+    runs: Vec<AppliedRun>,
     /// When the last run began.
-    begun_ms: u64,
+    run_start_ms: u64,
     bytes: usize,
 }
 
 /// The batch that is being applied.
-pub struct Batch {
+pub struct TapBatch {
     /// `None` while the tap is closed.
-    applied: Option<Applied>,
+    applied: Option<AppliedRun>,
     /// The entry that is being applied.
     entry: Option<(Index, Bytes)>,
     has_refusals: bool,
@@ -77,13 +77,13 @@ pub fn is_command(entry: &LogEntry) -> bool {
     entry.kind == EntryKind::Normal && !entry.data.is_empty()
 }
 
-impl Tap {
+impl BackupTap {
     /// Makes an open tap for a store applied up to `through`. The first run covers what the previous process applied.
-    pub fn new(refused: Refused, through: Index, revision: Revision) -> Tap {
+    pub fn new(refused: RefusedEntries, through: Index, revision: Revision) -> BackupTap {
         let (after, at_ms) = (refused.after(), unix_ms());
-        let first = Applied { after, through, revision, at_ms, entries: Vec::new(), is_in_wal: true };
-        let waiting = Mutex::new(Waiting { pieces: vec![first], ..Waiting::default() });
-        Tap(Arc::new(Shared { is_open: AtomicBool::new(true), waiting, refused }))
+        let first = AppliedRun { after, through, revision, at_ms, entries: Vec::new(), is_in_wal: true };
+        let buffer = Mutex::new(RunBuffer { runs: vec![first], ..RunBuffer::default() });
+        BackupTap(Arc::new(TapState { is_open: AtomicBool::new(true), buffer, refused }))
     }
 
     /// Starts buffering entries.
@@ -96,48 +96,48 @@ impl Tap {
         // This comes first: the list of refusals on disk must not outlive their recording.
         self.0.refused.close();
         self.0.is_open.store(false, Ordering::Release);
-        *self.0.waiting.lock() = Waiting::default();
+        *self.0.buffer.lock() = RunBuffer::default();
     }
 
     pub fn is_open(&self) -> bool {
         self.0.is_open.load(Ordering::Acquire)
     }
 
-    pub fn refused(&self) -> &Refused {
+    pub fn refused(&self) -> &RefusedEntries {
         &self.0.refused
     }
 
     /// Drains the buffer, oldest run first.
-    pub fn take(&self) -> Vec<Applied> {
-        std::mem::take(&mut *self.0.waiting.lock()).pieces
+    pub fn take(&self) -> Vec<AppliedRun> {
+        std::mem::take(&mut *self.0.buffer.lock()).runs
     }
 
     /// Records that the store was replaced by one that is applied up to `at`.
-    pub fn begin_anew(&self, at: Index, revision: Revision) {
+    pub fn restart_at(&self, at: Index, revision: Revision) {
         self.add(self.begin(at), at, revision);
     }
 
     /// Begins a batch that follows the entry `after`.
-    pub fn begin(&self, after: Index) -> Batch {
-        Batch {
-            applied: self.is_open().then(|| Applied { after, ..Applied::default() }),
+    pub fn begin(&self, after: Index) -> TapBatch {
+        TapBatch {
+            applied: self.is_open().then(|| AppliedRun { after, ..AppliedRun::default() }),
             entry: None,
             has_refusals: false,
         }
     }
 
     /// Adds a committed batch.
-    pub fn add(&self, batch: Batch, through: Index, revision: Revision) {
+    pub fn add(&self, batch: TapBatch, through: Index, revision: Revision) {
         let Some(mut applied) = batch.applied else { return };
         (applied.through, applied.revision, applied.at_ms) = (through, revision, unix_ms());
-        let mut waiting = self.0.waiting.lock();
+        let mut buffer = self.0.buffer.lock();
         if self.is_open() {
-            waiting.add(applied);
+            buffer.add(applied);
         }
     }
 
     /// Buffers the batch's current entry if it took effect, or else records its refusal.
-    pub fn keep(&self, batch: &mut Batch, answer: &Answer) {
+    pub fn finish_entry(&self, batch: &mut TapBatch, answer: &ProposalResult) {
         let (Some(applied), Some((index, data))) = (&mut batch.applied, batch.entry.take()) else { return };
         if answer.is_ok() {
             applied.entries.push((index, data));
@@ -148,22 +148,22 @@ impl Tap {
     }
 
     /// Makes the refusals of a batch durable. Call it before the store commits the batch.
-    pub fn sync(&self, batch: &Batch) {
+    pub fn sync(&self, batch: &TapBatch) {
         if batch.has_refusals {
             self.0.refused.sync();
         }
     }
 }
 
-impl Waiting {
-    fn add(&mut self, mut next: Applied) {
+impl RunBuffer {
+    fn add(&mut self, mut next: AppliedRun) {
         self.bytes += next.entries.iter().map(|(_, data)| data.len()).sum::<usize>();
-        if self.bytes > WAITING_BYTES_MAX {
+        if self.bytes > BUFFER_BYTES_MAX {
             (next.entries, next.is_in_wal) = (Vec::new(), true);
         }
         // The wall clock may be set back, which also begins a new run.
-        let joins = (self.begun_ms..self.begun_ms + PIECE_MS).contains(&next.at_ms) || self.pieces.len() >= PIECES_MAX;
-        match self.pieces.last_mut() {
+        let joins = (self.run_start_ms..self.run_start_ms + RUN_MS).contains(&next.at_ms) || self.runs.len() >= RUNS_MAX;
+        match self.runs.last_mut() {
             Some(last) if joins && last.through == next.after => {
                 last.entries.extend(next.entries);
                 (last.through, last.revision, last.at_ms) = (next.through, next.revision, next.at_ms);
@@ -172,16 +172,16 @@ impl Waiting {
                 }
             }
             Some(_) | None => {
-                self.begun_ms = next.at_ms;
-                self.pieces.push(next);
+                self.run_start_ms = next.at_ms;
+                self.runs.push(next);
             }
         }
     }
 }
 
-impl Batch {
+impl TapBatch {
     /// Remembers an entry before it is applied.
-    pub fn see(&mut self, entry: &LogEntry) {
+    pub fn begin_entry(&mut self, entry: &LogEntry) {
         let is_kept = self.applied.is_some() && is_command(entry);
         self.entry = is_kept.then(|| (entry.index, entry.data.clone()));
     }
@@ -195,27 +195,27 @@ mod tests {
     use crate::apply::Reply;
     use crate::refusal::Refusal;
 
-    fn applied(tap: &Tap, indexes: std::ops::RangeInclusive<u64>, bytes: usize) {
+    fn applied(tap: &BackupTap, indexes: std::ops::RangeInclusive<u64>, bytes: usize) {
         let mut batch = tap.begin(Index::new(*indexes.start()) - 1);
         for index in indexes.clone() {
             let data = vec![0; bytes].into();
-            batch.see(&LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data });
-            tap.keep(&mut batch, &if index % 2 == 0 { Ok(Reply::Empty) } else { Err(Refusal::NoSpace) });
+            batch.begin_entry(&LogEntry { term: Term::new(1), index: Index::new(index), kind: EntryKind::Normal, data });
+            tap.finish_entry(&mut batch, &if index % 2 == 0 { Ok(Reply::Empty) } else { Err(Refusal::NoSpace) });
         }
         tap.add(batch, Index::new(*indexes.end()), Revision(indexes.end().cast_signed()));
     }
 
-    fn taken(tap: &Tap) -> (u64, u64, Vec<u64>) {
-        let pieces = tap.take();
+    fn taken(tap: &BackupTap) -> (u64, u64, Vec<u64>) {
+        let runs = tap.take();
         let ends =
-            pieces.first().zip(pieces.last()).map_or((0, 0), |(first, last)| (first.after.get(), last.through.get()));
-        let entries = pieces.into_iter().flat_map(|piece| piece.entries).map(|(index, _)| index.get());
+            runs.first().zip(runs.last()).map_or((0, 0), |(first, last)| (first.after.get(), last.through.get()));
+        let entries = runs.into_iter().flat_map(|run| run.entries).map(|(index, _)| index.get());
         (ends.0, ends.1, entries.collect())
     }
 
     #[test]
-    fn carried_out_entries_wait_until_they_are_taken() {
-        let tap = Tap::default();
+    fn applied_entries_are_buffered_until_taken() {
+        let tap = BackupTap::default();
         applied(&tap, 1..=4, 1);
         assert_eq!(taken(&tap), (0, 0, vec![]), "the tap is closed");
         tap.open();
@@ -223,8 +223,8 @@ mod tests {
         applied(&tap, 9..=10, 1);
         assert_eq!(taken(&tap), (4, 10, vec![6, 8, 10]));
         applied(&tap, 11..=12, 1);
-        tap.begin_anew(Index::new(20), Revision(20));
-        let ends: Vec<_> = tap.take().iter().map(|piece| (piece.after.get(), piece.through.get())).collect();
+        tap.restart_at(Index::new(20), Revision(20));
+        let ends: Vec<_> = tap.take().iter().map(|run| (run.after.get(), run.through.get())).collect();
         assert_eq!(ends, [(10, 12), (20, 20)], "the gap shows, and what came before it stays");
         applied(&tap, 21..=22, 1);
         assert_eq!(taken(&tap), (20, 22, vec![22]));
@@ -234,13 +234,13 @@ mod tests {
 
     #[test]
     fn too_much_is_left_to_the_wal() {
-        let tap = Tap::default();
+        let tap = BackupTap::default();
         tap.open();
-        applied(&tap, 1..=6, WAITING_BYTES_MAX / 2);
+        applied(&tap, 1..=6, BUFFER_BYTES_MAX / 2);
         applied(&tap, 7..=8, 1);
-        let pieces = tap.take();
-        assert!(pieces.iter().all(|piece| piece.is_in_wal && piece.entries.is_empty()), "{pieces:?}");
-        assert_eq!((pieces[0].after.get(), pieces[pieces.len() - 1].through.get()), (0, 8));
+        let runs = tap.take();
+        assert!(runs.iter().all(|run| run.is_in_wal && run.entries.is_empty()), "{runs:?}");
+        assert_eq!((runs[0].after.get(), runs[runs.len() - 1].through.get()), (0, 8));
         assert_eq!(tap.refused().between(Index::new(1), Index::new(6)), Some([3, 5].map(Index::new).into()));
         applied(&tap, 9..=10, 1);
         assert_eq!(taken(&tap), (8, 10, vec![10]));
@@ -249,12 +249,12 @@ mod tests {
     /// The collector may be seconds late, and still learns when entries were applied.
     #[test]
     fn entries_keep_their_times() {
-        let mut waiting = Waiting::default();
+        let mut buffer = RunBuffer::default();
         for (through, at_ms) in [(1, 1_000), (2, 1_049), (3, 1_050), (4, 4_000), (5, 3_990)] {
             let (after, through, revision) = (Index::new(through - 1), Index::new(through), Revision::default());
-            waiting.add(Applied { after, through, revision, at_ms, ..Applied::default() });
+            buffer.add(AppliedRun { after, through, revision, at_ms, ..AppliedRun::default() });
         }
-        let pieces: Vec<_> = waiting.pieces.iter().map(|piece| (piece.through.get(), piece.at_ms)).collect();
-        assert_eq!(pieces, [(2, 1_049), (3, 1_050), (4, 4_000), (5, 3_990)]);
+        let runs: Vec<_> = buffer.runs.iter().map(|run| (run.through.get(), run.at_ms)).collect();
+        assert_eq!(runs, [(2, 1_049), (3, 1_050), (4, 4_000), (5, 3_990)]);
     }
 }

@@ -12,16 +12,16 @@ use kuorum_proto::etcdserverpb::{
     ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
 };
 use kuorum_store::mvcc::key_range::KeyRange;
-use kuorum_store::mvcc::limits::Outline;
-use kuorum_store::mvcc::query::{self, RangeAnswer, RangeQuery};
+use kuorum_store::mvcc::limits::WriteSet;
+use kuorum_store::mvcc::query::{self, RangeResult, RangeQuery};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{Meter, ReadError, Store, WriteTxn};
+use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
 use kuorum_store::storage::StorageError;
 
-use crate::admission::shape;
-use crate::apply::compare::{self, Allowance, Seen};
-use crate::apply::unread::Shown;
-use crate::apply::{Failure, header, header_in, quota};
+use crate::admission::validation;
+use crate::apply::compare::{self, CompareBudget, CompareScan};
+use crate::apply::deferred::ResponseReads;
+use crate::apply::{ApplyError, header, header_in, quota};
 use crate::lease::{LeaseId, Leases};
 use crate::refusal::Refusal;
 
@@ -29,31 +29,31 @@ use crate::refusal::Refusal;
 const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Whether each transaction's compares hold, outermost first, then those nested in the branch taken, in order.
-type Path = Vec<bool>;
+type BranchPath = Vec<bool>;
 
 /// Applies a transaction.
 pub(super) fn execute(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
     request: TxnRequest,
-    shown: &mut Shown,
-) -> Result<TxnResponse, Failure> {
-    let (mut path, mut allowance) = (Path::new(), Allowance::new());
-    compare_all(&mut |compare| compare::holds(txn, compare, &mut allowance), &request, &mut path)?;
-    check(txn, leases, &request, &mut path.iter(), &mut allowance)?;
+    reads: &mut ResponseReads,
+) -> Result<TxnResponse, ApplyError> {
+    let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), &request, &mut path)?;
+    check(txn, leases, &request, &mut path.iter(), &mut budget)?;
     if txn.has_limits() {
-        let mut outline = Outline::default();
-        outline_of(&request, &mut path.iter(), &mut outline);
-        outline.leave_out_deleted();
-        txn.check_limits(&outline).map_err(Refusal::OverLimit)?;
+        let mut write_set = WriteSet::default();
+        collect_writes(&request, &mut path.iter(), &mut write_set);
+        write_set.drop_deleted_puts();
+        txn.check_limits(&write_set).map_err(Refusal::OverLimit)?;
     }
-    run(txn, leases, request, &mut path.into_iter(), shown)
+    run(txn, leases, request, &mut path.into_iter(), reads)
 }
 
 /// Whether a transaction would change a key, if it is not refused.
-pub(super) fn would_write(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<bool, Failure> {
-    let (mut path, mut allowance) = (Path::new(), Allowance::new());
-    compare_all(&mut |compare| compare::holds(txn, compare, &mut allowance), request, &mut path)?;
+pub(super) fn would_write(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<bool, ApplyError> {
+    let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), request, &mut path)?;
     Ok(branches_write(txn, request, &mut path.into_iter())?)
 }
 
@@ -90,8 +90,8 @@ pub(super) fn would_delete(txn: &WriteTxn<'_>, request: &DeleteRangeRequest) -> 
 /// Runs a read-only transaction at one revision.
 ///
 /// # Errors
-/// `Large` or `TooLarge` when its reads exceed the meter.
-pub fn read_only(store: &Store, request: &TxnRequest, meter: &mut Meter) -> Result<TxnResponse, ReadError> {
+/// `OverBudget` or `TooLarge` when its reads exceed the meter.
+pub fn read_only(store: &Store, request: &TxnRequest, meter: &mut ReadBudget) -> Result<TxnResponse, ReadError> {
     let mut refused = None;
     for _ in 0..READ_ATTEMPTS_MAX {
         let at = store.revision();
@@ -117,9 +117,9 @@ fn read_only_at(
     store: &Store,
     request: &TxnRequest,
     at: Revision,
-    meter: &mut Meter,
+    meter: &mut ReadBudget,
 ) -> Result<TxnResponse, ReadError> {
-    let mut path = Path::new();
+    let mut path = BranchPath::new();
     compare_all(&mut |compare| holds_at(store, compare, at, meter), request, &mut path)?;
     let mut pinned = |query: &RangeQuery| {
         let compacted = store.compacted();
@@ -138,27 +138,27 @@ fn read_only_at(
         let Some(request_op::Request::RequestRange(range)) = &operation.request else {
             unreachable!("the API layer sends only read-only transactions here");
         };
-        let query = shape::range_query(range.clone()).expect("the API layer validated the range");
-        let answer = RangeAnswer { revision: at, ..pinned(&query)? };
+        let query = validation::range_query(range.clone()).expect("the API layer validated the range");
+        let answer = RangeResult { revision: at, ..pinned(&query)? };
         responses.push(respond(response_op::Response::ResponseRange(range_response(answer))));
     }
     Ok(TxnResponse { header: header(at), succeeded, responses })
 }
 
 /// Whether a compare holds at a revision.
-fn holds_at(store: &Store, compare: &Compare, at: Revision, meter: &mut Meter) -> Result<bool, ReadError> {
+fn holds_at(store: &Store, compare: &Compare, at: Revision, meter: &mut ReadBudget) -> Result<bool, ReadError> {
     let (key, range_end) = (compare.key.clone(), compare.range_end.clone());
     let query = RangeQuery { key, range_end, revision: at.0, ..RangeQuery::default() };
-    let mut seen = Seen::new(compare);
-    store.visit_within(&query, meter, &mut seen)?;
-    Ok(seen.holds())
+    let mut scan = CompareScan::new(compare);
+    store.visit_within(&query, meter, &mut scan)?;
+    Ok(scan.holds())
 }
 
 /// Evaluates the compares of this transaction and of those nested in the branch it takes.
 fn compare_all<E>(
     holds: &mut impl FnMut(&Compare) -> Result<bool, E>,
     request: &TxnRequest,
-    path: &mut Path,
+    path: &mut BranchPath,
 ) -> Result<(), E> {
     let mut all_hold = true;
     for compare in &request.compare {
@@ -186,8 +186,8 @@ fn check<'a>(
     leases: &Leases,
     request: &TxnRequest,
     path: &mut impl Iterator<Item = &'a bool>,
-    allowance: &mut Allowance,
-) -> Result<(), Failure> {
+    budget: &mut CompareBudget,
+) -> Result<(), ApplyError> {
     let succeeded = *path.next().expect("one entry for each transaction of the branches taken");
     for operation in branch(request, succeeded) {
         match &operation.request {
@@ -196,11 +196,11 @@ fn check<'a>(
                 check_put(txn, leases, put)?;
                 if put.ignore_value {
                     // The old value is rewritten, though the request may be much smaller.
-                    let row_bytes = txn.state(&put.key).map_or(0, |state| state.row_bytes);
-                    allowance.take_value(row_bytes as usize)?;
+                    let record_bytes = txn.state(&put.key).map_or(0, |state| state.record_bytes);
+                    budget.charge_value(record_bytes as usize)?;
                 }
             }
-            Some(request_op::Request::RequestTxn(nested)) => check(txn, leases, nested, path, allowance)?,
+            Some(request_op::Request::RequestTxn(nested)) => check(txn, leases, nested, path, budget)?,
             Some(request_op::Request::RequestDeleteRange(_)) | None => {}
         }
     }
@@ -209,7 +209,7 @@ fn check<'a>(
 
 /// Unlike a standalone range, a range inside a transaction takes a negative revision literally. It is compared with the
 /// compacted revision, which is -1 before the first compaction (etcd: checkRange).
-fn check_revision(txn: &WriteTxn<'_>, range: &RangeRequest) -> Result<(), Failure> {
+fn check_revision(txn: &WriteTxn<'_>, range: &RangeRequest) -> Result<(), ApplyError> {
     let (current, compacted) = (txn.base_revision(), txn.compacted());
     if range.revision == 0 {
         return Ok(());
@@ -224,7 +224,7 @@ fn check_revision(txn: &WriteTxn<'_>, range: &RangeRequest) -> Result<(), Failur
 }
 
 /// The lease must exist. With `ignore_value` or `ignore_lease` the key must exist too.
-pub(super) fn check_put(txn: &WriteTxn<'_>, leases: &Leases, request: &PutRequest) -> Result<(), Failure> {
+pub(super) fn check_put(txn: &WriteTxn<'_>, leases: &Leases, request: &PutRequest) -> Result<(), ApplyError> {
     if request.lease != 0 && !leases.exists(LeaseId(request.lease)) {
         return Err(Refusal::LeaseNotFound.into());
     }
@@ -240,17 +240,17 @@ pub(super) fn check_put_limits(txn: &WriteTxn<'_>, request: &PutRequest) -> Resu
     if request.ignore_value || !txn.has_limits() {
         return Ok(());
     }
-    let outline = Outline { puts: vec![(&request.key[..], request.value.len())], ..Outline::default() };
-    txn.check_limits(&outline).map_err(Refusal::OverLimit)
+    let write_set = WriteSet { puts: vec![(&request.key[..], request.value.len())], ..WriteSet::default() };
+    txn.check_limits(&write_set).map_err(Refusal::OverLimit)
 }
 
 /// Collects what the branches taken put and delete.
-fn outline_of<'a, 'b>(request: &'a TxnRequest, path: &mut impl Iterator<Item = &'b bool>, outline: &mut Outline<'a>) {
+fn collect_writes<'a, 'b>(request: &'a TxnRequest, path: &mut impl Iterator<Item = &'b bool>, write_set: &mut WriteSet<'a>) {
     let succeeded = *path.next().expect("one entry for each transaction of the branches taken");
     for operation in branch(request, succeeded) {
         match &operation.request {
-            Some(request_op::Request::RequestTxn(nested)) => outline_of(nested, path, outline),
-            Some(_) | None => quota::add_operation(outline, operation),
+            Some(request_op::Request::RequestTxn(nested)) => collect_writes(nested, path, write_set),
+            Some(_) | None => quota::add_operation(write_set, operation),
         }
     }
 }
@@ -261,24 +261,24 @@ fn run(
     leases: &Leases,
     request: TxnRequest,
     path: &mut impl Iterator<Item = bool>,
-    shown: &mut Shown,
-) -> Result<TxnResponse, Failure> {
+    reads: &mut ResponseReads,
+) -> Result<TxnResponse, ApplyError> {
     let succeeded = path.next().expect("one entry for each transaction of the branches taken");
     let operations = if succeeded { request.success } else { request.failure };
     let mut responses = Vec::with_capacity(operations.len());
     for operation in operations {
         let response = match operation.request {
             Some(request_op::Request::RequestRange(range)) => {
-                response_op::Response::ResponseRange(shown.range(txn, shape::range_query(range)?))
+                response_op::Response::ResponseRange(reads.range(txn, validation::range_query(range)?))
             }
             Some(request_op::Request::RequestPut(request)) => {
-                response_op::Response::ResponsePut(put(txn, leases, request, shown)?)
+                response_op::Response::ResponsePut(put(txn, leases, request, reads)?)
             }
             Some(request_op::Request::RequestDeleteRange(request)) => {
-                response_op::Response::ResponseDeleteRange(delete_range(txn, leases, &request, shown))
+                response_op::Response::ResponseDeleteRange(delete_range(txn, leases, &request, reads))
             }
             Some(request_op::Request::RequestTxn(nested)) => {
-                let mut response = run(txn, leases, nested, path, shown)?;
+                let mut response = run(txn, leases, nested, path, reads)?;
                 // The header of a nested response has no revision.
                 response.header = Some(kuorum_proto::etcdserverpb::ResponseHeader::default());
                 responses.push(respond(response_op::Response::ResponseTxn(response)));
@@ -287,7 +287,7 @@ fn run(
             None => return Err(Refusal::KeyNotFound.into()),
         };
         responses.push(respond(response));
-        shown.next_operation();
+        reads.next_operation();
     }
     Ok(TxnResponse { header: header_in(txn), succeeded, responses })
 }
@@ -297,10 +297,10 @@ pub(super) fn put(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
     request: PutRequest,
-    shown: &mut Shown,
-) -> Result<PutResponse, Failure> {
+    reads: &mut ResponseReads,
+) -> Result<PutResponse, ApplyError> {
     let state = txn.state(&request.key);
-    let prev_kv = if request.prev_kv { shown.previous(txn, &request.key) } else { None };
+    let prev_kv = if request.prev_kv { reads.previous(txn, &request.key) } else { None };
     let value = match request.ignore_value {
         true => txn.get(&request.key)?.ok_or(Refusal::KeyNotFound)?.value,
         false => request.value,
@@ -328,9 +328,9 @@ pub(super) fn delete_range(
     txn: &mut WriteTxn<'_>,
     leases: &Leases,
     request: &DeleteRangeRequest,
-    shown: &mut Shown,
+    reads: &mut ResponseReads,
 ) -> DeleteRangeResponse {
-    let prev_kvs = if request.prev_kv { shown.deleted(txn, request) } else { Vec::new() };
+    let prev_kvs = if request.prev_kv { reads.deleted(txn, request) } else { Vec::new() };
     metrics::get().mvcc.deletes.increment(1);
     let deleted = txn.delete_each(&request.key, &request.range_end, &mut |key, state| {
         leases.reattach(key, state.lease, 0);
@@ -339,7 +339,7 @@ pub(super) fn delete_range(
     DeleteRangeResponse { header: header_in(txn), deleted, prev_kvs }
 }
 
-fn range_response(answer: RangeAnswer) -> RangeResponse {
+fn range_response(answer: RangeResult) -> RangeResponse {
     RangeResponse { header: header(answer.revision), kvs: answer.kvs, more: answer.more, count: answer.count }
 }
 
@@ -350,16 +350,16 @@ fn respond(response: response_op::Response) -> ResponseOp {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use kuorum_store::mvcc::filter::Floor;
-    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::{self, LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
 
     use super::*;
 
     #[test]
-    fn reads_of_one_transaction_share_what_they_may_look_at() {
+    fn reads_of_one_transaction_share_a_budget() {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
             mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
@@ -368,16 +368,16 @@ mod tests {
             txn.put(key.into(), Bytes::new(), 0);
             txn.finish();
         }
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
         let read = |revision| {
             let range = RangeRequest { key: "a".into(), range_end: "z".into(), revision, ..RangeRequest::default() };
             RequestOp { request: Some(request_op::Request::RequestRange(range)) }
         };
         let keys = |operations: [RequestOp; 2], keys_max: Option<usize>| {
-            let small = |keys| Meter { keys, scans: false, ..Meter::UNBOUNDED };
+            let small = |keys| ReadBudget { keys, allows_scans: false, ..ReadBudget::UNBOUNDED };
             let request = TxnRequest { success: operations.into(), ..TxnRequest::default() };
-            let responses = match read_only(&store, &request, &mut keys_max.map_or(Meter::UNBOUNDED, small)) {
-                Err(ReadError::Large) => return None,
+            let responses = match read_only(&store, &request, &mut keys_max.map_or(ReadBudget::UNBOUNDED, small)) {
+                Err(ReadError::OverBudget) => return None,
                 answer => answer.unwrap().responses,
             };
             let counts = responses.into_iter().map(|response| match response.response {

@@ -12,44 +12,44 @@ use kuorum_proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp, response_op,
 };
 use kuorum_proto::mvccpb::KeyValue;
-use kuorum_store::mvcc::query::{Previous, RangeAnswer, RangeQuery};
+use kuorum_store::mvcc::query::{PreviousVersion, RangeResult, RangeQuery};
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
-use kuorum_store::mvcc::{Meter, Moment, ReadError, WriteTxn};
+use kuorum_store::mvcc::{ReadBudget, BatchView, ReadError, WriteTxn};
 
 use crate::apply::{Reply, header};
 
 /// Value bytes that one response takes from memory: a few values of ordinary size. The I/O worker copies them.
-const AT_HAND_BYTES_MAX: usize = 64 << 10;
+const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Where the client of an entry waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Asked {
+pub enum EntryOrigin {
     /// On this member.
-    Here,
+    Local,
     /// On another member, or nowhere because the WAL is being replayed.
-    Elsewhere,
+    Remote,
 }
 
 /// Collects the read results for the response to one write.
-pub(super) struct Shown {
-    asked: Asked,
-    at_hand_bytes: usize,
+pub(super) struct ResponseReads {
+    origin: EntryOrigin,
+    inline_bytes: usize,
     /// Operations done so far. A nested transaction counts as its operations.
     operations: usize,
-    reads: Vec<Read>,
+    reads: Vec<PendingRead>,
 }
 
 /// A range to be read for one operation, as of a change.
 #[derive(Clone, PartialEq, Debug)]
-struct Read {
+struct PendingRead {
     operation: usize,
     query: RangeQuery,
     at: ChangeId,
 }
 
-impl Shown {
-    pub(super) fn new(asked: Asked) -> Shown {
-        Shown { asked, at_hand_bytes: 0, operations: 0, reads: Vec::new() }
+impl ResponseReads {
+    pub(super) fn new(origin: EntryOrigin) -> ResponseReads {
+        ResponseReads { origin, inline_bytes: 0, operations: 0, reads: Vec::new() }
     }
 
     /// Call after each operation.
@@ -66,7 +66,7 @@ impl Shown {
             response.count = i64::from(!response.kvs.is_empty());
         } else {
             let named = ChangeId::end_of(Revision(query.revision));
-            self.note(if query.revision > 0 { named } else { txn.last_change() }, query);
+            self.defer(if query.revision > 0 { named } else { txn.last_change() }, query);
         }
         response
     }
@@ -77,36 +77,36 @@ impl Shown {
         if range_end.is_empty() {
             return self.previous(txn, &key).into_iter().collect();
         }
-        self.note(txn.last_change(), RangeQuery { key, range_end, ..RangeQuery::default() });
+        self.defer(txn.last_change(), RangeQuery { key, range_end, ..RangeQuery::default() });
         Vec::new()
     }
 
     /// The current KV pair of a key, if it is in memory. Otherwise defers the read.
     pub(super) fn previous(&mut self, txn: &WriteTxn<'_>, key: &Bytes) -> Option<KeyValue> {
-        if self.asked == Asked::Elsewhere {
+        if self.origin == EntryOrigin::Remote {
             return None;
         }
         match txn.previous(key) {
-            Previous::Absent => None,
-            Previous::Known(kv) if self.at_hand_bytes + kv.value.len() <= AT_HAND_BYTES_MAX => {
-                self.at_hand_bytes += kv.value.len();
+            PreviousVersion::Absent => None,
+            PreviousVersion::Known(kv) if self.inline_bytes + kv.value.len() <= INLINE_BYTES_MAX => {
+                self.inline_bytes += kv.value.len();
                 Some(kv)
             }
-            Previous::Known(_) | Previous::Unread(_) => {
-                self.note(txn.last_change(), RangeQuery { key: key.clone(), ..RangeQuery::default() });
+            PreviousVersion::Known(_) | PreviousVersion::Unread(_) => {
+                self.defer(txn.last_change(), RangeQuery { key: key.clone(), ..RangeQuery::default() });
                 None
             }
         }
     }
 
-    fn note(&mut self, at: ChangeId, query: RangeQuery) {
-        if self.asked == Asked::Here {
-            self.reads.push(Read { operation: self.operations, query, at });
+    fn defer(&mut self, at: ChangeId, query: RangeQuery) {
+        if self.origin == EntryOrigin::Local {
+            self.reads.push(PendingRead { operation: self.operations, query, at });
         }
     }
 
     /// Finishes the response after the last operation.
-    pub(super) fn reply(self, txn: &mut WriteTxn<'_>, reply: Reply) -> Reply {
+    pub(super) fn finish(self, txn: &mut WriteTxn<'_>, reply: Reply) -> Reply {
         let mut reads = self.reads;
         if reads.is_empty() {
             return reply;
@@ -116,26 +116,26 @@ impl Shown {
             // No later change has this revision. So the read can use the path for the current revision, if it still is current.
             read.at = ChangeId::end_of(last.main);
         }
-        Reply::Unread(Box::new(Unread { reply, reads, moment: txn.moment() }))
+        Reply::Deferred(Box::new(DeferredReply { reply, reads, view: txn.batch_view() }))
     }
 }
 
 /// A response that still needs reads. The write itself is committed.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Unread {
+pub struct DeferredReply {
     reply: Reply,
-    reads: Vec<Read>,
-    moment: Moment,
+    reads: Vec<PendingRead>,
+    view: BatchView,
 }
 
-impl Unread {
+impl DeferredReply {
     /// Runs the deferred reads, each as of its change, whatever was written since.
     ///
     /// # Errors
-    /// `Large` or `TooLarge` when the reads exceed the meter.
-    pub fn read(&self, meter: &mut Meter) -> Result<Reply, ReadError> {
+    /// `OverBudget` or `ResultTooLarge` when the reads exceed the meter.
+    pub fn read(&self, meter: &mut ReadBudget) -> Result<Reply, ReadError> {
         let reads = self.reads.iter().peekable();
-        let mut reader = Reader { moment: &self.moment, reads, operation: 0, meter };
+        let mut reader = DeferredReader { view: &self.view, reads, operation: 0, meter };
         let mut reply = self.reply.clone();
         match &mut reply {
             Reply::Put(put) => reader.complete_put(put)?,
@@ -147,20 +147,20 @@ impl Unread {
     }
 }
 
-struct Reader<'a> {
-    moment: &'a Moment,
-    reads: Peekable<Iter<'a, Read>>,
+struct DeferredReader<'a> {
+    view: &'a BatchView,
+    reads: Peekable<Iter<'a, PendingRead>>,
     /// The operation whose response is next.
     operation: usize,
-    meter: &'a mut Meter,
+    meter: &'a mut ReadBudget,
 }
 
-impl Reader<'_> {
+impl DeferredReader<'_> {
     fn complete(&mut self, responses: &mut [ResponseOp]) -> Result<(), ReadError> {
         for response in responses {
             match &mut response.response {
                 Some(response_op::Response::ResponseRange(range)) => {
-                    if let Some(RangeAnswer { kvs, more, count, .. }) = self.next()? {
+                    if let Some(RangeResult { kvs, more, count, .. }) = self.next()? {
                         (range.kvs, range.more, range.count) = (kvs, more, count);
                     }
                 }
@@ -188,19 +188,19 @@ impl Reader<'_> {
     }
 
     /// Runs the deferred read of the next operation, if it has one.
-    fn next(&mut self) -> Result<Option<RangeAnswer>, ReadError> {
+    fn next(&mut self) -> Result<Option<RangeResult>, ReadError> {
         let operation = self.operation;
         self.operation += 1;
         let Some(read) = self.reads.next_if(|read| read.operation == operation) else { return Ok(None) };
-        self.moment.range(&read.query, read.at, self.meter).map(Some)
+        self.view.range(&read.query, read.at, self.meter).map(Some)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
-    use kuorum_store::mvcc::filter::Floor;
-    use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, Store};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
     use kuorum_store::storage::Storage;
     use kuorum_wal::{EntryKind, LogEntry, Term};
 
@@ -208,32 +208,32 @@ mod tests {
     use crate::alarm::Alarms;
     use crate::apply::Applier;
     use crate::cluster::Members;
-    use crate::command::{Command, Judgement};
+    use crate::command::{Command, AdmissionStamp};
     use crate::lease::Leases;
-    use crate::policy::plugins::Registry;
+    use crate::policy::plugins::PluginRegistry;
 
     const ALL: &[u8] = &[0];
 
-    struct Member {
+    struct TestApplier {
         _dir: tempfile::TempDir,
         store: Store,
         applier: Applier,
-        applied: AppliedMark,
-        asked: Asked,
+        applied: LastApplied,
+        origin: EntryOrigin,
     }
 
-    impl Member {
-        fn new(asked: Asked) -> Member {
+    impl TestApplier {
+        fn new(origin: EntryOrigin) -> TestApplier {
             let dir = tempfile::tempdir().unwrap();
-            let floor = Floor::new();
+            let floor = CompactionFloor::new();
             let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
             let mut options = MvccOptions::new(dir.path().join("index"), 100);
             // No value is cached.
             options.value_cache_bytes = 0;
             let (store, writer, applied) = mvcc::open(storage, floor, options).unwrap();
-            let (leases, registry) = (Leases::new(1), Registry::default());
+            let (leases, registry) = (Leases::new(1), PluginRegistry::default());
             let applier = Applier::new(writer, leases, Alarms::default(), Members::new(Vec::new()), registry);
-            Member { _dir: dir, store, applier, applied, asked }
+            TestApplier { _dir: dir, store, applier, applied, origin }
         }
 
         /// Applies the commands as one batch.
@@ -241,9 +241,9 @@ mod tests {
             let mut replies = Vec::new();
             for command in commands {
                 self.applied.index = self.applied.index.next();
-                let data = command.encode(0, Judgement::default());
+                let data = command.encode(0, AdmissionStamp::default());
                 let entry = LogEntry { term: Term::new(1), index: self.applied.index, kind: EntryKind::Normal, data };
-                replies.push(self.applier.apply(entry, self.asked).unwrap().unwrap());
+                replies.push(self.applier.apply(entry, self.origin).unwrap().unwrap());
             }
             self.applier.commit(self.applied).unwrap();
             replies
@@ -288,22 +288,22 @@ mod tests {
         ]
     }
 
-    fn whole(reply: &Reply) -> Reply {
+    fn completed(reply: &Reply) -> Reply {
         match reply {
-            Reply::Unread(unread) => unread.read(&mut Meter::UNBOUNDED.clone()).unwrap(),
-            whole => whole.clone(),
+            Reply::Deferred(deferred) => deferred.read(&mut ReadBudget::UNBOUNDED.clone()).unwrap(),
+            completed => completed.clone(),
         }
     }
 
-    fn shown(reply: &Reply) -> Vec<String> {
+    fn returned(reply: &Reply) -> Vec<String> {
         let text = |kvs: &[KeyValue]| {
             kvs.iter().map(|kv| String::from_utf8([&kv.key[..], &kv.value].concat()).unwrap()).collect::<String>()
         };
         let operation = |response: &ResponseOp| match response.response.as_ref().unwrap() {
             response_op::Response::ResponseRange(range) => vec![text(&range.kvs)],
-            response_op::Response::ResponsePut(put) => shown(&Reply::Put(put.clone())),
-            response_op::Response::ResponseDeleteRange(delete) => shown(&Reply::DeleteRange(delete.clone())),
-            response_op::Response::ResponseTxn(txn) => shown(&Reply::Txn(txn.clone())),
+            response_op::Response::ResponsePut(put) => returned(&Reply::Put(put.clone())),
+            response_op::Response::ResponseDeleteRange(delete) => returned(&Reply::DeleteRange(delete.clone())),
+            response_op::Response::ResponseTxn(txn) => returned(&Reply::Txn(txn.clone())),
         };
         match reply {
             Reply::Put(put) => vec![text(put.prev_kv.as_slice())],
@@ -314,10 +314,10 @@ mod tests {
     }
 
     #[test]
-    fn a_write_shows_what_there_was_whenever_it_is_read() {
-        let mut member = Member::new(Asked::Here);
+    fn deferred_reads_see_the_state_at_their_write() {
+        let mut member = TestApplier::new(EntryOrigin::Local);
         let replies = member.apply(writes());
-        let at_once: Vec<Reply> = replies.iter().map(whole).collect();
+        let at_once: Vec<Reply> = replies.iter().map(completed).collect();
         let right: [&[&str]; 7] = [
             &[""],
             &["a1"],
@@ -327,7 +327,7 @@ mod tests {
             &["a3d4"],
             &[""],
         ];
-        assert_eq!(at_once.iter().map(shown).collect::<Vec<_>>(), right);
+        assert_eq!(at_once.iter().map(returned).collect::<Vec<_>>(), right);
 
         // Later writes and a compaction remove the old versions.
         member.apply([
@@ -335,7 +335,7 @@ mod tests {
             Command::DeleteRange(delete("a", "z")),
             Command::Put(put("c", "8")),
         ]);
-        assert_eq!(replies.iter().map(whole).collect::<Vec<_>>(), at_once);
+        assert_eq!(replies.iter().map(completed).collect::<Vec<_>>(), at_once);
         let to = member.store.revision();
         member.apply([Command::Compact(kuorum_proto::etcdserverpb::CompactionRequest {
             revision: to.0,
@@ -343,44 +343,44 @@ mod tests {
         })]);
         member.store.compact_physically(to, &mut || {}).unwrap();
         member.store.defragment().unwrap();
-        assert_eq!(replies.iter().map(whole).collect::<Vec<_>>(), at_once);
+        assert_eq!(replies.iter().map(completed).collect::<Vec<_>>(), at_once);
     }
 
     #[test]
-    fn a_member_that_nobody_asked_reads_nothing_and_holds_the_same() {
-        let (mut asked, mut other) = (Member::new(Asked::Here), Member::new(Asked::Elsewhere));
+    fn other_members_read_nothing_and_reach_the_same_state() {
+        let (mut asked, mut other) = (TestApplier::new(EntryOrigin::Local), TestApplier::new(EntryOrigin::Remote));
         let replies = other.apply(writes());
-        assert!(replies.iter().all(|reply| !matches!(reply, Reply::Unread(_))));
-        assert!(replies.iter().flat_map(shown).all(|shown| shown.is_empty()));
+        assert!(replies.iter().all(|reply| !matches!(reply, Reply::Deferred(_))));
+        assert!(replies.iter().flat_map(returned).all(|returned| returned.is_empty()));
         asked.apply(writes());
         assert_eq!(asked.store.hash_all(&[]).unwrap(), other.store.hash_all(&[]).unwrap());
     }
 
     #[test]
     fn an_answer_is_read_within_bounds() {
-        let mut member = Member::new(Asked::Here);
+        let mut member = TestApplier::new(EntryOrigin::Local);
         let puts = (0..10).map(|number| Command::Put(put(&format!("k{number}"), &"v".repeat(1_000))));
         member.apply(puts);
         let replies =
             member.apply([Command::Txn(txn([request_op::Request::RequestPut(put("a", "")), read(0), read(0)]))]);
-        let [Reply::Unread(unread)] = &replies[..] else { panic!("{replies:?}") };
-        let read = |keys, kept_bytes| {
-            let mut meter = Meter { keys, kept_bytes, ..Meter::UNBOUNDED };
-            unread.read(&mut meter).map(|reply| shown(&reply).concat().len())
+        let [Reply::Deferred(deferred)] = &replies[..] else { panic!("{replies:?}") };
+        let read = |keys, result_bytes| {
+            let mut meter = ReadBudget { keys, result_bytes, ..ReadBudget::UNBOUNDED };
+            deferred.read(&mut meter).map(|reply| returned(&reply).concat().len())
         };
         assert_eq!(read(100, 30_000).unwrap(), 2 * (10 * 1_002 + 1));
-        assert!(matches!(read(100, 20_000), Err(ReadError::TooLarge)));
+        assert!(matches!(read(100, 20_000), Err(ReadError::ResultTooLarge)));
         assert_eq!(read(22, 30_000).unwrap(), 2 * (10 * 1_002 + 1));
-        assert!(matches!(read(21, 30_000), Err(ReadError::Large)));
+        assert!(matches!(read(21, 30_000), Err(ReadError::OverBudget)));
     }
 
     #[test]
-    fn a_key_in_memory_is_shown_at_once() {
-        let mut member = Member::new(Asked::Here);
+    fn a_key_in_memory_is_returned_inline() {
+        let mut member = TestApplier::new(EntryOrigin::Local);
         let one = RangeRequest { key: "a".into(), ..RangeRequest::default() };
         let read = txn([request_op::Request::RequestTxn(txn([request_op::Request::RequestRange(one)]))]);
         let replies = member.apply([Command::Put(put("a", "1")), Command::Txn(read)]);
         assert!(matches!(replies[1], Reply::Txn(_)));
-        assert_eq!(shown(&replies[1]), ["a1"]);
+        assert_eq!(returned(&replies[1]), ["a1"]);
     }
 }

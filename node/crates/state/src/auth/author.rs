@@ -1,7 +1,7 @@
 //! The user behind a request, and that user's rights.
 
 use super::permission::Permissions;
-use super::{ROOT, Refused, State};
+use super::{ROOT, AuthError, AuthState};
 
 /// The user behind a request, as recorded in its Raft entry. The default is anonymous.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
@@ -20,63 +20,63 @@ impl Author {
         Author { user: ROOT.to_owned(), revision: ANY_REVISION }
     }
 
-    pub fn is_nobody(&self) -> bool {
+    pub fn is_anonymous(&self) -> bool {
         self.user.is_empty()
     }
 }
 
 /// The rights of a user on keys.
 #[derive(Clone, Copy, Debug)]
-pub enum Rights<'a> {
+pub enum KeyRights<'a> {
     All,
     Some(&'a Permissions),
 }
 
-impl State {
+impl AuthState {
     /// Returns the rights of an author on keys.
     ///
     /// # Errors
     /// `NoName`, `OldRevision`, or `Denied` for a deleted user.
-    pub fn rights(&self, author: &Author) -> Result<Rights<'_>, Refused> {
+    pub fn rights(&self, author: &Author) -> Result<KeyRights<'_>, AuthError> {
         if !self.is_enabled {
-            return Ok(Rights::All);
+            return Ok(KeyRights::All);
         }
         if author.revision == 0 {
-            return Err(Refused::NoName);
+            return Err(AuthError::NoName);
         }
         // A later revision predates a restore, or this member lags. The caller then retries after a read barrier.
         if author.revision != self.revision && author.revision != ANY_REVISION {
-            return Err(Refused::OldRevision);
+            return Err(AuthError::OldRevision);
         }
-        let user = self.users.get(&author.user).ok_or(Refused::Denied)?;
-        Ok(if user.is_root() { Rights::All } else { Rights::Some(user.permissions()) })
+        let user = self.users.get(&author.user).ok_or(AuthError::Denied)?;
+        Ok(if user.is_root() { KeyRights::All } else { KeyRights::Some(user.permissions()) })
     }
 
     /// Requires the root role. As in etcd, the auth revision is not checked.
-    pub fn check_root(&self, author: &Author) -> Result<(), Refused> {
+    pub fn check_root(&self, author: &Author) -> Result<(), AuthError> {
         if !self.is_enabled {
             return Ok(());
         }
-        if author.is_nobody() {
-            return Err(Refused::NoName);
+        if author.is_anonymous() {
+            return Err(AuthError::NoName);
         }
-        let user = self.users.get(&author.user).ok_or(Refused::NoUser)?;
-        if user.is_root() { Ok(()) } else { Err(Refused::Denied) }
+        let user = self.users.get(&author.user).ok_or(AuthError::NoUser)?;
+        if user.is_root() { Ok(()) } else { Err(AuthError::Denied) }
     }
 
     /// Requires an authenticated user.
-    pub fn check_named(&self, author: &Author) -> Result<(), Refused> {
-        if self.is_enabled && author.revision == 0 { Err(Refused::NoName) } else { Ok(()) }
+    pub fn check_authenticated(&self, author: &Author) -> Result<(), AuthError> {
+        if self.is_enabled && author.revision == 0 { Err(AuthError::NoName) } else { Ok(()) }
     }
 
     /// Checks that an author may list a user's roles. Users may list their own.
-    pub fn check_sees_user(&self, author: &Author, user: &str) -> Result<(), Refused> {
+    pub fn check_sees_user(&self, author: &Author, user: &str) -> Result<(), AuthError> {
         self.check_root(author).or_else(|refused| if author.user == user { Ok(()) } else { Err(refused) })
     }
 
     /// Checks that an author may list a role's permissions. Users may list those of their own roles.
-    pub fn check_sees_role(&self, author: &Author, role: &str) -> Result<(), Refused> {
-        let has_role = || self.users.get(&author.user).is_some_and(|user| user.has(role));
+    pub fn check_sees_role(&self, author: &Author, role: &str) -> Result<(), AuthError> {
+        let has_role = || self.users.get(&author.user).is_some_and(|user| user.has_role(role));
         self.check_root(author).or_else(|refused| if has_role() { Ok(()) } else { Err(refused) })
     }
 }

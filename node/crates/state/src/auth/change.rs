@@ -16,11 +16,11 @@ use kuorum_proto::etcdserverpb::{
 
 use super::role::Role;
 use super::user::User;
-use super::{Author, NAME_BYTES_MAX, ROLE_ROWS, ROOT, Refused, RowChange, STATE_ROW, State, USER_ROWS, row_name};
+use super::{Author, NAME_BYTES_MAX, ROLE_PREFIX, ROOT, AuthError, RecordChange, STATE_KEY, AuthState, USER_PREFIX, record_key};
 
 /// A change of users or roles, or a login. The messages are etcd's, and never hold a password in plain text.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Change {
+pub enum AuthChange {
     Enable,
     Disable,
     /// Issues a token. No record changes.
@@ -38,7 +38,7 @@ pub enum Change {
 
 /// The tokens that a change invalidates.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Ended {
+pub enum InvalidatedTokens {
     Nobody,
     User(String),
     All,
@@ -46,74 +46,74 @@ pub enum Ended {
 
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Changed {
-    pub rows: Vec<RowChange>,
-    pub ended: Ended,
+pub struct AuthOutcome {
+    pub records: Vec<RecordChange>,
+    pub invalidated: InvalidatedTokens,
 }
 
-impl Changed {
+impl AuthOutcome {
     /// There was nothing to do.
-    fn nothing() -> Changed {
-        Changed { rows: Vec::new(), ended: Ended::Nobody }
+    fn nothing() -> AuthOutcome {
+        AuthOutcome { records: Vec::new(), invalidated: InvalidatedTokens::Nobody }
     }
 }
 
-impl Change {
+impl AuthChange {
     /// Sets the field of the request that etcd uses for this change.
     pub(crate) fn put_into(self, request: &mut InternalRaftRequest) {
         match self {
-            Change::Enable => request.auth_enable = Some(Box::new(AuthEnableRequest {})),
-            Change::Disable => request.auth_disable = Some(Box::new(AuthDisableRequest {})),
-            Change::Authenticate(login) => request.authenticate = Some(Box::new(login)),
-            Change::AddUser(add) => request.auth_user_add = Some(Box::new(add)),
-            Change::DeleteUser(delete) => request.auth_user_delete = Some(Box::new(delete)),
-            Change::SetPassword(change) => request.auth_user_change_password = Some(Box::new(change)),
-            Change::GrantRole(grant) => request.auth_user_grant_role = Some(Box::new(grant)),
-            Change::RevokeRole(revoke) => request.auth_user_revoke_role = Some(Box::new(revoke)),
-            Change::AddRole(add) => request.auth_role_add = Some(Box::new(add)),
-            Change::DeleteRole(delete) => request.auth_role_delete = Some(Box::new(delete)),
-            Change::GrantPermission(grant) => request.auth_role_grant_permission = Some(Box::new(grant)),
-            Change::RevokePermission(revoke) => request.auth_role_revoke_permission = Some(Box::new(revoke)),
+            AuthChange::Enable => request.auth_enable = Some(Box::new(AuthEnableRequest {})),
+            AuthChange::Disable => request.auth_disable = Some(Box::new(AuthDisableRequest {})),
+            AuthChange::Authenticate(login) => request.authenticate = Some(Box::new(login)),
+            AuthChange::AddUser(add) => request.auth_user_add = Some(Box::new(add)),
+            AuthChange::DeleteUser(delete) => request.auth_user_delete = Some(Box::new(delete)),
+            AuthChange::SetPassword(change) => request.auth_user_change_password = Some(Box::new(change)),
+            AuthChange::GrantRole(grant) => request.auth_user_grant_role = Some(Box::new(grant)),
+            AuthChange::RevokeRole(revoke) => request.auth_user_revoke_role = Some(Box::new(revoke)),
+            AuthChange::AddRole(add) => request.auth_role_add = Some(Box::new(add)),
+            AuthChange::DeleteRole(delete) => request.auth_role_delete = Some(Box::new(delete)),
+            AuthChange::GrantPermission(grant) => request.auth_role_grant_permission = Some(Box::new(grant)),
+            AuthChange::RevokePermission(revoke) => request.auth_role_revoke_permission = Some(Box::new(revoke)),
         }
     }
 
     /// The label of the change in etcd's metrics.
     pub fn name(&self) -> &'static str {
         match self {
-            Change::Enable => "AuthEnable",
-            Change::Disable => "AuthDisable",
-            Change::Authenticate(_) => "Authenticate",
-            Change::AddUser(_) => "AuthUserAdd",
-            Change::DeleteUser(_) => "AuthUserDelete",
-            Change::SetPassword(_) => "AuthUserChangePassword",
-            Change::GrantRole(_) => "AuthUserGrantRole",
-            Change::RevokeRole(_) => "AuthUserRevokeRole",
-            Change::AddRole(_) => "AuthRoleAdd",
-            Change::DeleteRole(_) => "AuthRoleDelete",
-            Change::GrantPermission(_) => "AuthRoleGrantPermission",
-            Change::RevokePermission(_) => "AuthRoleRevokePermission",
+            AuthChange::Enable => "AuthEnable",
+            AuthChange::Disable => "AuthDisable",
+            AuthChange::Authenticate(_) => "Authenticate",
+            AuthChange::AddUser(_) => "AuthUserAdd",
+            AuthChange::DeleteUser(_) => "AuthUserDelete",
+            AuthChange::SetPassword(_) => "AuthUserChangePassword",
+            AuthChange::GrantRole(_) => "AuthUserGrantRole",
+            AuthChange::RevokeRole(_) => "AuthUserRevokeRole",
+            AuthChange::AddRole(_) => "AuthRoleAdd",
+            AuthChange::DeleteRole(_) => "AuthRoleDelete",
+            AuthChange::GrantPermission(_) => "AuthRoleGrantPermission",
+            AuthChange::RevokePermission(_) => "AuthRoleRevokePermission",
         }
     }
 
     /// Takes the change out of a request. `None` if it has none.
-    pub(crate) fn take_from(request: &mut InternalRaftRequest) -> Option<Change> {
+    pub(crate) fn take_from(request: &mut InternalRaftRequest) -> Option<AuthChange> {
         if request.auth_enable.is_some() {
-            return Some(Change::Enable);
+            return Some(AuthChange::Enable);
         }
         if request.auth_disable.is_some() {
-            return Some(Change::Disable);
+            return Some(AuthChange::Disable);
         }
-        let login = request.authenticate.take().map(|login| Change::Authenticate(*login));
+        let login = request.authenticate.take().map(|login| AuthChange::Authenticate(*login));
         login
-            .or_else(|| request.auth_user_add.take().map(|add| Change::AddUser(*add)))
-            .or_else(|| request.auth_user_delete.take().map(|delete| Change::DeleteUser(*delete)))
-            .or_else(|| request.auth_user_change_password.take().map(|change| Change::SetPassword(*change)))
-            .or_else(|| request.auth_user_grant_role.take().map(|grant| Change::GrantRole(*grant)))
-            .or_else(|| request.auth_user_revoke_role.take().map(|revoke| Change::RevokeRole(*revoke)))
-            .or_else(|| request.auth_role_add.take().map(|add| Change::AddRole(*add)))
-            .or_else(|| request.auth_role_delete.take().map(|delete| Change::DeleteRole(*delete)))
-            .or_else(|| request.auth_role_grant_permission.take().map(|grant| Change::GrantPermission(*grant)))
-            .or_else(|| request.auth_role_revoke_permission.take().map(|revoke| Change::RevokePermission(*revoke)))
+            .or_else(|| request.auth_user_add.take().map(|add| AuthChange::AddUser(*add)))
+            .or_else(|| request.auth_user_delete.take().map(|delete| AuthChange::DeleteUser(*delete)))
+            .or_else(|| request.auth_user_change_password.take().map(|change| AuthChange::SetPassword(*change)))
+            .or_else(|| request.auth_user_grant_role.take().map(|grant| AuthChange::GrantRole(*grant)))
+            .or_else(|| request.auth_user_revoke_role.take().map(|revoke| AuthChange::RevokeRole(*revoke)))
+            .or_else(|| request.auth_role_add.take().map(|add| AuthChange::AddRole(*add)))
+            .or_else(|| request.auth_role_delete.take().map(|delete| AuthChange::DeleteRole(*delete)))
+            .or_else(|| request.auth_role_grant_permission.take().map(|grant| AuthChange::GrantPermission(*grant)))
+            .or_else(|| request.auth_role_revoke_permission.take().map(|revoke| AuthChange::RevokePermission(*revoke)))
     }
 
     /// Bytes of the request in the entry.
@@ -125,150 +125,150 @@ impl Change {
     }
 }
 
-impl State {
+impl AuthState {
     /// Applies or refuses a change, deterministically. The caller has authorized it.
     ///
     /// # Errors
     /// The refusal. The state is then unchanged.
-    pub(super) fn change(&mut self, change: &Change) -> Result<Changed, Refused> {
+    pub(super) fn change(&mut self, change: &AuthChange) -> Result<AuthOutcome, AuthError> {
         match change {
-            Change::Enable => self.enable(),
-            Change::Disable => Ok(self.disable()),
+            AuthChange::Enable => self.enable(),
+            AuthChange::Disable => Ok(self.disable()),
             // A login only issues a token.
-            Change::Authenticate(_) => Ok(Changed::nothing()),
-            Change::AddUser(request) => self.add_user(request),
-            Change::DeleteUser(request) => self.delete_user(&request.name),
-            Change::SetPassword(request) => self.change_password(request),
-            Change::GrantRole(request) => self.grant_role(&request.user, &request.role),
-            Change::RevokeRole(request) => self.revoke_role(&request.name, &request.role),
-            Change::AddRole(request) => self.add_role(&request.name),
-            Change::DeleteRole(request) => self.delete_role(&request.role),
-            Change::GrantPermission(request) => self.grant_permission(&request.name, request.perm.as_ref()),
-            Change::RevokePermission(request) => {
+            AuthChange::Authenticate(_) => Ok(AuthOutcome::nothing()),
+            AuthChange::AddUser(request) => self.add_user(request),
+            AuthChange::DeleteUser(request) => self.delete_user(&request.name),
+            AuthChange::SetPassword(request) => self.change_password(request),
+            AuthChange::GrantRole(request) => self.grant_role(&request.user, &request.role),
+            AuthChange::RevokeRole(request) => self.revoke_role(&request.name, &request.role),
+            AuthChange::AddRole(request) => self.add_role(&request.name),
+            AuthChange::DeleteRole(request) => self.delete_role(&request.role),
+            AuthChange::GrantPermission(request) => self.grant_permission(&request.name, request.perm.as_ref()),
+            AuthChange::RevokePermission(request) => {
                 self.change_role(&request.role, |role| role.revoke(&request.key, &request.range_end))
             }
         }
     }
 
     /// Authorizes a change.
-    pub(super) fn check_change(&self, change: &Change, author: &Author) -> Result<(), Refused> {
+    pub(super) fn check_change(&self, change: &AuthChange, author: &Author) -> Result<(), AuthError> {
         match change {
-            Change::Authenticate(login) => self.check_login(login, author),
+            AuthChange::Authenticate(login) => self.check_login(login, author),
             _ => self.check_root(author),
         }
     }
 
     /// The password was checked before, at the author's auth revision.
-    fn check_login(&self, login: &InternalAuthenticateRequest, author: &Author) -> Result<(), Refused> {
+    fn check_login(&self, login: &InternalAuthenticateRequest, author: &Author) -> Result<(), AuthError> {
         match self.password_of(&login.name) {
-            Err(Refused::PasswordOfNone) => Err(Refused::WrongPassword),
+            Err(AuthError::PasswordOfNone) => Err(AuthError::WrongPassword),
             Err(refused) => Err(refused),
-            Ok(_) if author.revision != 0 && author.revision < self.revision => Err(Refused::OldRevision),
+            Ok(_) if author.revision != 0 && author.revision < self.revision => Err(AuthError::OldRevision),
             Ok(_) => Ok(()),
         }
     }
 
-    fn enable(&mut self) -> Result<Changed, Refused> {
+    fn enable(&mut self) -> Result<AuthOutcome, AuthError> {
         if self.is_enabled {
-            return Ok(Changed::nothing());
+            return Ok(AuthOutcome::nothing());
         }
-        let root = self.users.get(ROOT).ok_or(Refused::NoRootUser)?;
+        let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
         if !root.is_root() {
-            return Err(Refused::NoRootRole);
+            return Err(AuthError::NoRootRole);
         }
         self.is_enabled = true;
         // As in etcd, the auth revision is not raised.
-        Ok(Changed { rows: vec![(STATE_ROW.to_vec(), Some(self.state_row()))], ended: Ended::Nobody })
+        Ok(AuthOutcome { records: vec![(STATE_KEY.to_vec(), Some(self.state_record()))], invalidated: InvalidatedTokens::Nobody })
     }
 
-    fn disable(&mut self) -> Changed {
+    fn disable(&mut self) -> AuthOutcome {
         if !self.is_enabled {
-            return Changed::nothing();
+            return AuthOutcome::nothing();
         }
         self.is_enabled = false;
-        self.changed(Vec::new(), Ended::All)
+        self.raise_revision(Vec::new(), InvalidatedTokens::All)
     }
 
     // ---- users
 
-    fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<Changed, Refused> {
+    fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<AuthOutcome, AuthError> {
         let name = &request.name;
-        check_name(name, Refused::NoName)?;
+        check_name(name, AuthError::NoName)?;
         if self.users.contains_key(name) {
-            return Err(Refused::UserExists);
+            return Err(AuthError::UserExists);
         }
         let options = request.options.unwrap_or_default();
-        let password = if options.no_password { Bytes::new() } else { hash_of(&request.hashed_password)? };
+        let password = if options.no_password { Bytes::new() } else { decode_hash(&request.hashed_password)? };
         self.users.insert(name.clone(), Arc::new(User::named(name, options, password)));
-        Ok(self.changed(vec![self.user_row(name)], Ended::Nobody))
+        Ok(self.raise_revision(vec![self.user_record(name)], InvalidatedTokens::Nobody))
     }
 
-    fn delete_user(&mut self, name: &str) -> Result<Changed, Refused> {
+    fn delete_user(&mut self, name: &str) -> Result<AuthOutcome, AuthError> {
         if self.is_enabled && name == ROOT {
-            return Err(Refused::BadChange);
+            return Err(AuthError::BadChange);
         }
-        self.users.remove(name).ok_or(Refused::NoUser)?;
-        Ok(self.changed(vec![self.user_row(name)], Ended::User(name.to_owned())))
+        self.users.remove(name).ok_or(AuthError::NoUser)?;
+        Ok(self.raise_revision(vec![self.user_record(name)], InvalidatedTokens::User(name.to_owned())))
     }
 
-    fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<Changed, Refused> {
-        let user = self.users.get_mut(&request.name).ok_or(Refused::NoUser)?;
-        let hash = if user.has_no_password() { Bytes::new() } else { hash_of(&request.hashed_password)? };
+    fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<AuthOutcome, AuthError> {
+        let user = self.users.get_mut(&request.name).ok_or(AuthError::NoUser)?;
+        let hash = if user.has_no_password() { Bytes::new() } else { decode_hash(&request.hashed_password)? };
         Arc::make_mut(user).set_password(hash);
-        Ok(self.changed(vec![self.user_row(&request.name)], Ended::User(request.name.clone())))
+        Ok(self.raise_revision(vec![self.user_record(&request.name)], InvalidatedTokens::User(request.name.clone())))
     }
 
-    fn grant_role(&mut self, name: &str, role: &str) -> Result<Changed, Refused> {
-        let user = self.users.get_mut(name).ok_or(Refused::NoUser)?;
+    fn grant_role(&mut self, name: &str, role: &str) -> Result<AuthOutcome, AuthError> {
+        let user = self.users.get_mut(name).ok_or(AuthError::NoUser)?;
         // The root role exists implicitly.
         if role != ROOT && !self.roles.contains_key(role) {
-            return Err(Refused::NoRole);
+            return Err(AuthError::NoRole);
         }
         if !Arc::make_mut(user).grant(role) {
-            return Ok(Changed::nothing());
+            return Ok(AuthOutcome::nothing());
         }
         self.link_roles([name.to_owned()]);
-        Ok(self.changed(vec![self.user_row(name)], Ended::Nobody))
+        Ok(self.raise_revision(vec![self.user_record(name)], InvalidatedTokens::Nobody))
     }
 
-    fn revoke_role(&mut self, name: &str, role: &str) -> Result<Changed, Refused> {
+    fn revoke_role(&mut self, name: &str, role: &str) -> Result<AuthOutcome, AuthError> {
         if self.is_enabled && name == ROOT && role == ROOT {
-            return Err(Refused::BadChange);
+            return Err(AuthError::BadChange);
         }
-        let user = self.users.get_mut(name).ok_or(Refused::NoUser)?;
+        let user = self.users.get_mut(name).ok_or(AuthError::NoUser)?;
         Arc::make_mut(user).revoke(role)?;
         self.link_roles([name.to_owned()]);
-        Ok(self.changed(vec![self.user_row(name)], Ended::Nobody))
+        Ok(self.raise_revision(vec![self.user_record(name)], InvalidatedTokens::Nobody))
     }
 
     // ---- roles
 
-    fn add_role(&mut self, name: &str) -> Result<Changed, Refused> {
-        check_name(name, Refused::NoRoleName)?;
+    fn add_role(&mut self, name: &str) -> Result<AuthOutcome, AuthError> {
+        check_name(name, AuthError::NoRoleName)?;
         if self.roles.contains_key(name) {
-            return Err(Refused::RoleExists);
+            return Err(AuthError::RoleExists);
         }
         self.roles.insert(name.to_owned(), Arc::new(Role::named(name)));
-        Ok(self.changed(vec![self.role_row(name)], Ended::Nobody))
+        Ok(self.raise_revision(vec![self.role_record(name)], InvalidatedTokens::Nobody))
     }
 
-    fn delete_role(&mut self, name: &str) -> Result<Changed, Refused> {
+    fn delete_role(&mut self, name: &str) -> Result<AuthOutcome, AuthError> {
         if self.is_enabled && name == ROOT {
-            return Err(Refused::BadChange);
+            return Err(AuthError::BadChange);
         }
-        self.roles.remove(name).ok_or(Refused::NoRole)?;
-        let mut rows = vec![self.role_row(name)];
+        self.roles.remove(name).ok_or(AuthError::NoRole)?;
+        let mut records = vec![self.role_record(name)];
         for user in self.users_with(name) {
             let known = self.users.get_mut(&user).expect("it was found a line above");
             Arc::make_mut(known).revoke(name)?;
-            rows.push(self.user_row(&user));
+            records.push(self.user_record(&user));
             self.link_roles([user]);
         }
-        Ok(self.changed(rows, Ended::Nobody))
+        Ok(self.raise_revision(records, InvalidatedTokens::Nobody))
     }
 
-    fn grant_permission(&mut self, name: &str, permission: Option<&Permission>) -> Result<Changed, Refused> {
-        let permission = permission.ok_or(Refused::NoPermission)?;
+    fn grant_permission(&mut self, name: &str, permission: Option<&Permission>) -> Result<AuthOutcome, AuthError> {
+        let permission = permission.ok_or(AuthError::NoPermission)?;
         // An empty range is refused whether the role exists or not.
         Role::named(name).grant(permission)?;
         self.change_role(name, |role| role.grant(permission))
@@ -277,44 +277,44 @@ impl State {
     fn change_role(
         &mut self,
         name: &str,
-        change: impl FnOnce(&mut Role) -> Result<(), Refused>,
-    ) -> Result<Changed, Refused> {
-        change(Arc::make_mut(self.roles.get_mut(name).ok_or(Refused::NoRole)?))?;
+        change: impl FnOnce(&mut Role) -> Result<(), AuthError>,
+    ) -> Result<AuthOutcome, AuthError> {
+        change(Arc::make_mut(self.roles.get_mut(name).ok_or(AuthError::NoRole)?))?;
         self.link_roles(self.users_with(name));
-        Ok(self.changed(vec![self.role_row(name)], Ended::Nobody))
+        Ok(self.raise_revision(vec![self.role_record(name)], InvalidatedTokens::Nobody))
     }
 
     fn users_with(&self, role: &str) -> Vec<String> {
-        self.users.iter().filter(|(_, user)| user.has(role)).map(|(name, _)| name.clone()).collect()
+        self.users.iter().filter(|(_, user)| user.has_role(role)).map(|(name, _)| name.clone()).collect()
     }
 
     // ---- records
 
     /// Raises the auth revision, and adds its record to the changed ones.
-    fn changed(&mut self, mut rows: Vec<RowChange>, ended: Ended) -> Changed {
+    fn raise_revision(&mut self, mut records: Vec<RecordChange>, invalidated: InvalidatedTokens) -> AuthOutcome {
         self.revision += 1;
-        rows.push((STATE_ROW.to_vec(), Some(self.state_row())));
-        Changed { rows, ended }
+        records.push((STATE_KEY.to_vec(), Some(self.state_record())));
+        AuthOutcome { records, invalidated }
     }
 
-    fn user_row(&self, name: &str) -> RowChange {
-        (row_name(USER_ROWS, name), self.users.get(name).map(|user| user.to_row()))
+    fn user_record(&self, name: &str) -> RecordChange {
+        (record_key(USER_PREFIX, name), self.users.get(name).map(|user| user.to_record()))
     }
 
-    fn role_row(&self, name: &str) -> RowChange {
-        (row_name(ROLE_ROWS, name), self.roles.get(name).map(|role| role.to_row()))
+    fn role_record(&self, name: &str) -> RecordChange {
+        (record_key(ROLE_PREFIX, name), self.roles.get(name).map(|role| role.to_record()))
     }
 }
 
-fn check_name(name: &str, empty: Refused) -> Result<(), Refused> {
+fn check_name(name: &str, empty: AuthError) -> Result<(), AuthError> {
     match name.len() {
         0 => Err(empty),
         1..=NAME_BYTES_MAX => Ok(()),
-        _ => Err(Refused::NameTooLong),
+        _ => Err(AuthError::NameTooLong),
     }
 }
 
 /// Decodes a base64 hash for storage. An empty hash matches no password.
-fn hash_of(text: &str) -> Result<Bytes, Refused> {
-    BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|_| Refused::BadHash)
+fn decode_hash(text: &str) -> Result<Bytes, AuthError> {
+    BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|_| AuthError::BadHash)
 }

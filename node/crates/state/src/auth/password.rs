@@ -5,15 +5,15 @@
 use bcrypt::Version;
 use bytes::Bytes;
 
-use super::Refused;
+use super::AuthError;
 
 /// bcrypt ignores further bytes. As in etcd, a longer password is refused, not truncated.
 const PASSWORD_BYTES_MAX: usize = 72;
 
 /// The hash of a password at a cost from 4 to 31. The salt must be random.
-pub fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, Refused> {
+pub fn hash(password: &str, cost: u32, salt: [u8; 16]) -> Result<String, AuthError> {
     if password.len() > PASSWORD_BYTES_MAX {
-        return Err(Refused::PasswordTooLong);
+        return Err(AuthError::PasswordTooLong);
     }
     let hash = bcrypt::hash_with_salt(password, cost, salt).expect("the cost was checked with the flags");
     Ok(hash.format_for_version(Version::TwoA))
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_fits_its_hash_alone() {
+    fn a_password_matches_only_its_hash() {
         let hashed = hash("secret", 4, [7; 16]).unwrap();
         assert!(hashed.starts_with("$2a$04$") && hashed.len() == 60);
         assert!(verify("secret", hashed.as_bytes()));
@@ -43,6 +43,6 @@ mod tests {
         }
         // Made by etcd 3.7.3.
         assert!(hash(&"x".repeat(72), 4, [7; 16]).is_ok());
-        assert_eq!(hash(&"x".repeat(73), 4, [7; 16]), Err(Refused::PasswordTooLong));
+        assert_eq!(hash(&"x".repeat(73), 4, [7; 16]), Err(AuthError::PasswordTooLong));
     }
 }

@@ -13,7 +13,7 @@ use super::role::Role;
 
 /// A kind of access to keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Access {
+pub enum KeyAccess {
     Read,
     Write,
 }
@@ -23,9 +23,9 @@ pub enum Access {
 pub struct Permissions(Vec<Arc<Role>>);
 
 /// The keys to which a user has one kind of access.
-struct Permitted<'a> {
+struct PermittedKeys<'a> {
     roles: &'a [Arc<Role>],
-    access: Access,
+    access: KeyAccess,
 }
 
 /// The keys that one role may read, and those that it may write.
@@ -41,18 +41,18 @@ impl Permissions {
     }
 
     /// Whether `access` is permitted for every key in the range.
-    pub fn permit(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
+    pub fn permits(&self, access: KeyAccess, key: &[u8], range_end: &[u8]) -> bool {
         self.keys(access).covers(range_of(key, range_end))
     }
 
-    pub fn keys(&self, access: Access) -> impl KeySet {
-        Permitted { roles: &self.0, access }
+    pub fn keys(&self, access: KeyAccess) -> impl KeySet {
+        PermittedKeys { roles: &self.0, access }
     }
 }
 
-impl KeySet for Permitted<'_> {
-    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.roles.iter().find_map(|role| role.keys().with(self.access).end_around(key))
+impl KeySet for PermittedKeys<'_> {
+    fn containing_end(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.roles.iter().find_map(|role| role.keys().for_access(self.access).containing_end(key))
     }
 }
 
@@ -78,10 +78,10 @@ impl RoleKeys {
         joined
     }
 
-    fn with(&self, access: Access) -> &KeyRanges {
+    fn for_access(&self, access: KeyAccess) -> &KeyRanges {
         match access {
-            Access::Read => &self.read,
-            Access::Write => &self.write,
+            KeyAccess::Read => &self.read,
+            KeyAccess::Write => &self.write,
         }
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_span_permissions_that_meet() {
+    fn a_request_may_span_adjacent_permissions() {
         use permission::Type::{Read, Readwrite, Write};
         let permissions = [
             permission(Read, "a", "b"),
@@ -123,8 +123,8 @@ mod tests {
             permission(Read, "\0", "a"),
         ];
         let permissions = with_roles(&[&permissions[..1], &permissions[1..]]);
-        let reads = |key: &str, end: &str| permissions.permit(Access::Read, key.as_bytes(), end.as_bytes());
-        let writes = |key: &str, end: &str| permissions.permit(Access::Write, key.as_bytes(), end.as_bytes());
+        let reads = |key: &str, end: &str| permissions.permits(KeyAccess::Read, key.as_bytes(), end.as_bytes());
+        let writes = |key: &str, end: &str| permissions.permits(KeyAccess::Write, key.as_bytes(), end.as_bytes());
         assert!(reads("a", "d") && reads("\0", "d") && reads("c", "") && reads("z", "\0"));
         assert!(!reads("a", "e") && !reads("d", "") && !reads("e", "") && !reads("c", "\0") && !reads("\0", "\0"));
         assert!(writes("b", "d") && writes("e", "") && writes("e", "e\0"));
@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn permissions_may_add_up_to_all_keys() {
         let halves = [permission(permission::Type::Read, "\0", "m"), permission(permission::Type::Read, "m", "\0")];
-        assert!(with_roles(&[&halves]).permit(Access::Read, b"\0", b"\0"));
-        assert!(!with_roles(&[&halves[1..]]).permit(Access::Read, b"\0", b"\0"));
+        assert!(with_roles(&[&halves]).permits(KeyAccess::Read, b"\0", b"\0"));
+        assert!(!with_roles(&[&halves[1..]]).permits(KeyAccess::Read, b"\0", b"\0"));
     }
 
     proptest! {
@@ -149,11 +149,11 @@ mod tests {
             let user = with_roles(&lists.iter().map(Vec::as_slice).collect::<Vec<_>>());
             let joined = RoleKeys::of(&lists.concat());
             for (key, end) in &asked {
-                for access in [Access::Read, Access::Write] {
-                    let (range, keys) = (range_of(key.as_bytes(), end.as_bytes()), joined.with(access));
+                for access in [KeyAccess::Read, KeyAccess::Write] {
+                    let (range, keys) = (range_of(key.as_bytes(), end.as_bytes()), joined.for_access(access));
                     let is_one = matches!(range, KeyRange::One(_)) || range.is_empty();
-                    let expected = if is_one { keys.contains(range.start()) } else { keys.rest(range).is_empty() };
-                    prop_assert_eq!(user.permit(access, key.as_bytes(), end.as_bytes()), expected, "{:?}", range);
+                    let expected = if is_one { keys.contains(range.start()) } else { keys.uncovered(range).is_empty() };
+                    prop_assert_eq!(user.permits(access, key.as_bytes(), end.as_bytes()), expected, "{:?}", range);
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Errors of authentication, authorization and RBAC changes.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum AuthError {
     // The caller.
     /// The request is anonymous, or a user name is empty.
     NoName,

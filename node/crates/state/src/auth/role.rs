@@ -6,12 +6,12 @@ use bytes::Bytes;
 use kuorum_proto::authpb::{self, Permission};
 use prost::Message as _;
 
-use super::Refused;
+use super::AuthError;
 use super::permission::RoleKeys;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Role {
-    kept: authpb::Role,
+    stored: authpb::Role,
     /// The merged ranges, built at the first check after a change. So a series of grants merges them once.
     keys: OnceLock<Arc<RoleKeys>>,
 }
@@ -19,13 +19,13 @@ pub(crate) struct Role {
 impl PartialEq for Role {
     /// Ignores `keys`, which is derived from the permissions.
     fn eq(&self, other: &Role) -> bool {
-        self.kept == other.kept
+        self.stored == other.stored
     }
 }
 
 impl Role {
-    pub(super) fn new(kept: authpb::Role) -> Role {
-        Role { kept, keys: OnceLock::new() }
+    pub(super) fn new(stored: authpb::Role) -> Role {
+        Role { stored, keys: OnceLock::new() }
     }
 
     pub(super) fn named(name: &str) -> Role {
@@ -34,7 +34,7 @@ impl Role {
 
     /// The permissions, sorted by key.
     pub(crate) fn permissions(&self) -> &[Permission] {
-        &self.kept.key_permission
+        &self.stored.key_permission
     }
 
     pub(super) fn keys(&self) -> &RoleKeys {
@@ -43,17 +43,17 @@ impl Role {
 
     fn permissions_mut(&mut self) -> &mut Vec<Permission> {
         self.keys.take();
-        &mut self.kept.key_permission
+        &mut self.stored.key_permission
     }
 
     /// Adds a permission, or changes the one for the same range.
     ///
     /// # Errors
     /// `BadChange` when the range is empty.
-    pub(super) fn grant(&mut self, permission: &Permission) -> Result<(), Refused> {
+    pub(super) fn grant(&mut self, permission: &Permission) -> Result<(), AuthError> {
         let Permission { key, range_end, perm_type } = permission;
         if key.is_empty() || !(range_end.is_empty() || range_end[..] == [0] || key < range_end) {
-            return Err(Refused::BadChange);
+            return Err(AuthError::BadChange);
         }
         let permissions = self.permissions_mut();
         // etcd finds an existing permission for the range only if it is the first with that key. Otherwise it keeps both, and the
@@ -61,23 +61,23 @@ impl Role {
         match permissions.iter_mut().find(|known| known.key == *key && known.range_end == *range_end) {
             Some(known) => known.perm_type = *perm_type,
             None => {
-                let place = permissions.partition_point(|known| known.key <= *key);
+                let position = permissions.partition_point(|known| known.key <= *key);
                 // Copies, since a slice would keep the whole entry in memory.
                 let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
-                permissions.insert(place, Permission { perm_type: *perm_type, key, range_end });
+                permissions.insert(position, Permission { perm_type: *perm_type, key, range_end });
             }
         }
         Ok(())
     }
 
-    pub(super) fn revoke(&mut self, key: &[u8], range_end: &[u8]) -> Result<(), Refused> {
+    pub(super) fn revoke(&mut self, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
         let permissions = self.permissions_mut();
         let before = permissions.len();
         permissions.retain(|known| known.key != key || known.range_end != range_end);
-        if permissions.len() < before { Ok(()) } else { Err(Refused::PermissionNotGranted) }
+        if permissions.len() < before { Ok(()) } else { Err(AuthError::PermissionNotGranted) }
     }
 
-    pub(super) fn to_row(&self) -> Vec<u8> {
-        self.kept.encode_to_vec()
+    pub(super) fn to_record(&self) -> Vec<u8> {
+        self.stored.encode_to_vec()
     }
 }

@@ -2,7 +2,7 @@
 
 use kuorum_proto::authpb::{Permission, permission::Type};
 
-use super::change::Change;
+use super::change::AuthChange;
 use super::*;
 
 fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
@@ -21,19 +21,19 @@ fn a_permission_is_narrowed_by_granting_it_again() {
 }
 
 #[test]
-fn names_that_no_row_can_have_are_refused() {
-    let mut state = State::default();
-    let add = |name: String| Change::AddRole(kuorum_proto::etcdserverpb::AuthRoleAddRequest { name });
+fn overlong_names_are_refused() {
+    let mut state = AuthState::default();
+    let add = |name: String| AuthChange::AddRole(kuorum_proto::etcdserverpb::AuthRoleAddRequest { name });
     assert!(state.change(&add("x".repeat(NAME_BYTES_MAX))).is_ok());
-    assert_eq!(state.change(&add("x".repeat(NAME_BYTES_MAX + 1))), Err(Refused::NameTooLong));
+    assert_eq!(state.change(&add("x".repeat(NAME_BYTES_MAX + 1))), Err(AuthError::NameTooLong));
     assert_eq!(state.revision(), REVISION_INITIAL + 1);
 }
 
 #[test]
-fn rows_that_can_not_be_read_are_seen() {
-    let row = |name: &'static [u8], value: &'static [u8]| vec![(Bytes::from_static(name), Bytes::from_static(value))];
-    for damaged in [row(b"auth-state", b"1"), row(b"auth-user/a", b"\xff"), row(b"auth-other", b"")] {
-        assert_eq!(State::from_rows(damaged), None);
+fn corrupt_records_are_detected() {
+    let record = |name: &'static [u8], value: &'static [u8]| vec![(Bytes::from_static(name), Bytes::from_static(value))];
+    for corrupt in [record(b"auth-state", b"1"), record(b"auth-user/a", b"\xff"), record(b"auth-other", b"")] {
+        assert_eq!(AuthState::from_records(corrupt), None);
     }
 }
 
@@ -42,32 +42,32 @@ fn users_share_the_permissions_of_a_role_and_see_its_changes() {
     use kuorum_proto::etcdserverpb as pb;
     use kuorum_store::mvcc::key_ranges::KeySet as _;
 
-    let mut state = State::default();
+    let mut state = AuthState::default();
     let grant = |role: &str, key, end| {
         let perm = Some(permission(Type::Read, key, end));
-        Change::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm })
+        AuthChange::GrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm })
     };
     let mut changes =
-        vec![Change::AddRole(pb::AuthRoleAddRequest { name: "shared".to_owned() }), grant("shared", "b", "c")];
+        vec![AuthChange::AddRole(pb::AuthRoleAddRequest { name: "shared".to_owned() }), grant("shared", "b", "c")];
     for name in ["ann", "bob"] {
         let has = |role: &str| {
-            Change::GrantRole(pb::AuthUserGrantRoleRequest { user: name.to_owned(), role: role.to_owned() })
+            AuthChange::GrantRole(pb::AuthUserGrantRoleRequest { user: name.to_owned(), role: role.to_owned() })
         };
-        changes.push(Change::AddUser(pb::AuthUserAddRequest { name: name.to_owned(), ..Default::default() }));
-        changes.push(Change::AddRole(pb::AuthRoleAddRequest { name: name.to_owned() }));
+        changes.push(AuthChange::AddUser(pb::AuthUserAddRequest { name: name.to_owned(), ..Default::default() }));
+        changes.push(AuthChange::AddRole(pb::AuthRoleAddRequest { name: name.to_owned() }));
         changes.extend([grant(name, "a", "b"), has(name), has("shared")]);
     }
     for change in &changes {
         state.change(change).unwrap();
     }
     let end_in_memory =
-        |user: &str| state.users[user].permissions().keys(Access::Read).end_around(b"b").unwrap().unwrap().as_ptr();
+        |user: &str| state.users[user].permissions().keys(KeyAccess::Read).containing_end(b"b").unwrap().unwrap().as_ptr();
     assert_eq!(end_in_memory("ann"), end_in_memory("bob"));
-    let reads = |state: &State, end: &[u8]| state.users["bob"].permissions().permit(Access::Read, b"a", end);
+    let reads = |state: &AuthState, end: &[u8]| state.users["bob"].permissions().permits(KeyAccess::Read, b"a", end);
     assert!(reads(&state, b"c") && !reads(&state, b"d"));
     let before = state.clone();
     state.change(&grant("shared", "c", "d")).unwrap();
     assert!(reads(&state, b"d") && !reads(&before, b"d"));
-    state.change(&Change::DeleteRole(pb::AuthRoleDeleteRequest { role: "shared".to_owned() })).unwrap();
+    state.change(&AuthChange::DeleteRole(pb::AuthRoleDeleteRequest { role: "shared".to_owned() })).unwrap();
     assert!(reads(&state, b"b") && !reads(&state, b"c"));
 }

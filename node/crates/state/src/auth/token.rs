@@ -13,36 +13,36 @@ use kuorum_wal::Index;
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 
-use super::change::Ended;
+use super::change::InvalidatedTokens;
 
 /// Tokens that a member keeps: about 20 MB. The oldest is evicted, and its client logs in again.
 const TOKENS_MAX: usize = 100_000;
 /// How often expired tokens are swept.
-const LOOK_INTERVAL_MS: u64 = 1_000;
+const SWEEP_INTERVAL_MS: u64 = 1_000;
 /// The length of the random part, as in etcd.
-pub(crate) const WORD_LETTERS: usize = 16;
-const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+pub(crate) const SECRET_CHARS: usize = 16;
+const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
 /// Makes the random part of a token, one character from each number.
-pub fn word(random: [u32; WORD_LETTERS]) -> String {
+pub fn secret(random: [u32; SECRET_CHARS]) -> String {
     // 2^32 is no multiple of 52, which biases some characters by a hundred-millionth.
-    random.iter().map(|number| char::from(LETTERS[*number as usize % LETTERS.len()])).collect()
+    random.iter().map(|number| char::from(ALPHABET[*number as usize % ALPHABET.len()])).collect()
 }
 
 /// The result of a token lookup.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Known {
+pub enum TokenStatus {
     User(Arc<str>),
     /// This member has not applied the token's entry yet.
-    NotYet,
-    Nobody,
+    NotApplied,
+    Invalid,
 }
 
 /// The purpose for which a token is looked up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lookup {
+pub enum TokenUse {
     /// A client sent the token, which refreshes its TTL.
-    Use,
+    Refresh,
     /// The member checks that the token is still valid, without refreshing it.
     Check,
 }
@@ -50,88 +50,88 @@ pub enum Lookup {
 /// The tokens of this member. Cheap to clone.
 // A lock, because I/O workers look tokens up while apply adds them. It is held only for map operations.
 #[derive(Clone)]
-pub struct Tokens(Arc<RwLock<Table>>);
+pub struct SimpleTokens(Arc<RwLock<TokenTable>>);
 
-struct Table {
+struct TokenTable {
     ttl_ms: u64,
     /// Keyed by the index of the login entry.
-    tokens: BTreeMap<Index, Token>,
-    next_look_ms: u64,
+    tokens: BTreeMap<Index, SimpleToken>,
+    next_sweep_ms: u64,
 }
 
-struct Token {
-    word: String,
+struct SimpleToken {
+    secret: String,
     user: Arc<str>,
     /// 0 until the first use or sweep, because apply has no clock.
-    ends_ms: AtomicU64,
+    expiry_ms: AtomicU64,
 }
 
-impl Tokens {
-    pub fn new(ttl_ms: u64) -> Tokens {
-        Tokens(Arc::new(RwLock::new(Table { ttl_ms, tokens: BTreeMap::new(), next_look_ms: 0 })))
+impl SimpleTokens {
+    pub fn new(ttl_ms: u64) -> SimpleTokens {
+        SimpleTokens(Arc::new(RwLock::new(TokenTable { ttl_ms, tokens: BTreeMap::new(), next_sweep_ms: 0 })))
     }
 
     // ---- applied commands
 
     /// Stores the token of a login, and returns the text for the client.
-    pub fn add(&self, index: Index, word: String, user: &str) -> String {
-        let text = format!("{word}.{index}");
+    pub fn add(&self, index: Index, secret: String, user: &str) -> String {
+        let text = format!("{secret}.{index}");
         let mut table = self.0.write();
         if table.tokens.len() == TOKENS_MAX {
             table.tokens.pop_first();
         }
-        table.tokens.insert(index, Token { word, user: user.into(), ends_ms: AtomicU64::new(0) });
+        table.tokens.insert(index, SimpleToken { secret, user: user.into(), expiry_ms: AtomicU64::new(0) });
         text
     }
 
-    pub fn end(&self, ended: &Ended) {
-        match ended {
-            Ended::Nobody => {}
-            Ended::User(user) => self.0.write().tokens.retain(|_, token| *token.user != **user),
-            Ended::All => self.0.write().tokens.clear(),
+    pub fn invalidate(&self, invalidated: &InvalidatedTokens) {
+        match invalidated {
+            InvalidatedTokens::Nobody => {}
+            InvalidatedTokens::User(user) => self.0.write().tokens.retain(|_, token| *token.user != **user),
+            InvalidatedTokens::All => self.0.write().tokens.clear(),
         }
     }
 
     /// Invalidates the tokens of every user for whom `stays` is false.
-    pub(crate) fn end_but(&self, stays: impl Fn(&str) -> bool) {
+    pub(crate) fn retain_users(&self, stays: impl Fn(&str) -> bool) {
         self.0.write().tokens.retain(|_, token| stays(&token.user));
     }
 
     // ---- requests
 
     /// Looks a token up. `applied` is the last entry that this member has applied.
-    pub fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: Lookup) -> Known {
-        let Some((word, index)) = text.split_once('.') else { return Known::Nobody };
-        let Ok(index) = index.parse().map(Index::new) else { return Known::Nobody };
+    pub fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: TokenUse) -> TokenStatus {
+        let Some((secret, index)) = text.split_once('.') else { return TokenStatus::Invalid };
+        let Ok(index) = index.parse().map(Index::new) else { return TokenStatus::Invalid };
         let table = self.0.read();
         let Some(token) = table.tokens.get(&index) else {
-            return if index > applied { Known::NotYet } else { Known::Nobody };
+            return if index > applied { TokenStatus::NotApplied } else { TokenStatus::Invalid };
         };
-        let ends_ms = token.ends_ms.load(Ordering::Relaxed);
-        let has_ended = ends_ms != 0 && ends_ms <= now_ms;
-        if has_ended || !bool::from(token.word.as_bytes().ct_eq(word.as_bytes())) {
-            return Known::Nobody;
+        let expiry_ms = token.expiry_ms.load(Ordering::Relaxed);
+        let is_expired = expiry_ms != 0 && expiry_ms <= now_ms;
+        if is_expired || !bool::from(token.secret.as_bytes().ct_eq(secret.as_bytes())) {
+            return TokenStatus::Invalid;
         }
-        if lookup == Lookup::Use {
-            token.ends_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
+        if lookup == TokenUse::Refresh {
+            token.expiry_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
         }
-        Known::User(Arc::clone(&token.user))
+        TokenStatus::User(Arc::clone(&token.user))
     }
 
     /// Starts the TTL of new tokens and removes expired ones. A thread with a clock must call it periodically.
-    pub fn look(&self, now_ms: u64) {
-        if now_ms < self.0.read().next_look_ms {
+    pub fn sweep(&self, now_ms: u64) {
+        if now_ms < self.0.read().next_sweep_ms {
             return;
         }
         let mut table = self.0.write();
-        table.next_look_ms = now_ms + LOOK_INTERVAL_MS;
-        let first_end_ms = now_ms.saturating_add(table.ttl_ms);
-        table.tokens.retain(|_, token| match token.ends_ms.get_mut() {
+        table.next_sweep_ms = now_ms + SWEEP_INTERVAL_MS;
+        let first_expiry_ms = now_ms.saturating_add(table.ttl_ms);
+        table.tokens.retain(|_, token| match token.expiry_ms.get_mut() {
             0 => {
-                *token.ends_ms.get_mut() = first_end_ms;
+                *token.expiry_ms.get_mut() = first_expiry_ms;
                 true
             }
-            ends_ms => *ends_ms > now_ms,
+            expiry_ms => *expiry_ms > now_ms,
         });
     }
 }
@@ -140,8 +140,8 @@ impl Tokens {
 mod tests {
     use super::*;
 
-    fn tokens() -> (Tokens, String) {
-        let tokens = Tokens::new(1_000);
+    fn tokens() -> (SimpleTokens, String) {
+        let tokens = SimpleTokens::new(1_000);
         let text = tokens.add(Index::new(7), "abc".to_owned(), "ann");
         (tokens, text)
     }
@@ -149,59 +149,59 @@ mod tests {
     #[test]
     fn a_token_lasts_while_it_is_used() {
         let (tokens, text) = tokens();
-        let ann = Known::User("ann".into());
+        let ann = TokenStatus::User("ann".into());
         assert_eq!(text, "abc.7");
         for now_ms in [5_000, 5_999, 6_998] {
-            assert_eq!(tokens.user_of(&text, Index::new(7), now_ms, Lookup::Use), ann);
+            assert_eq!(tokens.user_of(&text, Index::new(7), now_ms, TokenUse::Refresh), ann);
         }
-        assert_eq!(tokens.user_of(&text, Index::new(7), 7_998, Lookup::Use), Known::Nobody);
-        tokens.look(8_000);
+        assert_eq!(tokens.user_of(&text, Index::new(7), 7_998, TokenUse::Refresh), TokenStatus::Invalid);
+        tokens.sweep(8_000);
         assert!(tokens.0.read().tokens.is_empty());
     }
 
     #[test]
-    fn a_token_that_nobody_uses_ends_as_well() {
+    fn an_unused_token_expires() {
         let (tokens, text) = tokens();
-        tokens.look(5_000);
-        tokens.look(5_900);
-        assert_eq!(tokens.user_of(&text, Index::new(7), 6_000, Lookup::Use), Known::Nobody);
-        tokens.look(6_000);
+        tokens.sweep(5_000);
+        tokens.sweep(5_900);
+        assert_eq!(tokens.user_of(&text, Index::new(7), 6_000, TokenUse::Refresh), TokenStatus::Invalid);
+        tokens.sweep(6_000);
         assert!(tokens.0.read().tokens.is_empty());
     }
 
     #[test]
-    fn forged_tokens_are_nobodys() {
+    fn forged_tokens_are_invalid() {
         let (tokens, _) = tokens();
         for forged in ["abd.7", "abc.6", "abc", "abc.x", "abc.7.7", ".7", "", "ab.7", "abc.-7"] {
-            assert_eq!(tokens.user_of(forged, Index::new(7), 1, Lookup::Use), Known::Nobody, "{forged:?}");
+            assert_eq!(tokens.user_of(forged, Index::new(7), 1, TokenUse::Refresh), TokenStatus::Invalid, "{forged:?}");
         }
-        assert_eq!(tokens.user_of("abc.8", Index::new(7), 1, Lookup::Use), Known::NotYet);
+        assert_eq!(tokens.user_of("abc.8", Index::new(7), 1, TokenUse::Refresh), TokenStatus::NotApplied);
     }
 
     #[test]
     fn tokens_end_with_their_user() {
         let (tokens, ann) = tokens();
         let bob = tokens.add(Index::new(8), "xyz".to_owned(), "bob");
-        tokens.end(&Ended::User("ann".to_owned()));
-        assert_eq!(tokens.user_of(&ann, Index::new(8), 1, Lookup::Use), Known::Nobody);
-        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, Lookup::Use), Known::User("bob".into()));
-        tokens.end(&Ended::All);
-        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, Lookup::Use), Known::Nobody);
+        tokens.invalidate(&InvalidatedTokens::User("ann".to_owned()));
+        assert_eq!(tokens.user_of(&ann, Index::new(8), 1, TokenUse::Refresh), TokenStatus::Invalid);
+        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, TokenUse::Refresh), TokenStatus::User("bob".into()));
+        tokens.invalidate(&InvalidatedTokens::All);
+        assert_eq!(tokens.user_of(&bob, Index::new(8), 1, TokenUse::Refresh), TokenStatus::Invalid);
     }
 
     #[test]
-    fn the_oldest_token_makes_room() {
-        let tokens = Tokens::new(1);
+    fn the_oldest_token_is_evicted() {
+        let tokens = SimpleTokens::new(1);
         for index in 0..=TOKENS_MAX as u64 {
             tokens.add(Index::new(index), "a".to_owned(), "ann");
         }
-        assert_eq!(tokens.user_of("a.0", Index::new(u64::MAX), 1, Lookup::Use), Known::Nobody);
-        assert_eq!(tokens.user_of("a.1", Index::new(u64::MAX), 1, Lookup::Use), Known::User("ann".into()));
+        assert_eq!(tokens.user_of("a.0", Index::new(u64::MAX), 1, TokenUse::Refresh), TokenStatus::Invalid);
+        assert_eq!(tokens.user_of("a.1", Index::new(u64::MAX), 1, TokenUse::Refresh), TokenStatus::User("ann".into()));
     }
 
     #[test]
-    fn words_have_letters_alone() {
-        assert_eq!(word([0; WORD_LETTERS]), "aaaaaaaaaaaaaaaa");
-        assert_eq!(word([u32::MAX; WORD_LETTERS]).len(), WORD_LETTERS);
+    fn secrets_are_alphabetic() {
+        assert_eq!(secret([0; SECRET_CHARS]), "aaaaaaaaaaaaaaaa");
+        assert_eq!(secret([u32::MAX; SECRET_CHARS]).len(), SECRET_CHARS);
     }
 }

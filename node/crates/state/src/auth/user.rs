@@ -5,11 +5,11 @@ use kuorum_proto::authpb::{self, UserAddOptions};
 use prost::Message as _;
 
 use super::permission::Permissions;
-use super::{ROOT, Refused};
+use super::{ROOT, AuthError};
 
 #[derive(Clone, Debug)]
 pub(crate) struct User {
-    kept: authpb::User,
+    stored: authpb::User,
     /// The union of the roles' permissions.
     permissions: Permissions,
 }
@@ -17,14 +17,14 @@ pub(crate) struct User {
 impl PartialEq for User {
     /// Ignores `permissions`, which is derived from the roles.
     fn eq(&self, other: &User) -> bool {
-        self.kept == other.kept
+        self.stored == other.stored
     }
 }
 
 impl User {
-    pub(super) fn new(mut kept: authpb::User) -> User {
-        kept.roles.sort_unstable();
-        User { kept, permissions: Permissions::default() }
+    pub(super) fn new(mut stored: authpb::User) -> User {
+        stored.roles.sort_unstable();
+        User { stored, permissions: Permissions::default() }
     }
 
     pub(super) fn named(name: &str, options: UserAddOptions, password: Bytes) -> User {
@@ -34,28 +34,28 @@ impl User {
 
     /// The role names, sorted.
     pub(crate) fn roles(&self) -> &[String] {
-        &self.kept.roles
+        &self.stored.roles
     }
 
     pub(super) fn is_root(&self) -> bool {
-        self.has(ROOT)
+        self.has_role(ROOT)
     }
 
-    pub(super) fn has(&self, role: &str) -> bool {
-        self.kept.roles.iter().any(|known| known == role)
+    pub(super) fn has_role(&self, role: &str) -> bool {
+        self.stored.roles.iter().any(|known| known == role)
     }
 
     pub(super) fn has_no_password(&self) -> bool {
-        self.kept.options.is_some_and(|options| options.no_password)
+        self.stored.options.is_some_and(|options| options.no_password)
     }
 
     /// The bcrypt hash.
     pub(super) fn password(&self) -> Bytes {
-        self.kept.password.clone()
+        self.stored.password.clone()
     }
 
     pub(super) fn set_password(&mut self, hash: Bytes) {
-        self.kept.password = hash;
+        self.stored.password = hash;
     }
 
     pub(super) fn permissions(&self) -> &Permissions {
@@ -68,22 +68,22 @@ impl User {
 
     /// Returns false if the user already had the role.
     pub(super) fn grant(&mut self, role: &str) -> bool {
-        match self.kept.roles.binary_search_by(|known| known.as_str().cmp(role)) {
+        match self.stored.roles.binary_search_by(|known| known.as_str().cmp(role)) {
             Ok(_) => false,
-            Err(place) => {
-                self.kept.roles.insert(place, role.to_owned());
+            Err(position) => {
+                self.stored.roles.insert(position, role.to_owned());
                 true
             }
         }
     }
 
-    pub(super) fn revoke(&mut self, role: &str) -> Result<(), Refused> {
-        let before = self.kept.roles.len();
-        self.kept.roles.retain(|known| known != role);
-        if self.kept.roles.len() < before { Ok(()) } else { Err(Refused::RoleNotGranted) }
+    pub(super) fn revoke(&mut self, role: &str) -> Result<(), AuthError> {
+        let before = self.stored.roles.len();
+        self.stored.roles.retain(|known| known != role);
+        if self.stored.roles.len() < before { Ok(()) } else { Err(AuthError::RoleNotGranted) }
     }
 
-    pub(super) fn to_row(&self) -> Vec<u8> {
-        self.kept.encode_to_vec()
+    pub(super) fn to_record(&self) -> Vec<u8> {
+        self.stored.encode_to_vec()
     }
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::change::{Change, Changed};
-use super::{Author, Refused, State};
+use super::change::{AuthChange, AuthOutcome};
+use super::{Author, AuthError, AuthState};
 
 /// The state is changing. No auth revision comes near this number.
 const CHANGING: u64 = u64::MAX;
@@ -22,34 +22,34 @@ const DISABLED: u64 = 0;
 
 /// Users and roles as of the last commit. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Auth(Arc<Shown>);
+pub struct Auth(Arc<PublishedAuth>);
 
 #[derive(Default)]
-struct Shown {
+struct PublishedAuth {
     /// [`DISABLED`], [`CHANGING`], or the published auth revision. The only field that is read while authentication is off.
     stamp: AtomicU64,
     // A lock, because I/O workers read while apply publishes. It is held for one pointer copy.
-    state: RwLock<Arc<State>>,
+    state: RwLock<Arc<AuthState>>,
 }
 
 /// A published state, held for one request.
 #[derive(Clone, Debug)]
-pub struct Seen {
-    state: Arc<State>,
+pub struct AuthView {
+    state: Arc<AuthState>,
 }
 
-impl std::ops::Deref for Seen {
-    type Target = State;
+impl std::ops::Deref for AuthView {
+    type Target = AuthState;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &AuthState {
         &self.state
     }
 }
 
 /// Changes users and roles, entry by entry. Apply owns the only writer.
-pub struct Writer {
-    shown: Auth,
-    state: Arc<State>,
+pub struct AuthWriter {
+    published: Auth,
+    state: Arc<AuthState>,
     is_changed: bool,
 }
 
@@ -59,74 +59,74 @@ impl Auth {
         self.0.stamp.load(Ordering::Acquire) != DISABLED
     }
 
-    pub fn see(&self) -> Seen {
-        Seen { state: Arc::clone(&self.0.state.read()) }
+    pub fn view(&self) -> AuthView {
+        AuthView { state: Arc::clone(&self.0.state.read()) }
     }
 
     /// Whether a state that was taken before a read is still the published one after it.
-    pub fn still_counts(&self, seen: &Seen) -> bool {
-        self.0.stamp.load(Ordering::Acquire) == stamp_of(seen)
+    pub fn is_current(&self, view: &AuthView) -> bool {
+        self.0.stamp.load(Ordering::Acquire) == stamp_of(view)
     }
 
     /// Loads users and roles from a store's records. Returns false and changes nothing if one is corrupt.
-    pub fn recover(&self, rows: Vec<(Bytes, Bytes)>) -> bool {
-        let Some(state) = State::from_rows(rows) else { return false };
-        self.show(Arc::new(state));
+    pub fn recover(&self, records: Vec<(Bytes, Bytes)>) -> bool {
+        let Some(state) = AuthState::from_records(records) else { return false };
+        self.publish(Arc::new(state));
         true
     }
 
     /// Makes apply's writer, starting from the published state.
-    pub fn writer(&self) -> Writer {
-        Writer { shown: self.clone(), state: self.see().state, is_changed: false }
+    pub fn writer(&self) -> AuthWriter {
+        AuthWriter { published: self.clone(), state: self.view().state, is_changed: false }
     }
 
-    fn show(&self, state: Arc<State>) {
+    fn publish(&self, state: Arc<AuthState>) {
         let stamp = stamp_of(&state);
         *self.0.state.write() = state;
         self.0.stamp.store(stamp, Ordering::Release);
     }
 }
 
-fn stamp_of(state: &State) -> u64 {
+fn stamp_of(state: &AuthState) -> u64 {
     if state.is_enabled() { state.revision() } else { DISABLED }
 }
 
-impl Writer {
+impl AuthWriter {
     /// Users and roles as of the last entry.
-    pub fn state(&self) -> &State {
+    pub fn state(&self) -> &AuthState {
         &self.state
     }
 
     /// Authorizes a change and applies or refuses it, deterministically.
-    pub fn change(&mut self, change: &Change, author: &Author) -> Result<Changed, Refused> {
+    pub fn change(&mut self, change: &AuthChange, author: &Author) -> Result<AuthOutcome, AuthError> {
         self.state.check_change(change, author)?;
         let changed = Arc::make_mut(&mut self.state).change(change)?;
-        self.is_changed |= !changed.rows.is_empty();
+        self.is_changed |= !changed.records.is_empty();
         Ok(changed)
     }
 
     /// Call before each commit of the store.
     pub(crate) fn begin_commit(&self) {
         // While authentication is off, changes do not affect readers.
-        if self.is_changed && (self.state.is_enabled() || self.shown.is_enabled()) {
-            self.shown.0.stamp.store(CHANGING, Ordering::Release);
+        if self.is_changed && (self.state.is_enabled() || self.published.is_enabled()) {
+            self.published.0.stamp.store(CHANGING, Ordering::Release);
         }
     }
 
     /// Call after each commit of the store.
     pub(crate) fn end_commit(&mut self) {
         if std::mem::take(&mut self.is_changed) {
-            self.shown.show(Arc::clone(&self.state));
+            self.published.publish(Arc::clone(&self.state));
         }
     }
 
-    /// Loads another store's records. `show` switches readers to that store. Returns false if a record is corrupt.
-    pub fn replace(&mut self, rows: Vec<(Bytes, Bytes)>, show: impl FnOnce()) -> bool {
-        let Some(state) = State::from_rows(rows) else { return false };
+    /// Loads another store's records. `switch_readers` switches readers to that store. Returns false if a record is corrupt.
+    pub fn replace(&mut self, records: Vec<(Bytes, Bytes)>, switch_readers: impl FnOnce()) -> bool {
+        let Some(state) = AuthState::from_records(records) else { return false };
         (self.state, self.is_changed) = (Arc::new(state), true);
         // No request may read the new store with permissions from the old one.
         self.begin_commit();
-        show();
+        switch_readers();
         self.end_commit();
         true
     }

@@ -15,7 +15,7 @@ use super::{Member, MemberId, MemberList};
 
 /// A membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum MemberChange {
     /// Adds a member that has not started yet. A learner is added only while there are fewer than `learners_max`.
     Add {
         id: MemberId,
@@ -34,7 +34,7 @@ pub enum Change {
 
 /// The reason why a change is refused. Every member refuses the same changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum MembershipError {
     MemberNotFound,
     MemberExists,
     MemberNotLearner,
@@ -55,14 +55,14 @@ pub enum Refused {
 pub enum Reconfiguration {
     Voter(MemberId),
     Learner(MemberId),
-    Gone(MemberId),
+    Removed(MemberId),
     /// The voters stay the same.
     None,
 }
 
 /// etcd's JSON of a member and its change.
 #[derive(Serialize, Deserialize, Default)]
-struct Context {
+struct ChangeContext {
     id: u64,
     #[serde(rename = "peerURLs", default)]
     peer_urls: Option<Vec<String>>,
@@ -79,27 +79,27 @@ struct Context {
     learners_max: Option<usize>,
 }
 
-impl Change {
+impl MemberChange {
     /// The member that the change is about.
     pub fn id(&self) -> MemberId {
         match self {
-            Change::Add { id, .. } | Change::Promote(id) | Change::Remove(id) | Change::Update { id, .. } => *id,
+            MemberChange::Add { id, .. } | MemberChange::Promote(id) | MemberChange::Remove(id) | MemberChange::Update { id, .. } => *id,
         }
     }
 
-    /// Encodes the Raft entry. `number` is the request id, by which the proposer recognises it.
-    pub fn encode(&self, number: u64) -> Bytes {
+    /// Encodes the Raft entry. `request_id` is the request id, by which the proposer recognises it.
+    pub fn encode(&self, request_id: u64) -> Bytes {
         let id = self.id().0;
         let context = match self {
-            Change::Add { peer_urls, is_learner, learners_max, .. } => {
+            MemberChange::Add { peer_urls, is_learner, learners_max, .. } => {
                 let learners_max = is_learner.then_some(*learners_max);
                 let peer_urls = Some(peer_urls.clone());
-                Some(Context { id, peer_urls, is_learner: *is_learner, learners_max, ..Context::default() })
+                Some(ChangeContext { id, peer_urls, is_learner: *is_learner, learners_max, ..ChangeContext::default() })
             }
-            Change::Promote(_) => Some(Context { id, is_promote: true, ..Context::default() }),
-            Change::Remove(_) => None,
-            Change::Update { peer_urls, .. } => {
-                Some(Context { id, peer_urls: Some(peer_urls.clone()), is_update: true, ..Context::default() })
+            MemberChange::Promote(_) => Some(ChangeContext { id, is_promote: true, ..ChangeContext::default() }),
+            MemberChange::Remove(_) => None,
+            MemberChange::Update { peer_urls, .. } => {
+                Some(ChangeContext { id, peer_urls: Some(peer_urls.clone()), is_update: true, ..ChangeContext::default() })
             }
         };
         let kind = match context {
@@ -108,7 +108,7 @@ impl Change {
         };
         let context =
             context.map(|context| serde_json::to_vec(&context).expect("numbers and texts are always JSON").into());
-        let change = ConfChange { id: Some(number), r#type: Some(kind.into()), node_id: Some(id), context };
+        let change = ConfChange { id: Some(request_id), r#type: Some(kind.into()), node_id: Some(id), context };
         change.encode_to_vec().into()
     }
 
@@ -116,7 +116,7 @@ impl Change {
     ///
     /// # Errors
     /// Returns a description of the fault.
-    pub fn decode(payload: &[u8]) -> Result<Change, String> {
+    pub fn decode(payload: &[u8]) -> Result<MemberChange, String> {
         let change = ConfChange::decode(payload).map_err(|error| error.to_string())?;
         let id = MemberId(change.node_id.unwrap_or(0));
         if id.0 == 0 {
@@ -124,84 +124,84 @@ impl Change {
         }
         let kind = ConfChangeType::try_from(change.r#type.unwrap_or(0)).map_err(|error| error.to_string())?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
-            return Ok(Change::Remove(id));
+            return Ok(MemberChange::Remove(id));
         }
-        let context: Context =
+        let context: ChangeContext =
             serde_json::from_slice(&change.context.unwrap_or_default()).map_err(|error| error.to_string())?;
         if context.id != id.0 {
             return Err(format!("a change of member {id} that describes member {:x}", context.id));
         }
         let peer_urls = context.peer_urls.unwrap_or_default();
         if context.is_update || kind == ConfChangeType::ConfChangeUpdateNode {
-            return Ok(Change::Update { id, peer_urls });
+            return Ok(MemberChange::Update { id, peer_urls });
         }
         if context.is_promote {
-            return Ok(Change::Promote(id));
+            return Ok(MemberChange::Promote(id));
         }
         let is_learner = context.is_learner || kind == ConfChangeType::ConfChangeAddLearnerNode;
         let learners_max = context.learners_max.unwrap_or(usize::MAX);
-        Ok(Change::Add { id, peer_urls, is_learner, learners_max })
+        Ok(MemberChange::Add { id, peer_urls, is_learner, learners_max })
     }
 }
 
 /// The term of a cluster's bootstrap entries, as in etcd.
-pub const FOUNDING_TERM: Term = Term::new(1);
+pub const BOOTSTRAP_TERM: Term = Term::new(1);
 
-/// The first term of a cluster restored from a snapshot. It differs from [`FOUNDING_TERM`], so the log of a member that was
+/// The first term of a cluster restored from a snapshot. It differs from [`BOOTSTRAP_TERM`], so the log of a member that was
 /// started without the snapshot does not match. The leader then sends that member a Raft snapshot.
 pub const RESTORED_TERM: Term = Term::new(2);
 
 /// The bootstrap entries of a new cluster's Raft log. They add the members one by one.
-pub fn founding_entries(members: &[Member]) -> Vec<LogEntry> {
+pub fn bootstrap_entries(members: &[Member]) -> Vec<LogEntry> {
     let entry = |(index, member): (u64, &Member)| {
         let (id, peer_urls) = (member.id, member.peer_urls.clone());
-        let change = Change::Add { id, peer_urls, is_learner: false, learners_max: 0 };
-        LogEntry { term: FOUNDING_TERM, index: Index::new(index), kind: EntryKind::ConfChange, data: change.encode(0) }
+        let change = MemberChange::Add { id, peer_urls, is_learner: false, learners_max: 0 };
+        LogEntry { term: BOOTSTRAP_TERM, index: Index::new(index), kind: EntryKind::ConfChange, data: change.encode(0) }
     };
     (1..).zip(members).map(entry).collect()
 }
 
 impl MemberList {
     /// Applies a change, or refuses an invalid one and changes nothing (etcd: ValidateConfigurationChange).
-    pub(super) fn change(&mut self, change: &Change) -> Result<Reconfiguration, Refused> {
+    pub(super) fn change(&mut self, change: &MemberChange) -> Result<Reconfiguration, MembershipError> {
         let id = change.id();
         if self.removed.contains(&id) {
-            return Err(Refused::MemberNotFound);
+            return Err(MembershipError::MemberNotFound);
         }
         let known = self.members.iter().position(|member| member.id == id);
         match change {
-            Change::Add { peer_urls, is_learner, learners_max, .. } => {
+            MemberChange::Add { peer_urls, is_learner, learners_max, .. } => {
                 if known.is_some() {
-                    return Err(Refused::MemberExists);
+                    return Err(MembershipError::MemberExists);
                 }
                 self.check_peer_urls(id, peer_urls)?;
                 let learners = self.members.iter().filter(|member| member.is_learner).count();
                 if *is_learner && learners >= *learners_max {
-                    return Err(Refused::TooManyLearners);
+                    return Err(MembershipError::TooManyLearners);
                 }
                 self.put(Member::unstarted(id, peer_urls.clone(), *is_learner));
                 Ok(if *is_learner { Reconfiguration::Learner(id) } else { Reconfiguration::Voter(id) })
             }
-            Change::Promote(_) => {
-                let member = &mut self.members[known.ok_or(Refused::MemberNotFound)?];
+            MemberChange::Promote(_) => {
+                let member = &mut self.members[known.ok_or(MembershipError::MemberNotFound)?];
                 if !member.is_learner {
-                    return Err(Refused::MemberNotLearner);
+                    return Err(MembershipError::MemberNotLearner);
                 }
                 member.is_learner = false;
                 Ok(Reconfiguration::Voter(id))
             }
-            Change::Remove(_) => {
-                let at = known.ok_or(Refused::MemberNotFound)?;
+            MemberChange::Remove(_) => {
+                let at = known.ok_or(MembershipError::MemberNotFound)?;
                 let votes = |member: &&Member| !member.is_learner && member.id != id;
                 if !self.members[at].is_learner && self.members.iter().filter(votes).count() == 0 {
-                    return Err(Refused::LastVoter);
+                    return Err(MembershipError::LastVoter);
                 }
                 self.members.remove(at);
                 self.removed.insert(id);
-                Ok(Reconfiguration::Gone(id))
+                Ok(Reconfiguration::Removed(id))
             }
-            Change::Update { peer_urls, .. } => {
-                let at = known.ok_or(Refused::MemberNotFound)?;
+            MemberChange::Update { peer_urls, .. } => {
+                let at = known.ok_or(MembershipError::MemberNotFound)?;
                 self.check_peer_urls(id, peer_urls)?;
                 self.members[at].peer_urls.clone_from(peer_urls);
                 Ok(Reconfiguration::None)
@@ -210,10 +210,10 @@ impl MemberList {
     }
 
     /// Two members at one URL could not be told apart.
-    fn check_peer_urls(&self, id: MemberId, peer_urls: &[String]) -> Result<(), Refused> {
+    fn check_peer_urls(&self, id: MemberId, peer_urls: &[String]) -> Result<(), MembershipError> {
         let mut others = self.members.iter().filter(|member| member.id != id);
         match others.any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url))) {
-            true => Err(Refused::PeerUrlExists),
+            true => Err(MembershipError::PeerUrlExists),
             false => Ok(()),
         }
     }
@@ -223,8 +223,8 @@ impl MemberList {
 mod tests {
     use super::*;
 
-    fn add(id: u64, url: &str, is_learner: bool) -> Change {
-        Change::Add { id: MemberId(id), peer_urls: vec![url.to_owned()], is_learner, learners_max: 1 }
+    fn add(id: u64, url: &str, is_learner: bool) -> MemberChange {
+        MemberChange::Add { id: MemberId(id), peer_urls: vec![url.to_owned()], is_learner, learners_max: 1 }
     }
 
     /// Makes a list with the voters 1 and 2.
@@ -237,24 +237,24 @@ mod tests {
     }
 
     #[test]
-    fn changes_come_back_as_they_were() {
+    fn changes_round_trip() {
         let (id, peer_urls) = (MemberId(u64::MAX), vec!["http://a:1".to_owned()]);
         for change in [
             add(7, "http://a:1", true),
-            Change::Add { id, peer_urls: peer_urls.clone(), is_learner: false, learners_max: usize::MAX },
-            Change::Promote(id),
-            Change::Remove(id),
-            Change::Update { id, peer_urls },
+            MemberChange::Add { id, peer_urls: peer_urls.clone(), is_learner: false, learners_max: usize::MAX },
+            MemberChange::Promote(id),
+            MemberChange::Remove(id),
+            MemberChange::Update { id, peer_urls },
         ] {
             let bytes = change.encode(300);
-            assert_eq!(Change::decode(&bytes), Ok(change));
-            assert_eq!(crate::command::number(&bytes), Some(300));
+            assert_eq!(MemberChange::decode(&bytes), Ok(change));
+            assert_eq!(crate::command::request_id(&bytes), Some(300));
             for length in 0..bytes.len() {
                 // A truncated payload is refused, or read as a shorter change. It never panics.
-                drop(Change::decode(&bytes[..length]));
+                drop(MemberChange::decode(&bytes[..length]));
             }
         }
-        assert!(Change::decode(&[]).is_err());
+        assert!(MemberChange::decode(&[]).is_err());
     }
 
     #[test]
@@ -265,14 +265,14 @@ mod tests {
             let context = Some(bytes.to_vec().into());
             ConfChange { id: Some(1), r#type: Some(kind.into()), node_id: Some(7), context }.encode_to_vec()
         };
-        let decoded = Change::decode(&context(learner, ConfChangeType::ConfChangeAddLearnerNode)).unwrap();
+        let decoded = MemberChange::decode(&context(learner, ConfChangeType::ConfChangeAddLearnerNode)).unwrap();
         let peer_urls = vec!["http://a:1".to_owned()];
-        assert_eq!(decoded, Change::Add { id: MemberId(7), peer_urls, is_learner: true, learners_max: usize::MAX });
+        assert_eq!(decoded, MemberChange::Add { id: MemberId(7), peer_urls, is_learner: true, learners_max: usize::MAX });
         let promote = br#"{"id":7,"peerURLs":null,"isPromote":true}"#;
-        let decoded = Change::decode(&context(promote, ConfChangeType::ConfChangeAddNode)).unwrap();
-        assert_eq!(decoded, Change::Promote(MemberId(7)));
+        let decoded = MemberChange::decode(&context(promote, ConfChangeType::ConfChangeAddNode)).unwrap();
+        assert_eq!(decoded, MemberChange::Promote(MemberId(7)));
         let other = br#"{"id":8,"peerURLs":null}"#;
-        let error = Change::decode(&context(other, ConfChangeType::ConfChangeUpdateNode)).unwrap_err();
+        let error = MemberChange::decode(&context(other, ConfChangeType::ConfChangeUpdateNode)).unwrap_err();
         assert_eq!(error, "a change of member 7 that describes member 8");
     }
 
@@ -280,35 +280,35 @@ mod tests {
     fn a_learner_is_promoted_once_and_an_update_leaves_it_one() {
         let mut list = list();
         assert_eq!(list.change(&add(3, "c", true)), Ok(Reconfiguration::Learner(MemberId(3))));
-        assert_eq!(list.change(&add(4, "d", true)), Err(Refused::TooManyLearners));
-        let update = Change::Update { id: MemberId(3), peer_urls: vec!["e".to_owned()] };
+        assert_eq!(list.change(&add(4, "d", true)), Err(MembershipError::TooManyLearners));
+        let update = MemberChange::Update { id: MemberId(3), peer_urls: vec!["e".to_owned()] };
         assert_eq!(list.change(&update), Ok(Reconfiguration::None));
         assert!(list.members[2].is_learner);
-        assert_eq!(list.change(&Change::Promote(MemberId(3))), Ok(Reconfiguration::Voter(MemberId(3))));
-        assert_eq!(list.change(&Change::Promote(MemberId(3))), Err(Refused::MemberNotLearner));
-        assert_eq!(list.change(&Change::Promote(MemberId(9))), Err(Refused::MemberNotFound));
+        assert_eq!(list.change(&MemberChange::Promote(MemberId(3))), Ok(Reconfiguration::Voter(MemberId(3))));
+        assert_eq!(list.change(&MemberChange::Promote(MemberId(3))), Err(MembershipError::MemberNotLearner));
+        assert_eq!(list.change(&MemberChange::Promote(MemberId(9))), Err(MembershipError::MemberNotFound));
     }
 
     #[test]
     fn ids_and_urls_are_those_of_one_member() {
         let mut list = list();
-        assert_eq!(list.change(&add(2, "c", false)), Err(Refused::MemberExists));
-        assert_eq!(list.change(&add(3, "b", false)), Err(Refused::PeerUrlExists));
-        let moved = |id, url: &str| Change::Update { id: MemberId(id), peer_urls: vec![url.to_owned()] };
-        assert_eq!(list.change(&moved(1, "b")), Err(Refused::PeerUrlExists));
+        assert_eq!(list.change(&add(2, "c", false)), Err(MembershipError::MemberExists));
+        assert_eq!(list.change(&add(3, "b", false)), Err(MembershipError::PeerUrlExists));
+        let moved = |id, url: &str| MemberChange::Update { id: MemberId(id), peer_urls: vec![url.to_owned()] };
+        assert_eq!(list.change(&moved(1, "b")), Err(MembershipError::PeerUrlExists));
         assert_eq!(list.change(&moved(1, "a")), Ok(Reconfiguration::None));
-        assert_eq!(list.change(&moved(3, "c")), Err(Refused::MemberNotFound));
+        assert_eq!(list.change(&moved(3, "c")), Err(MembershipError::MemberNotFound));
     }
 
     #[test]
     fn a_removed_id_stays_gone_and_the_last_voter_stays() {
         let mut list = list();
-        assert_eq!(list.change(&Change::Remove(MemberId(2))), Ok(Reconfiguration::Gone(MemberId(2))));
-        for change in [add(2, "c", false), Change::Remove(MemberId(2)), Change::Promote(MemberId(2))] {
-            assert_eq!(list.change(&change), Err(Refused::MemberNotFound));
+        assert_eq!(list.change(&MemberChange::Remove(MemberId(2))), Ok(Reconfiguration::Removed(MemberId(2))));
+        for change in [add(2, "c", false), MemberChange::Remove(MemberId(2)), MemberChange::Promote(MemberId(2))] {
+            assert_eq!(list.change(&change), Err(MembershipError::MemberNotFound));
         }
         list.change(&add(3, "c", true)).unwrap();
-        assert_eq!(list.change(&Change::Remove(MemberId(1))), Err(Refused::LastVoter));
-        assert_eq!(list.change(&Change::Remove(MemberId(3))), Ok(Reconfiguration::Gone(MemberId(3))));
+        assert_eq!(list.change(&MemberChange::Remove(MemberId(1))), Err(MembershipError::LastVoter));
+        assert_eq!(list.change(&MemberChange::Remove(MemberId(3))), Ok(Reconfiguration::Removed(MemberId(3))));
     }
 }

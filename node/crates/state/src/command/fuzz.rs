@@ -25,7 +25,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Command::LeaseGrant(LeaseGrantRequest { ttl: 60, id: 7 }),
         Command::Plugin(Box::new(PluginCommand { change: Some(plugin_command::Change::Chunk(chunk)), note: None })),
         Command::Mark(TimelineMark::default()),
-        Command::Membership(Change::Add {
+        Command::Membership(MemberChange::Add {
             id: MemberId(7),
             peer_urls: vec!["http://a:1".into()],
             is_learner: true,
@@ -44,15 +44,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
             ..none()
         },
     ];
-    let judgement = || Judgement { epoch: 3, ..Judgement::default() };
-    let commands = commands.into_iter().map(|command| command.encode(9, judgement()).to_vec());
+    let stamp = || AdmissionStamp { epoch: 3, ..AdmissionStamp::default() };
+    let commands = commands.into_iter().map(|command| command.encode(9, stamp()).to_vec());
     commands.chain(requests.iter().map(Message::encode_to_vec)).collect()
 }
 
 /// A command survives a round trip. Our transaction decoder agrees with prost up to prost's depth limit.
 pub fn check(input: &[u8]) -> bool {
     let payload = Bytes::copy_from_slice(input);
-    number(&payload);
+    request_id(&payload);
     is_txn_too_large(&payload, 3, 3);
     if let Ok(txn) = TxnRequest::decode(payload.clone()) {
         assert_eq!(decode_txn(payload.clone()), Ok(txn));
@@ -60,7 +60,7 @@ pub fn check(input: &[u8]) -> bool {
     let mut is_accepted = false;
     for kind in [EntryKind::Normal, EntryKind::ConfChange] {
         let Ok((_, command)) = Command::decode(kind, payload.clone()) else { continue };
-        let encode = |command: Command| command.encode(9, Judgement::default());
+        let encode = |command: Command| command.encode(9, AdmissionStamp::default());
         let encoded = encode(command);
         assert_eq!(Command::decode(kind, encoded.clone()).map(|(_, again)| encode(again)), Ok(encoded));
         is_accepted = true;

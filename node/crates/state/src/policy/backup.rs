@@ -11,7 +11,7 @@
 //! always retained, whatever a plugin requests.
 //!
 //! The wall clock may be wrong for a while. So backups are ordered by their content, intervals use the monotonic clock (see
-//! [`Age`]), and retention has a clock of its own (see [`Ageing`]).
+//! [`BackupAge`]), and retention has a clock of its own (see [`RetentionClock`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,25 +19,25 @@ use std::collections::{BTreeMap, BTreeSet};
 const NEXT_CALL_MS: u32 = 1_000;
 
 /// The minimum interval between backups that a plugin requests.
-const PAUSE_MS_MIN: u64 = 60_000;
+const INTERVAL_MS_MIN: u64 = 60_000;
 
 /// At this many backups the interval is stretched, so that at most twice as many are retained. A member lists all backups
 /// repeatedly, which costs time and memory.
 const BACKUPS_MAX: usize = 50_000;
 
 /// The tolerated clock skew between members.
-pub(crate) const CLOCKS_APART_MS_MAX: u64 = 3_600_000;
+pub(crate) const CLOCK_SKEW_MS_MAX: u64 = 3_600_000;
 
 /// How far a backup may be dated in the future. Past that a new chain begins, so that its times are right.
 pub(crate) const MISDATED_MS_MAX: u64 = 60_000;
 
 /// How long the wall clock must stay ahead of the retention clock before it is trusted. Then plugins may delete backups again,
 /// and a long gap without backups is skipped. Operators have this long to notice a wrong clock.
-const DOUBT_MS: u64 = 43_200_000;
+const DISTRUST_MS: u64 = 43_200_000;
 
 /// A complete backup in the target.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Existing {
+pub struct ExistingBackup {
     /// Sorts by the wall-clock time of the backup, and always after its base.
     pub id: String,
     /// The backup that this one builds on. `None` for a full backup.
@@ -53,7 +53,7 @@ pub struct Existing {
     pub is_verified: bool,
 }
 
-impl Existing {
+impl ExistingBackup {
     /// The position of a backup in its history, independent of any clock.
     pub fn order(&self) -> (i64, u64, &str) {
         (self.revision, self.index, &self.id)
@@ -66,23 +66,23 @@ impl Existing {
 
 /// The age of a backup by the monotonic clock. The wall clock is used only when the backup is first seen.
 #[derive(Default)]
-pub struct Age {
+pub struct BackupAge {
     id: Option<String>,
     /// The monotonic time at which it was first seen, and its age then.
     seen_ms: u64,
     age_ms: u64,
 }
 
-impl Age {
+impl BackupAge {
     /// Tracks a backup. `since_ms` is the monotonic time of the last listing, which did not include it.
-    pub fn follow(&mut self, backup: Option<&Existing>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
-        let Some(backup) = backup else { return *self = Age::default() };
+    pub fn track(&mut self, backup: Option<&ExistingBackup>, (now_ms, clock_ms): (u64, u64), since_ms: Option<u64>) {
+        let Some(backup) = backup else { return *self = BackupAge::default() };
         if self.id.as_ref() == Some(&backup.id) {
             return;
         }
         let by_clock_ms = clock_ms.saturating_sub(backup.taken_ms);
         let age_ms = since_ms.map_or(by_clock_ms, |since_ms| by_clock_ms.min(now_ms - since_ms));
-        *self = Age { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
+        *self = BackupAge { id: Some(backup.id.clone()), seen_ms: now_ms, age_ms };
     }
 
     /// The age at a monotonic time. `u64::MAX` without a backup.
@@ -93,43 +93,43 @@ impl Age {
 
 /// The ages of the newest full backup, and of the last backup in its chain.
 #[derive(Clone, Copy, Debug)]
-pub struct Ages {
+pub struct BackupAges {
     pub full_ms: u64,
     pub tip_ms: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Action {
+pub enum BackupAction {
     Full,
     /// An increment with this base.
     Increment(String),
     Nothing,
 }
 
-impl Action {
+impl BackupAction {
     pub fn as_str(&self) -> &'static str {
         match self {
-            Action::Full => "full",
-            Action::Increment(_) => "increment",
-            Action::Nothing => "nothing",
+            BackupAction::Full => "full",
+            BackupAction::Increment(_) => "increment",
+            BackupAction::Nothing => "nothing",
         }
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Plan {
-    pub action: Action,
+pub struct BackupPlan {
+    pub action: BackupAction,
     pub delete: Vec<String>,
     pub next_call_in_ms: u32,
     pub reason: String,
 }
 
-impl Plan {
+impl BackupPlan {
     /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is distrusted.
-    pub fn within_rails(self, ages: Ages, ageing: &Ageing) -> Plan {
-        let action = if ages.tip_ms < PAUSE_MS_MIN { Action::Nothing } else { self.action };
-        let delete = if ageing.is_in_doubt() { Vec::new() } else { self.delete };
-        Plan { action, delete, ..self }
+    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock) -> BackupPlan {
+        let action = if ages.tip_ms < INTERVAL_MS_MIN { BackupAction::Nothing } else { self.action };
+        let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
+        BackupPlan { action, delete, ..self }
     }
 }
 
@@ -143,87 +143,87 @@ impl Plan {
 /// So a clock that is ahead for some seconds deletes no history, and one that is ahead for a day deletes another day of it.
 /// After a long downtime, old backups are deleted gradually.
 #[derive(Clone, Default, Debug)]
-pub struct Ageing {
+pub struct RetentionClock {
     /// Unix milliseconds.
     pub time_ms: u64,
     /// The monotonic time of the last update.
-    looked_ms: u64,
+    updated_ms: u64,
     /// The monotonic time since which the wall clock has been ahead.
     ahead_since_ms: Option<u64>,
 }
 
-impl Ageing {
+impl RetentionClock {
     /// Resumes from the time that an earlier process reached.
-    pub fn from(time_ms: u64) -> Ageing {
-        Ageing { time_ms, ..Ageing::default() }
+    pub fn from(time_ms: u64) -> RetentionClock {
+        RetentionClock { time_ms, ..RetentionClock::default() }
     }
 
     /// Advances towards the wall clock. `monotonic_ms` is the time since the process started.
-    pub fn look(&mut self, monotonic_ms: u64, clock_ms: u64, keep_ms: u64, existing: &[Existing]) {
-        let passed_ms = monotonic_ms.saturating_sub(self.looked_ms);
-        self.looked_ms = monotonic_ms;
-        let is_believed = self.time_ms == 0 || (self.ahead_since_ms.is_some() && !self.is_in_doubt());
+    pub fn advance(&mut self, monotonic_ms: u64, clock_ms: u64, keep_ms: u64, existing: &[ExistingBackup]) {
+        let passed_ms = monotonic_ms.saturating_sub(self.updated_ms);
+        self.updated_ms = monotonic_ms;
+        let is_trusted = self.time_ms == 0 || (self.ahead_since_ms.is_some() && !self.is_distrusted());
         // No backup expires before this time, so the clock can safely jump over a long gap without backups.
-        let harmless_ms = match existing.first() {
+        let safe_ms = match existing.first() {
             None => clock_ms,
-            Some(oldest) if is_believed => oldest.taken_ms.saturating_add(keep_ms),
+            Some(oldest) if is_trusted => oldest.taken_ms.saturating_add(keep_ms),
             Some(_) => 0,
         };
-        self.time_ms = self.time_ms.saturating_add(2 * passed_ms).max(harmless_ms).min(clock_ms);
-        let is_ahead = clock_ms - self.time_ms > CLOCKS_APART_MS_MAX;
+        self.time_ms = self.time_ms.saturating_add(2 * passed_ms).max(safe_ms).min(clock_ms);
+        let is_ahead = clock_ms - self.time_ms > CLOCK_SKEW_MS_MAX;
         self.ahead_since_ms = is_ahead.then(|| self.ahead_since_ms.unwrap_or(monotonic_ms));
     }
 
-    fn is_in_doubt(&self) -> bool {
-        self.ahead_since_ms.is_some_and(|since_ms| self.looked_ms - since_ms < DOUBT_MS)
+    fn is_distrusted(&self) -> bool {
+        self.ahead_since_ms.is_some_and(|since_ms| self.updated_ms - since_ms < DISTRUST_MS)
     }
 }
 
 /// The built-in schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Schedule {
+pub struct BuiltinBackupSchedule {
     pub full_interval_ms: u64,
     pub increment_interval_ms: u64,
     pub keep_ms: u64,
 }
 
-impl Schedule {
+impl BuiltinBackupSchedule {
     /// Plans the next step. A store that has not changed since the last backup needs no other one. `existing` is sorted.
-    pub fn plan(&self, ages: Ages, ageing: &Ageing, has_changes: bool, existing: &[Existing]) -> Plan {
+    pub fn plan(&self, ages: BackupAges, retention: &RetentionClock, has_changes: bool, existing: &[ExistingBackup]) -> BackupPlan {
         let is_full = existing.len() >= BACKUPS_MAX;
         let pace_ms = if is_full { self.keep_ms.saturating_add(self.full_interval_ms) / BACKUPS_MAX as u64 } else { 0 };
         let action = match tip(existing) {
-            Some(_) if !has_changes => Action::Nothing,
+            Some(_) if !has_changes => BackupAction::Nothing,
             Some(tip) if ages.full_ms < self.full_interval_ms.max(pace_ms) => {
                 if ages.tip_ms < self.increment_interval_ms.max(pace_ms) {
-                    Action::Nothing
+                    BackupAction::Nothing
                 } else {
-                    Action::Increment(tip.id.clone())
+                    BackupAction::Increment(tip.id.clone())
                 }
             }
-            _ => Action::Full,
+            _ => BackupAction::Full,
         };
-        let old_ms = ageing.time_ms.saturating_sub(self.keep_ms);
+        let old_ms = retention.time_ms.saturating_sub(self.keep_ms);
         let old = existing.iter().filter(|backup| backup.taken_ms < old_ms);
         let delete = old.map(|backup| backup.id.clone()).collect();
-        Plan { action, delete, next_call_in_ms: NEXT_CALL_MS, reason: String::new() }
+        BackupPlan { action, delete, next_call_in_ms: NEXT_CALL_MS, reason: String::new() }
     }
 }
 
 /// Returns the backups in `delete` that are safe to delete, in deletion order: a backup before its base.
-pub fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
+pub fn deletable(existing: &[ExistingBackup], delete: &[String]) -> Vec<String> {
     // This runs every second, and usually nothing is to be deleted.
     if delete.is_empty() {
         return Vec::new();
     }
-    let asked: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
-    let mut verified: Vec<&Existing> = existing.iter().filter(|backup| backup.is_verified).collect();
+    let requested: BTreeSet<&str> = delete.iter().map(String::as_str).collect();
+    let mut verified: Vec<&ExistingBackup> = existing.iter().filter(|backup| backup.is_verified).collect();
     verified.sort_by_key(|backup| backup.order());
     let newest_verified = verified.into_iter().rfind(|backup| chain(existing, &backup.id).is_some());
-    let stays = existing.iter().filter(|backup| !asked.contains(backup.id.as_str()));
-    let stays = stays.chain(newest_verified).chain(tip(existing)).chain(newest_full(existing));
+    let retained = existing.iter().filter(|backup| !requested.contains(backup.id.as_str()));
+    let retained = retained.chain(newest_verified).chain(tip(existing)).chain(newest_full(existing));
     let mut needed: BTreeSet<&str> = BTreeSet::new();
-    for backup in stays {
+    for backup in retained {
         // The bases of a needed backup were marked together with it.
         for base in bases(existing, backup) {
             if !needed.insert(&base.id) {
@@ -236,23 +236,23 @@ pub fn deletable(existing: &[Existing], delete: &[String]) -> Vec<String> {
 }
 
 /// The backups from a full one to this one. `None` if one of them is missing. Here and below, `existing` is sorted by id.
-pub fn chain<'a>(existing: &'a [Existing], id: &str) -> Option<Vec<&'a Existing>> {
-    let mut chain: Vec<&Existing> = bases(existing, find(existing, id)?).collect();
+pub fn chain<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<Vec<&'a ExistingBackup>> {
+    let mut chain: Vec<&ExistingBackup> = bases(existing, find(existing, id)?).collect();
     chain.reverse();
     chain.first().is_some_and(|first| first.base.is_none()).then_some(chain)
 }
 
 /// The newest backup of the chain that the newest full backup begins.
-pub fn tip(existing: &[Existing]) -> Option<&Existing> {
+pub fn tip(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
     chain_from(existing, newest_full(existing)?).pop()
 }
 
 /// A full backup and the increments that follow it.
-pub fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Vec<&'a Existing> {
+pub fn chain_from<'a>(existing: &'a [ExistingBackup], full: &'a ExistingBackup) -> Vec<&'a ExistingBackup> {
     let later = &existing[existing.partition_point(|backup| backup.id <= full.id)..];
     let followers = later.iter().filter_map(|backup| Some((backup.base.as_deref()?, backup)));
     // Of several increments with one base, the newest wins.
-    let follower_of: BTreeMap<&str, &Existing> = followers.collect();
+    let follower_of: BTreeMap<&str, &ExistingBackup> = followers.collect();
     let mut chain = vec![full];
     let mut last = full;
     while let Some(next) = follower_of.get(last.id.as_str()).filter(|next| next.id > last.id) {
@@ -263,22 +263,22 @@ pub fn chain_from<'a>(existing: &'a [Existing], full: &'a Existing) -> Vec<&'a E
 }
 
 /// The number of backups that are not dated in the future. The others come last.
-pub fn count_until(existing: &[Existing], now_ms: u64) -> usize {
-    existing.partition_point(|backup| backup.taken_ms <= now_ms.saturating_add(CLOCKS_APART_MS_MAX))
+pub fn count_until(existing: &[ExistingBackup], now_ms: u64) -> usize {
+    existing.partition_point(|backup| backup.taken_ms <= now_ms.saturating_add(CLOCK_SKEW_MS_MAX))
 }
 
 /// The last full backup of one history.
-pub fn newest_full(existing: &[Existing]) -> Option<&Existing> {
+pub fn newest_full(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
     existing.iter().filter(|backup| backup.base.is_none()).max_by_key(|backup| backup.order())
 }
 
-fn find<'a>(existing: &'a [Existing], id: &str) -> Option<&'a Existing> {
-    let place = existing.binary_search_by(|backup| backup.id.as_str().cmp(id)).ok()?;
-    Some(&existing[place])
+fn find<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<&'a ExistingBackup> {
+    let position = existing.binary_search_by(|backup| backup.id.as_str().cmp(id)).ok()?;
+    Some(&existing[position])
 }
 
 /// A backup and all its bases, newest first. Ends early if one is missing.
-fn bases<'a>(existing: &'a [Existing], backup: &'a Existing) -> impl Iterator<Item = &'a Existing> {
+fn bases<'a>(existing: &'a [ExistingBackup], backup: &'a ExistingBackup) -> impl Iterator<Item = &'a ExistingBackup> {
     std::iter::successors(Some(backup), |last| {
         // A base is older than its increment, so no listing can make this loop.
         find(existing, last.base.as_ref()?).filter(|base| base.id < last.id)
@@ -289,58 +289,58 @@ fn bases<'a>(existing: &'a [Existing], backup: &'a Existing) -> impl Iterator<It
 mod tests {
     use super::*;
 
-    const SCHEDULE: Schedule = Schedule { full_interval_ms: 100, increment_interval_ms: 10, keep_ms: 500 };
+    const SCHEDULE: BuiltinBackupSchedule = BuiltinBackupSchedule { full_interval_ms: 100, increment_interval_ms: 10, keep_ms: 500 };
 
     /// Reads backups such as `100 150<100 200v`: the time, the base, and `v` for a verified one.
-    fn backups(texts: &str) -> Vec<Existing> {
+    fn backups(texts: &str) -> Vec<ExistingBackup> {
         let backup = |text: &str| {
             let (text, is_verified) = text.strip_suffix('v').map_or((text, false), |text| (text, true));
             let (id, base) = text.split_once('<').map_or((text, None), |(id, base)| (id, Some(base.to_owned())));
             let taken_ms = id.parse().unwrap();
-            Existing { id: id.to_owned(), base, revision: 1, index: 0, history: 0, taken_ms, bytes: 1, is_verified }
+            ExistingBackup { id: id.to_owned(), base, revision: 1, index: 0, history: 0, taken_ms, bytes: 1, is_verified }
         };
         texts.split_whitespace().map(backup).collect()
     }
 
-    fn ages(now_ms: u64, existing: &[Existing]) -> Ages {
+    fn ages(now_ms: u64, existing: &[ExistingBackup]) -> BackupAges {
         let age_ms =
-            |backup: Option<&Existing>| backup.map_or(u64::MAX, |backup| now_ms.saturating_sub(backup.taken_ms));
-        Ages { full_ms: age_ms(newest_full(existing)), tip_ms: age_ms(tip(existing)) }
+            |backup: Option<&ExistingBackup>| backup.map_or(u64::MAX, |backup| now_ms.saturating_sub(backup.taken_ms));
+        BackupAges { full_ms: age_ms(newest_full(existing)), tip_ms: age_ms(tip(existing)) }
     }
 
     #[track_caller]
-    fn check(now_ms: u64, texts: &str, action: Action, deletable_then: &str) {
+    fn check(now_ms: u64, texts: &str, action: BackupAction, deletable_then: &str) {
         let existing = backups(texts);
-        let plan = SCHEDULE.plan(ages(now_ms, &existing), &Ageing::from(now_ms), true, &existing);
+        let plan = SCHEDULE.plan(ages(now_ms, &existing), &RetentionClock::from(now_ms), true, &existing);
         assert_eq!(plan.action, action);
         assert_eq!(deletable(&existing, &plan.delete).join(" "), deletable_then);
     }
 
     #[test]
     fn a_full_backup_is_followed_by_increments() {
-        let increment = |base: &str| Action::Increment(base.to_owned());
-        check(100, "", Action::Full, "");
-        check(105, "100", Action::Nothing, "");
+        let increment = |base: &str| BackupAction::Increment(base.to_owned());
+        check(100, "", BackupAction::Full, "");
+        check(105, "100", BackupAction::Nothing, "");
         check(110, "100", increment("100"), "");
         check(125, "100 110<100", increment("110"), "");
-        check(199, "100 110<100 195<110", Action::Nothing, "");
-        check(200, "100 110<100 195<110", Action::Full, "");
+        check(199, "100 110<100 195<110", BackupAction::Nothing, "");
+        check(200, "100 110<100 195<110", BackupAction::Full, "");
         // The old chain got one more increment, which reaches over the new full backup.
         check(215, "100 110<100 200 202<110", increment("200"), "");
         // An increment without its base is of no use.
-        check(215, "210<110", Action::Full, "");
+        check(215, "210<110", BackupAction::Full, "");
         let old = backups("100");
-        assert_eq!(SCHEDULE.plan(ages(900, &old), &Ageing::default(), false, &old).action, Action::Nothing);
+        assert_eq!(SCHEDULE.plan(ages(900, &old), &RetentionClock::default(), false, &old).action, BackupAction::Nothing);
     }
 
     #[test]
     fn a_backup_goes_when_nothing_kept_needs_it() {
         // The chain reaches into the retention period.
-        check(700, "100 150<100 250<150 690", Action::Increment("690".to_owned()), "");
-        check(751, "100 150<100 250<150 690v", Action::Increment("690".to_owned()), "250 150 100");
+        check(700, "100 150<100 250<150 690", BackupAction::Increment("690".to_owned()), "");
+        check(751, "100 150<100 250<150 690v", BackupAction::Increment("690".to_owned()), "250 150 100");
         // The newest verified chain stays, and the newest one.
-        check(9_000, "100 150<100v 200 250<200", Action::Full, "");
-        check(9_000, "050 100 150<100v 180<150 200 250<200", Action::Full, "180 050");
+        check(9_000, "100 150<100v 200 250<200", BackupAction::Full, "");
+        check(9_000, "050 100 150<100v 180<150 200 250<200", BackupAction::Full, "180 050");
         let all: Vec<String> = ["100", "150"].map(str::to_owned).to_vec();
         assert_eq!(deletable(&backups("100 150<100v"), &all), Vec::<String>::new());
         let mut existing = backups("100v 200 300v 400v");
@@ -355,24 +355,24 @@ mod tests {
 
     #[test]
     fn no_plugin_has_backups_taken_all_the_time() {
-        let plan = Plan { action: Action::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
-        let action = |now_ms| plan.clone().within_rails(ages(now_ms, &backups("100")), &Ageing::default()).action;
-        assert_eq!([99, 60_099, 60_100].map(action), [Action::Nothing, Action::Nothing, Action::Full]);
+        let plan = BackupPlan { action: BackupAction::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
+        let action = |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), &RetentionClock::default()).action;
+        assert_eq!([99, 60_099, 60_100].map(action), [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]);
     }
 
     #[test]
     fn intervals_and_order_do_not_follow_a_wrong_clock() {
-        let (mut existing, mut age) = (backups("1000000 9000000"), Age::default());
-        age.follow(existing.first(), (50, 1_000_300), None);
+        let (mut existing, mut age) = (backups("1000000 9000000"), BackupAge::default());
+        age.track(existing.first(), (50, 1_000_300), None);
         // The clock is set ahead, and back.
         for clock_ms in [9_000_000, 5] {
-            age.follow(existing.first(), (60, clock_ms), Some(50));
+            age.track(existing.first(), (60, clock_ms), Some(50));
             assert_eq!(age.at(70), 320);
         }
         // Another member took this one since the last listing, whatever its clock said.
-        age.follow(existing.last(), (80, 99_000_000), Some(60));
+        age.track(existing.last(), (80, 99_000_000), Some(60));
         assert_eq!(age.at(90), 30);
-        age.follow(None, (90, 0), Some(80));
+        age.track(None, (90, 0), Some(80));
         assert_eq!(age.at(90), u64::MAX);
         existing[0].index = 1;
         assert_eq!(tip(&existing), existing.first());
@@ -381,21 +381,21 @@ mod tests {
     #[test]
     fn a_clock_that_jumps_deletes_nothing() {
         const DAY_MS: u64 = 86_400_000;
-        let schedule = Schedule { full_interval_ms: DAY_MS, increment_interval_ms: 600_000, keep_ms: 5 * DAY_MS };
+        let schedule = BuiltinBackupSchedule { full_interval_ms: DAY_MS, increment_interval_ms: 600_000, keep_ms: 5 * DAY_MS };
         let days: Vec<String> = (100..=106).map(|day| format!("{:011}", day * DAY_MS)).collect();
         let existing = backups(&days.join(" "));
         let now_ms = 106 * DAY_MS - 3_600_000;
-        let mut ageing = Ageing::default();
+        let mut retention = RetentionClock::default();
         let mut look = |monotonic_ms, clock_ms| {
-            ageing.look(monotonic_ms, clock_ms, schedule.keep_ms, &existing);
-            let plugin = Plan {
-                action: Action::Nothing,
+            retention.advance(monotonic_ms, clock_ms, schedule.keep_ms, &existing);
+            let plugin = BackupPlan {
+                action: BackupAction::Nothing,
                 delete: vec![days[3].clone()],
                 next_call_in_ms: 0,
                 reason: String::new(),
             };
-            let by_plugin = plugin.within_rails(ages(clock_ms, &existing), &ageing).delete.len();
-            (schedule.plan(ages(clock_ms, &existing), &ageing, true, &existing).delete.len(), by_plugin)
+            let by_plugin = plugin.clamp(ages(clock_ms, &existing), &retention).delete.len();
+            (schedule.plan(ages(clock_ms, &existing), &retention, true, &existing).delete.len(), by_plugin)
         };
         // The process has just started, so its clock is not trusted yet.
         assert_eq!(look(0, now_ms), (0, 0));
@@ -408,16 +408,16 @@ mod tests {
         // A clock that stays ahead is trusted in the end.
         assert_eq!([2, 3, 4].map(|day| look(day * DAY_MS, 9 * now_ms)), [(0, 0), (0, 1), (2, 1)]);
         // The jump does not age recent backups.
-        let mut ageing = Ageing::default();
+        let mut retention = RetentionClock::default();
         for (monotonic_ms, clock_ms) in [(0, 106 * DAY_MS), (1_000, 116 * DAY_MS), (7_000, 116 * DAY_MS)] {
-            ageing.look(monotonic_ms, clock_ms, schedule.keep_ms, &existing[6..]);
+            retention.advance(monotonic_ms, clock_ms, schedule.keep_ms, &existing[6..]);
         }
-        assert_eq!(ageing.time_ms, 106 * DAY_MS + 14_000);
+        assert_eq!(retention.time_ms, 106 * DAY_MS + 14_000);
     }
 
     #[test]
-    fn a_month_of_increments_is_looked_through_at_once() {
-        let backup = |number: u64| Existing {
+    fn a_month_of_increments_is_planned_quickly() {
+        let backup = |number: u64| ExistingBackup {
             id: format!("{number:09}"),
             base: number.checked_sub(1).map(|base| format!("{base:09}")),
             revision: 1,
@@ -428,17 +428,17 @@ mod tests {
             is_verified: false,
         };
         // A quadratic step would make this take minutes.
-        let existing: Vec<Existing> = (0..BACKUPS_MAX as u64).map(backup).collect();
+        let existing: Vec<ExistingBackup> = (0..BACKUPS_MAX as u64).map(backup).collect();
         assert_eq!(tip(&existing), existing.last());
         assert_eq!(chain(&existing, &existing[BACKUPS_MAX - 1].id).unwrap().len(), BACKUPS_MAX);
         assert_eq!(deletable(&existing, &[existing[0].id.clone()]), Vec::<String>::new());
         // The number of backups per retention period is bounded, however short the intervals are.
-        let schedule = Schedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
+        let schedule = BuiltinBackupSchedule { full_interval_ms: 5_000_000, increment_interval_ms: 1, keep_ms: 10_000_000 };
         let action =
-            |now_ms, existing| schedule.plan(ages(now_ms, existing), &Ageing::default(), true, existing).action;
-        assert_eq!(action(50_298, &existing), Action::Nothing);
-        assert_ne!(action(50_299, &existing), Action::Nothing);
-        assert_ne!(action(50_298, &existing[..BACKUPS_MAX - 1]), Action::Nothing);
+            |now_ms, existing| schedule.plan(ages(now_ms, existing), &RetentionClock::default(), true, existing).action;
+        assert_eq!(action(50_298, &existing), BackupAction::Nothing);
+        assert_ne!(action(50_299, &existing), BackupAction::Nothing);
+        assert_ne!(action(50_298, &existing[..BACKUPS_MAX - 1]), BackupAction::Nothing);
     }
 
     #[test]

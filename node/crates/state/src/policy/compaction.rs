@@ -13,7 +13,7 @@ const SAMPLES_PER_INTERVAL: u64 = 10;
 
 /// etcd's --auto-compaction-mode and --auto-compaction-retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mode {
+pub enum AutoCompactionMode {
     Off,
     /// Keep this much time of history.
     Periodic {
@@ -26,8 +26,8 @@ pub enum Mode {
 }
 
 /// Decides when to compact. The caller may poll it at any rate.
-pub struct Schedule {
-    mode: Mode,
+pub struct CompactionSchedule {
+    mode: AutoCompactionMode,
     /// The revision at the start of each past sample interval, oldest first. At most retention / sample interval + 1.
     samples: VecDeque<Revision>,
     next_ms: u64,
@@ -37,14 +37,14 @@ pub struct Schedule {
     before_last_ms: u64,
 }
 
-impl Schedule {
-    pub fn new(mode: Mode, now_ms: u64) -> Schedule {
+impl CompactionSchedule {
+    pub fn new(mode: AutoCompactionMode, now_ms: u64) -> CompactionSchedule {
         let next_ms = match mode {
-            Mode::Off => u64::MAX,
-            Mode::Periodic { .. } => now_ms,
-            Mode::Revision { .. } => now_ms + REVISION_INTERVAL_MS,
+            AutoCompactionMode::Off => u64::MAX,
+            AutoCompactionMode::Periodic { .. } => now_ms,
+            AutoCompactionMode::Revision { .. } => now_ms + REVISION_INTERVAL_MS,
         };
-        Schedule {
+        CompactionSchedule {
             mode,
             samples: VecDeque::new(),
             next_ms,
@@ -60,9 +60,9 @@ impl Schedule {
             return None;
         }
         let target = match self.mode {
-            Mode::Off => None,
-            Mode::Periodic { retention_ms } => self.periodic(now_ms, current, retention_ms),
-            Mode::Revision { retention } => {
+            AutoCompactionMode::Off => None,
+            AutoCompactionMode::Periodic { retention_ms } => self.periodic(now_ms, current, retention_ms),
+            AutoCompactionMode::Revision { retention } => {
                 self.next_ms = now_ms + REVISION_INTERVAL_MS;
                 Some(Revision(current.0 - retention))
             }
@@ -76,7 +76,7 @@ impl Schedule {
     }
 
     /// Records that the last due compaction did not run, so that it can become due again.
-    pub fn put_off(&mut self) {
+    pub fn postpone(&mut self) {
         self.last = None;
         self.last_compaction_ms = self.before_last_ms;
     }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn periodic_mode_keeps_the_retention() {
-        let mut schedule = Schedule::new(Mode::Periodic { retention_ms: 10 * MINUTE }, 0);
+        let mut schedule = CompactionSchedule::new(AutoCompactionMode::Periodic { retention_ms: 10 * MINUTE }, 0);
         let mut compacted = Vec::new();
         for minute in 0..=30 {
             let current = Revision(100 + i64::try_from(minute).unwrap());
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_long_retention_compacts_hourly_once_it_has_filled() {
-        let mut schedule = Schedule::new(Mode::Periodic { retention_ms: 180 * MINUTE }, 0);
+        let mut schedule = CompactionSchedule::new(AutoCompactionMode::Periodic { retention_ms: 180 * MINUTE }, 0);
         let mut compacted = Vec::new();
         for minute in 0..=301 {
             if let Some(target) = schedule.due(minute * MINUTE, Revision(i64::try_from(minute).unwrap() + 1)) {
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn revision_mode_keeps_so_many_revisions_and_never_repeats_itself() {
-        let mut schedule = Schedule::new(Mode::Revision { retention: 50 }, 0);
+        let mut schedule = CompactionSchedule::new(AutoCompactionMode::Revision { retention: 50 }, 0);
         assert_eq!(schedule.due(REVISION_INTERVAL_MS - 1, Revision(140)), None);
         assert_eq!(schedule.due(REVISION_INTERVAL_MS, Revision(140)), Some(Revision(90)));
         assert_eq!(schedule.due(2 * REVISION_INTERVAL_MS - 1, Revision(150)), None);
@@ -138,20 +138,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_off_is_due_again() {
-        let mut schedule = Schedule::new(Mode::Revision { retention: 50 }, 0);
+    fn a_postponed_compaction_is_due_again() {
+        let mut schedule = CompactionSchedule::new(AutoCompactionMode::Revision { retention: 50 }, 0);
         assert_eq!(schedule.due(REVISION_INTERVAL_MS, Revision(140)), Some(Revision(90)));
-        schedule.put_off();
+        schedule.postpone();
         assert_eq!(schedule.due(2 * REVISION_INTERVAL_MS - 1, Revision(140)), None);
         assert_eq!(schedule.due(2 * REVISION_INTERVAL_MS, Revision(140)), Some(Revision(90)));
 
-        let mut schedule = Schedule::new(Mode::Periodic { retention_ms: 10 * MINUTE }, 0);
-        let mut due = |minute| schedule.due(minute * MINUTE, Revision(100)).inspect(|_| schedule.put_off()).is_some();
+        let mut schedule = CompactionSchedule::new(AutoCompactionMode::Periodic { retention_ms: 10 * MINUTE }, 0);
+        let mut due = |minute| schedule.due(minute * MINUTE, Revision(100)).inspect(|_| schedule.postpone()).is_some();
         assert_eq!((0..=12).filter(|minute| due(*minute)).collect::<Vec<_>>(), [10, 11, 12]);
     }
 
     #[test]
     fn off_is_off() {
-        assert_eq!(Schedule::new(Mode::Off, 0).due(u64::MAX - 1, Revision(1_000_000)), None);
+        assert_eq!(CompactionSchedule::new(AutoCompactionMode::Off, 0).due(u64::MAX - 1, Revision(1_000_000)), None);
     }
 }

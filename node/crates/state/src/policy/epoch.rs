@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while the epoch is 0.
-pub const ROW: &[u8] = b"policy-epoch";
+pub const RECORD_KEY: &[u8] = b"policy-epoch";
 
 /// The epoch as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]
-pub struct Epoch(Arc<AtomicU64>);
+pub struct PolicyEpoch(Arc<AtomicU64>);
 
-impl Epoch {
+impl PolicyEpoch {
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Acquire)
     }
@@ -26,8 +26,8 @@ impl Epoch {
     }
 
     /// Loads the epoch from its record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, row: Option<&[u8]>) -> bool {
-        let epoch = row.map_or(Some(0), |row| row.try_into().ok().map(u64::from_be_bytes));
+    pub fn recover(&self, record: Option<&[u8]>) -> bool {
+        let epoch = record.map_or(Some(0), |record| record.try_into().ok().map(u64::from_be_bytes));
         epoch.inspect(|epoch| self.0.store(*epoch, Ordering::Release)).is_some()
     }
 }
@@ -37,10 +37,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_epoch_comes_back_from_its_row() {
-        let row = Epoch::default().set(7);
-        let again = Epoch::default();
-        assert!(again.recover(Some(&row)));
+    fn the_epoch_round_trips_through_its_record() {
+        let record = PolicyEpoch::default().set(7);
+        let again = PolicyEpoch::default();
+        assert!(again.recover(Some(&record)));
         assert_eq!(again.get(), 7);
         assert!(!again.recover(Some(b"x")));
         assert_eq!(again.get(), 7);

@@ -13,10 +13,10 @@
 //! [`change`] holds the rules, which are pure. Apply calls them with the members and the policy epoch as of the entry, and
 //! writes the records that they return. The policy epoch changes whenever the set of enforced revisions does.
 //!
-//! Members read the [`Registry`]. Other modules run the plugins.
+//! Members read the [`PluginRegistry`]. Other modules run the plugins.
 
 mod change;
-mod refused;
+mod error;
 mod signature;
 
 use std::collections::BTreeMap;
@@ -28,12 +28,12 @@ use kuorum_proto::kuorum::v1::{Plugin, PluginCommand, PluginComponent, PluginCom
 use parking_lot::RwLock;
 use prost::Message as _;
 
-pub use change::{Changed, Outcome, check_json, check_load, check_name};
-pub use refused::{Lacking, Refused};
+pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name};
+pub use error::{UnreadyVoter, PluginChangeError};
 pub use signature::{TrustedKeys, keys_of_pem};
 
 use crate::cluster::{Member, MemberId};
-use crate::policy::epoch::Epoch;
+use crate::policy::epoch::PolicyEpoch;
 use crate::policy::quota::Quota;
 use crate::policy::timeline::Timeline;
 
@@ -69,19 +69,19 @@ const SHA256_BYTES: usize = 32;
 pub const SIGNATURE_BYTES: usize = 64;
 
 /// The key of the component list in the `sys` keyspace.
-pub(crate) const COMPONENTS_ROW: &[u8] = b"plugin-components";
+pub(crate) const COMPONENTS_KEY: &[u8] = b"plugin-components";
 /// The key prefix of plugin records.
-pub(crate) const PLUGIN_ROWS: &[u8] = b"plugin-state/";
+pub(crate) const PLUGIN_PREFIX: &[u8] = b"plugin-state/";
 /// The key prefix of chunk records.
-const CHUNK_ROWS: &[u8] = b"plugin-chunk/";
+const CHUNK_PREFIX: &[u8] = b"plugin-chunk/";
 
 /// The key of a chunk's record.
-pub(crate) fn chunk_row(sha256: &[u8], number: u32) -> Vec<u8> {
-    [CHUNK_ROWS, sha256, &number.to_be_bytes()].concat()
+pub(crate) fn chunk_key(sha256: &[u8], number: u32) -> Vec<u8> {
+    [CHUNK_PREFIX, sha256, &number.to_be_bytes()].concat()
 }
 
-fn plugin_row(name: &str) -> Vec<u8> {
-    [PLUGIN_ROWS, name.as_bytes()].concat()
+fn plugin_key(name: &str) -> Vec<u8> {
+    [PLUGIN_PREFIX, name.as_bytes()].concat()
 }
 
 /// The number of chunks in a component of this size.
@@ -91,28 +91,28 @@ pub(crate) fn chunk_count(component_bytes: u64) -> u32 {
 
 /// An active revision. Its mode is enforce or shadow.
 #[derive(Clone, PartialEq, Debug)]
-pub struct InForce {
+pub struct ActiveRevision {
     pub name: String,
     pub revision: PluginRevision,
 }
 
 /// All plugins and components as of one entry of the log.
 #[derive(Clone, Default, PartialEq, Debug)]
-pub struct State {
+pub struct RegistryState {
     plugins: BTreeMap<String, Plugin>,
     /// Oldest first, including unfinished uploads.
     components: Vec<PluginComponent>,
 }
 
-impl State {
+impl RegistryState {
     /// Loads the state from its records. Returns `None` if one is corrupt.
-    pub fn from_rows(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<State> {
+    pub fn from_records(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<RegistryState> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
-        let plugin = |(_, row): (Bytes, Bytes)| {
-            let plugin = Plugin::decode(row).ok()?;
+        let plugin = |(_, record): (Bytes, Bytes)| {
+            let plugin = Plugin::decode(record).ok()?;
             Some((plugin.name.clone(), plugin))
         };
-        Some(State { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
+        Some(RegistryState { components, plugins: plugins.into_iter().map(plugin).collect::<Option<_>>()? })
     }
 
     /// Every stored revision, with its plugin's name.
@@ -121,25 +121,25 @@ impl State {
     }
 
     /// Copies of all active revisions. A plugin has two while its candidate shadows the current revision.
-    fn asked(&self) -> Vec<InForce> {
-        let in_force = self.in_force();
-        in_force.map(|(name, revision)| InForce { name: name.to_owned(), revision: revision.clone() }).collect()
+    fn active_cloned(&self) -> Vec<ActiveRevision> {
+        let active = self.active();
+        active.map(|(name, revision)| ActiveRevision { name: name.to_owned(), revision: revision.clone() }).collect()
     }
 
     /// Every active revision, with its plugin's name.
-    fn in_force(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
+    fn active(&self) -> impl Iterator<Item = (&str, &PluginRevision)> {
         self.revisions().filter(|(_, revision)| revision.mode() != PluginMode::Off)
     }
 
-    fn pieces_bytes(&self) -> u64 {
+    fn chunk_bytes(&self) -> u64 {
         let of = |component: &PluginComponent| component.bytes.min(u64::from(component.chunks) * CHUNK_BYTES as u64);
         self.components.iter().map(of).sum()
     }
 
     /// The size of a component in bytes. `None` unless its upload is complete.
     fn component_bytes(&self, sha256: &[u8]) -> Option<u64> {
-        let whole = |component: &&PluginComponent| component.sha256 == sha256 && is_whole(component);
-        self.components.iter().find(whole).map(|component| component.bytes)
+        let complete = |component: &&PluginComponent| component.sha256 == sha256 && is_complete(component);
+        self.components.iter().find(complete).map(|component| component.bytes)
     }
 }
 
@@ -149,7 +149,7 @@ pub fn revisions_of(plugin: &Plugin) -> impl Iterator<Item = (&str, &PluginRevis
     slots.into_iter().flatten().map(|revision| (plugin.name.as_str(), revision))
 }
 
-fn is_whole(component: &PluginComponent) -> bool {
+fn is_complete(component: &PluginComponent) -> bool {
     component.chunks == chunk_count(component.bytes)
 }
 
@@ -161,21 +161,21 @@ pub fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
 /// The plugins, the policy epoch, the timeline and the quota as of the last applied entry. Cheap to clone. Only apply changes it.
 // A lock, because I/O workers read while apply writes. It is held for the copy of one result.
 #[derive(Clone, Default)]
-pub struct Registry {
-    epoch: Epoch,
+pub struct PluginRegistry {
+    epoch: PolicyEpoch,
     timeline: Timeline,
     quota: Quota,
-    state: Arc<RwLock<State>>,
+    state: Arc<RwLock<RegistryState>>,
     /// Bytes of component chunks in the store. Kept outside the lock, so that readers never wait for a change.
-    pieces_bytes: Arc<AtomicU64>,
+    chunk_bytes: Arc<AtomicU64>,
     /// Called with the active revisions whenever they may have changed, before other threads can see the change.
     observer: Arc<OnceLock<Observer>>,
 }
 
-type Observer = Box<dyn Fn(&[InForce]) + Send + Sync>;
+type Observer = Box<dyn Fn(&[ActiveRevision]) + Send + Sync>;
 
-impl Registry {
-    pub fn epoch(&self) -> Epoch {
+impl PluginRegistry {
+    pub fn epoch(&self) -> PolicyEpoch {
         self.epoch.clone()
     }
 
@@ -190,8 +190,8 @@ impl Registry {
     }
 
     /// Bytes of components in the store, including unfinished uploads.
-    pub fn pieces_bytes(&self) -> u64 {
-        self.pieces_bytes.load(Ordering::Relaxed)
+    pub fn chunk_bytes(&self) -> u64 {
+        self.chunk_bytes.load(Ordering::Relaxed)
     }
 
     /// Every plugin, sorted by name.
@@ -212,12 +212,12 @@ impl Registry {
 
     /// Every active revision.
     #[cfg(test)]
-    pub fn in_force(&self) -> Vec<InForce> {
-        self.state.read().asked()
+    pub fn active(&self) -> Vec<ActiveRevision> {
+        self.state.read().active_cloned()
     }
 
     /// Calls `observer` on each change of the active revisions, on the changing thread. There can be only one observer.
-    pub fn observe(&self, observer: impl Fn(&[InForce]) + Send + Sync + 'static) {
+    pub fn observe(&self, observer: impl Fn(&[ActiveRevision]) + Send + Sync + 'static) {
         assert!(self.observer.set(Box::new(observer)).is_ok(), "the registry has an observer already");
         self.notify_observer();
     }
@@ -227,9 +227,9 @@ impl Registry {
         self.notify_observer_of(&self.state.read());
     }
 
-    fn notify_observer_of(&self, state: &State) {
+    fn notify_observer_of(&self, state: &RegistryState) {
         if let Some(observer) = self.observer.get() {
-            observer(&state.asked());
+            observer(&state.active_cloned());
         }
     }
 
@@ -251,10 +251,10 @@ impl Registry {
     }
 
     /// Applies or refuses a change, deterministically. The caller writes the returned records.
-    pub fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<Changed, Refused> {
+    pub fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
         let mut state = self.state.write();
         let changed = state.change(command, self.epoch.get(), members)?;
-        self.pieces_bytes.store(state.pieces_bytes(), Ordering::Relaxed);
+        self.chunk_bytes.store(state.chunk_bytes(), Ordering::Relaxed);
         if changed.concerns_revisions {
             self.notify_observer_of(&state);
         }
@@ -262,10 +262,10 @@ impl Registry {
     }
 
     /// Replaces the whole state with one that was loaded from the store.
-    pub fn replace(&self, state: State) {
-        let mut kept = self.state.write();
-        *kept = state;
-        self.pieces_bytes.store(kept.pieces_bytes(), Ordering::Relaxed);
-        self.notify_observer_of(&kept);
+    pub fn replace(&self, state: RegistryState) {
+        let mut current = self.state.write();
+        *current = state;
+        self.chunk_bytes.store(current.chunk_bytes(), Ordering::Relaxed);
+        self.notify_observer_of(&current);
     }
 }

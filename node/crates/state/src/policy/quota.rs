@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, QuotaSize, QuotaState};
-use kuorum_store::mvcc::{self, Limits};
+use kuorum_store::mvcc::{self, PrefixLimits};
 use parking_lot::RwLock;
 use prost::Message as _;
 
 /// The key of the record in the store's `sys` keyspace. The record is missing until something is set or decided.
-pub const ROW: &[u8] = b"quota";
+pub const RECORD_KEY: &[u8] = b"quota";
 /// The smallest quota that can be set. A smaller one is a typo, and would stop all writes.
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. The API reports it as a signed number.
@@ -20,10 +20,10 @@ const SIZE_BYTES_MAX: u64 = i64::MAX.cast_unsigned();
 
 /// The state as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]
-pub struct Quota(Arc<Inner>);
+pub struct Quota(Arc<QuotaInner>);
 
 #[derive(Default)]
-struct Inner {
+struct QuotaInner {
     /// The size that is set. 0 if none is. Every write reads this, without a lock.
     size_bytes: AtomicU64,
     /// Whether any prefix has a limit. Every put reads this too.
@@ -50,10 +50,10 @@ impl Quota {
     }
 
     /// The prefix limits of the current decision, in the store's form.
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> PrefixLimits {
         let state = self.0.state.read();
         let limits = state.decision.iter().flat_map(|decision| &decision.limits);
-        Limits::new(limits.map(limit_of).collect())
+        PrefixLimits::new(limits.map(limit_of).collect())
     }
 
     /// Sets the size. Returns the new record.
@@ -67,8 +67,8 @@ impl Quota {
     }
 
     /// Loads the state from its record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, row: &[u8]) -> bool {
-        let Ok(read) = QuotaState::decode(row) else { return false };
+    pub fn recover(&self, record: &[u8]) -> bool {
+        let Ok(read) = QuotaState::decode(record) else { return false };
         self.change(|state| *state = read);
         true
     }

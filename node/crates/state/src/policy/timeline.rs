@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while there is no mark.
-pub const ROW: &[u8] = b"timeline";
+pub const RECORD_KEY: &[u8] = b"timeline";
 /// The number of marks that are kept, as the plugin interface promises. The record then has 16 KiB.
 const MARKS_MAX: usize = 1_024;
 /// The shortest time between two marks. Plugins are promised one a minute. Finer marks serve policies that keep only a
@@ -42,10 +42,10 @@ impl Timeline {
     }
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, row: &[u8]) -> bool {
-        match Row::decode(row) {
-            Ok(row) => {
-                *self.0.write() = Marks(row.marks);
+    pub fn recover(&self, record: &[u8]) -> bool {
+        match Row::decode(record) {
+            Ok(record) => {
+                *self.0.write() = Marks(record.marks);
                 true
             }
             Err(_) => false,
@@ -69,8 +69,8 @@ struct Marks(Vec<TimelineMark>);
 impl Marks {
     /// Adds a mark. Returns whether anything changed.
     fn add(&mut self, mark: TimelineMark, current: Revision, compacted: Revision) -> bool {
-        let is_news = self.0.last().is_none_or(|last| last.revision < mark.revision);
-        if !is_news || mark.revision > current.0 {
+        let is_newer = self.0.last().is_none_or(|last| last.revision < mark.revision);
+        if !is_newer || mark.revision > current.0 {
             return false;
         }
         // Later marks come from a clock that was ahead of this one.
@@ -88,9 +88,9 @@ impl Marks {
     /// Removes the mark that leaves the smallest gap for its age, but neither the oldest nor the newest.
     fn thin(&mut self) {
         let newest_ms = self.0[self.0.len() - 1].at_ms;
-        let gap_and_age = |place: usize| {
-            let gap = self.0[place + 1].at_ms - self.0[place - 1].at_ms;
-            (u128::from(gap), u128::from(newest_ms - self.0[place].at_ms))
+        let gap_and_age = |position: usize| {
+            let gap = self.0[position + 1].at_ms - self.0[position - 1].at_ms;
+            (u128::from(gap), u128::from(newest_ms - self.0[position].at_ms))
         };
         let least = (1..self.0.len() - 1).min_by(|one, other| {
             let ((one_gap, one_age), (other_gap, other_age)) = (gap_and_age(*one), gap_and_age(*other));
@@ -110,12 +110,12 @@ pub fn revision_at(marks: &[TimelineMark], at_ms: u64) -> Option<Revision> {
 
 /// Tells the leader when to propose a mark.
 #[derive(Default)]
-pub struct Marker {
+pub struct MarkScheduler {
     /// The earliest time of the next mark, by the monotonic clock.
     next_ms: u64,
 }
 
-impl Marker {
+impl MarkScheduler {
     /// The mark to propose now, if one is due. `unix_ms` is called only then.
     pub fn due(
         &mut self,
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn an_idle_cluster_makes_no_marks() {
-        let (timeline, mut marker) = (Timeline::default(), Marker::default());
+        let (timeline, mut marker) = (Timeline::default(), MarkScheduler::default());
         let mut due = |current, now_ms| {
             let due = marker.due(&timeline, Revision(current), now_ms, || 1_000_000 + now_ms);
             if let Some(mark) = due {
@@ -218,9 +218,9 @@ mod tests {
         assert_eq!(due(9, 60_000), None);
         assert_eq!(due(10, 60_100), Some((10, 1_060_100)));
 
-        let row = timeline.add(mark(11, 2_000_000), ANY, NOTHING).unwrap();
+        let record = timeline.add(mark(11, 2_000_000), ANY, NOTHING).unwrap();
         let recovered = Timeline::default();
-        assert!(recovered.recover(&row) && !recovered.recover(&[0xff]));
+        assert!(recovered.recover(&record) && !recovered.recover(&[0xff]));
         assert_eq!(recovered.marks(), timeline.marks());
     }
 }

@@ -7,16 +7,16 @@ use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::query::ChangeKind;
-use kuorum_store::mvcc::{Committed, Store};
+use kuorum_store::mvcc::{CommittedBatch, Store};
 
-use crate::cluster::{ClusterId, Facts, MemberId};
-use crate::watch::core::{Core, Event};
+use crate::cluster::{ClusterId, HeaderFields, MemberId};
+use crate::watch::core::{WatchCore, WatchInput};
 use crate::watch::outbox::Outbox;
-use crate::watch::{Options, encode};
+use crate::watch::{WatchOptions, encode};
 
 /// The node's options, except that no client is too slow. The benches take out responses only between publications.
-fn options() -> Options {
-    Options {
+fn options() -> WatchOptions {
+    WatchOptions {
         fragment_bytes: 2 << 20,
         progress_interval_ms: u64::MAX,
         feed_bytes_max: usize::MAX,
@@ -27,44 +27,44 @@ fn options() -> Options {
 }
 
 /// Watchers without the watch thread. Each has a stream of its own.
-pub struct Watchers {
-    core: Core,
-    responses: Responses,
+pub struct BenchWatchers {
+    core: WatchCore,
+    responses: BenchResponses,
 }
 
 /// The responses that wait for the watchers' clients.
 #[derive(Clone, Default)]
-pub struct Responses(Vec<Outbox>);
+pub struct BenchResponses(Vec<Outbox>);
 
-impl Watchers {
+impl BenchWatchers {
     /// Makes an empty set of watchers over this store.
-    pub fn new(store: Store) -> Watchers {
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(1)));
-        Watchers { core: Core::new(store, facts, options()), responses: Responses::default() }
+    pub fn new(store: Store) -> BenchWatchers {
+        let facts = Arc::new(HeaderFields::new(ClusterId(1), MemberId(1)));
+        BenchWatchers { core: WatchCore::new(store, facts, options()), responses: BenchResponses::default() }
     }
 
     pub fn watch(&mut self, key: Bytes, range_end: Bytes) {
         let stream = self.responses.0.len() as u64;
         let outbox = Outbox::default();
         self.responses.0.push(outbox.clone());
-        self.core.handle(Event::Open { stream, outbox });
+        self.core.handle(WatchInput::Open { stream, outbox });
         let request = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
-        self.core.handle(Event::Create { stream, request });
+        self.core.handle(WatchInput::Create { stream, request });
     }
 
     /// The responses to all watchers added so far.
-    pub fn responses(&self) -> Responses {
+    pub fn responses(&self) -> BenchResponses {
         self.responses.clone()
     }
 
     /// Matches changes with watchers and puts the encoded responses into the outboxes.
-    pub fn publish(&mut self, changes: Committed) {
-        let Committed { revision, compacted, changes } = changes;
-        self.core.handle(Event::Published { revision, compacted, changes });
+    pub fn publish(&mut self, changes: CommittedBatch) {
+        let CommittedBatch { revision, compacted, changes } = changes;
+        self.core.handle(WatchInput::Published { revision, compacted, changes });
     }
 }
 
-impl Responses {
+impl BenchResponses {
     /// Takes out all responses and returns their number.
     pub fn take(&self) -> usize {
         let taken = |outbox: &Outbox| std::iter::from_fn(|| outbox.take().response).count();
@@ -81,7 +81,7 @@ pub fn encode_event(kv: &KeyValue) -> Bytes {
 pub fn encode_response(events: &[Bytes]) -> usize {
     let events = encode::join(&events.iter().collect::<Vec<_>>());
     let mut bytes = 0;
-    let mut send = |response: encode::Response| bytes += response.head().len() + response.rest().len();
+    let mut send = |response: encode::EncodedWatchResponse| bytes += response.head().len() + response.rest().len();
     encode::with_events(ResponseHeader::default(), 1, events, None, &mut send);
     bytes
 }

@@ -5,13 +5,13 @@
 //! notification never overtakes an event of an earlier revision (etcd#15220): one thread queues both, the event first.
 //!
 //! A watcher is *synced* when it has all published changes that it asked for. The groups of synced watchers then match new
-//! changes by key. Any other watcher is *unsynced* and catches up ([`behind`]). The outbox of a slow client must not grow without
+//! changes by key. Any other watcher is *unsynced* and catches up ([`unsynced`]). The outbox of a slow client must not grow without
 //! bound, so its watchers become unsynced, and catch up when the outbox has drained.
 //!
 //! All clients share this core, so none may occupy it for long. Each input costs O(log n) in the number of watchers. Only changes
 //! cost more, by the watchers that they match. Work that grows with a client's backlog is split over several turns.
 
-mod behind;
+mod unsynced;
 
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
@@ -19,21 +19,21 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kuorum_base::budget::Budget;
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::query::Change;
 use kuorum_store::mvcc::revision::Revision;
 
-use self::behind::{BYTES_PER_TURN, Rounds};
-use crate::cluster::Facts;
-use crate::watch::excerpt::{Excerpt, Past};
-use crate::watch::groups::{Groups, Place, trim};
-use crate::watch::outbox::{EventsOf, Outbox};
-use crate::watch::recent::{Recent, Recorded};
-use crate::watch::stream::Stream;
-use crate::watch::watcher::{SyncState, Wants, WatchId, Watched, Watcher};
-use crate::watch::{Options, encode};
+use self::unsynced::{BYTES_PER_TURN, SyncQueue};
+use crate::cluster::HeaderFields;
+use crate::watch::excerpt::{GroupChanges, PrevKvSource};
+use crate::watch::groups::{WatcherGroups, GroupPosition, trim};
+use crate::watch::outbox::{EventOrigin, Outbox};
+use crate::watch::recent::{RecentChanges, CachedChange};
+use crate::watch::stream::WatchStream;
+use crate::watch::watcher::{SyncState, WatcherOptions, WatchId, WatchedKeys, Watcher};
+use crate::watch::{WatchOptions, encode};
 
 /// Events of fewer bytes are copied for each stream, and counted there.
 const COPIED_BYTES_MAX: usize = 1 << 10;
@@ -43,12 +43,12 @@ const WATCHED_BYTES_MAX: usize = 512 << 20;
 /// Tests use small bounds here and below, so that they reach them.
 const FORGOTTEN_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 /// How many progress notifications one turn sends.
-const NOTICES_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
+const NOTIFICATIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 4_096 };
 /// How many stalled streams one turn reclaims events from.
-const TAKEN_BACK_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
+const RECLAIMED_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 2 } else { 64 };
 
 /// The core's input.
-pub(super) enum Event {
+pub(super) enum WatchInput {
     /// The store committed these changes and is now at this revision.
     Published {
         revision: Revision,
@@ -87,7 +87,7 @@ pub(super) enum Event {
         stream: u64,
     },
     /// The client has half-closed the stream.
-    AskedAll {
+    HalfClosed {
         stream: u64,
     },
     /// A full outbox has drained, so the stream's unsynced watchers can catch up.
@@ -102,42 +102,42 @@ pub(super) enum Event {
     },
 }
 
-pub(super) struct Core {
+pub(super) struct WatchCore {
     store: Store,
-    facts: Arc<Facts>,
-    options: Options,
+    header_fields: Arc<HeaderFields>,
+    options: WatchOptions,
     /// The revision of the last publication.
     revision: Revision,
     compacted: Revision,
-    recent: Recent,
-    streams: HashMap<u64, Stream>,
+    recent: RecentChanges,
+    streams: HashMap<u64, WatchStream>,
     /// All watchers, by numbers that the core gives them.
     watchers: HashMap<u64, Watcher>,
     next_watcher: u64,
     /// The length of all watched keys.
     watched_bytes: usize,
-    synced: Groups,
-    rounds: Rounds,
+    synced: WatcherGroups,
+    sync_queue: SyncQueue,
     now_ms: u64,
     /// No stream's progress notifications are due before this time.
-    notices_due_ms: u64,
+    progress_due_ms: u64,
     /// Streams whose progress notifications are being sent.
-    notices: VecDeque<u64>,
+    progress_queue: VecDeque<u64>,
     /// Watchers of closed streams that the core must still forget.
-    leaving: Vec<Box<dyn Iterator<Item = u64>>>,
+    closing: Vec<Box<dyn Iterator<Item = u64>>>,
     /// Streams whose client may have stopped reading.
-    stuck: Vec<u64>,
+    stalled: Vec<u64>,
     /// The events that are being sent and are charged to the budget, by address and length.
-    counted: HashMap<(usize, usize), Bytes>,
+    charged: HashMap<(usize, usize), Bytes>,
 }
 
-impl Core {
-    pub(super) fn new(store: Store, facts: Arc<Facts>, options: Options) -> Core {
+impl WatchCore {
+    pub(super) fn new(store: Store, header_fields: Arc<HeaderFields>, options: WatchOptions) -> WatchCore {
         let (revision, compacted) = (store.revision(), store.compacted());
-        Core {
+        WatchCore {
             store,
-            facts,
-            recent: Recent::new(revision, options.recent_bytes_max),
+            header_fields,
+            recent: RecentChanges::new(revision, options.recent_bytes_max),
             options,
             revision,
             compacted,
@@ -145,38 +145,38 @@ impl Core {
             watchers: HashMap::new(),
             next_watcher: 0,
             watched_bytes: 0,
-            synced: Groups::default(),
-            rounds: Rounds::default(),
+            synced: WatcherGroups::default(),
+            sync_queue: SyncQueue::default(),
             now_ms: 0,
-            notices_due_ms: u64::MAX,
-            notices: VecDeque::new(),
-            leaving: Vec::new(),
-            stuck: Vec::new(),
-            counted: HashMap::new(),
+            progress_due_ms: u64::MAX,
+            progress_queue: VecDeque::new(),
+            closing: Vec::new(),
+            stalled: Vec::new(),
+            charged: HashMap::new(),
         }
     }
 
-    pub(super) fn handle(&mut self, event: Event) {
+    pub(super) fn handle(&mut self, event: WatchInput) {
         match event {
             // The revision went up without changes, because they were too many to pass on.
-            Event::Published { revision, compacted, changes } if changes.is_empty() && revision > self.revision => {
+            WatchInput::Published { revision, compacted, changes } if changes.is_empty() && revision > self.revision => {
                 self.skip(revision, compacted);
             }
-            Event::Published { revision, compacted, changes } => self.publish(revision, compacted, changes),
-            Event::Skipped { revision, compacted } => self.skip(revision, compacted),
-            Event::Replaced { store, revision, compacted } => {
+            WatchInput::Published { revision, compacted, changes } => self.publish(revision, compacted, changes),
+            WatchInput::Skipped { revision, compacted } => self.skip(revision, compacted),
+            WatchInput::Replaced { store, revision, compacted } => {
                 self.store = store;
                 self.skip(revision, compacted);
             }
-            Event::Open { stream, outbox } => self.open(stream, outbox),
-            Event::Create { stream, request } => self.create(stream, &request),
-            Event::Refuse { stream, reason } => self.refuse(stream, reason),
-            Event::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
-            Event::Progress { stream } => self.answer_progress(stream),
-            Event::AskedAll { stream } => self.hear_no_more(stream),
-            Event::Drained { stream } => self.resume(stream),
-            Event::Close { stream } => self.close(stream),
-            Event::Tick { now_ms } => self.tick(now_ms),
+            WatchInput::Open { stream, outbox } => self.open(stream, outbox),
+            WatchInput::Create { stream, request } => self.create(stream, &request),
+            WatchInput::Refuse { stream, reason } => self.refuse(stream, reason),
+            WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
+            WatchInput::Progress { stream } => self.answer_progress(stream),
+            WatchInput::HalfClosed { stream } => self.half_close(stream),
+            WatchInput::Drained { stream } => self.resume(stream),
+            WatchInput::Close { stream } => self.close(stream),
+            WatchInput::Tick { now_ms } => self.tick(now_ms),
         }
     }
 
@@ -188,25 +188,25 @@ impl Core {
     }
 
     /// Does one turn of the work that is split into turns. Returns true if there is more to do at once.
-    pub(super) fn take_turn(&mut self) -> bool {
+    pub(super) fn run_turn(&mut self) -> bool {
         let (synced, watchers) = (self.synced.len(), self.watchers.len());
         assert!(synced <= watchers, "{synced} watchers are synced, but only {watchers} exist");
-        self.send_notices();
+        self.send_progress();
         let forgets = self.forget_some();
-        let takes_back = self.take_back_some();
-        self.catch_up() || forgets || takes_back || !self.notices.is_empty()
+        let reclaims = self.reclaim_some();
+        self.sync_watchers() || forgets || reclaims || !self.progress_queue.is_empty()
     }
 
     /// Frees memory: notes streams whose clients may have stopped reading, and shrinks oversized tables.
-    pub(super) fn look_for_memory(&mut self) {
-        self.stuck = self.streams.iter().filter(|(_, stream)| stream.full).map(|(id, _)| *id).collect();
+    pub(super) fn free_memory(&mut self) {
+        self.stalled = self.streams.iter().filter(|(_, stream)| stream.full).map(|(id, _)| *id).collect();
         trim(&mut self.watchers);
         trim(&mut self.streams);
         self.synced.trim();
     }
 
-    pub(super) fn counts(&self) -> Counts {
-        Counts {
+    pub(super) fn counts(&self) -> WatchCounts {
+        WatchCounts {
             streams: self.streams.len(),
             watchers: self.watchers.len(),
             slow_watchers: self.watchers.len() - self.synced.len(),
@@ -219,7 +219,7 @@ impl Core {
             return None;
         }
         let next = |watcher: &Watcher| match watcher.state {
-            SyncState::Behind { next } => Some(next),
+            SyncState::Unsynced { next } => Some(next),
             SyncState::Synced(_) => None,
         };
         self.watchers.values().filter_map(next).min()
@@ -241,8 +241,8 @@ impl Core {
         }
         self.compacted = compacted;
         self.revision = revision;
-        let changes: Vec<Rc<Recorded>> = changes.into_iter().map(|change| Rc::new(Recorded::new(change))).collect();
-        let excerpts = self.synced.excerpts(&changes);
+        let changes: Vec<Rc<CachedChange>> = changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
+        let excerpts = self.synced.changes_by_group(&changes);
         for change in changes {
             self.recent.push(change);
         }
@@ -253,50 +253,50 @@ impl Core {
                 at += usize::from(self.notify(number, &mut excerpt));
             }
         }
-        self.counted = HashMap::new();
+        self.charged = HashMap::new();
     }
 
     /// Sends new changes to a synced watcher, or makes it unsynced. Returns true if it is still synced.
-    fn notify(&mut self, number: u64, excerpt: &mut Excerpt) -> bool {
+    fn notify(&mut self, number: u64, excerpt: &mut GroupChanges) -> bool {
         let watcher = &self.watchers[&number];
         // Skips the watchers of closed streams, which leave in turns.
         let Some(stream) = self.streams.get(&watcher.stream) else { return true };
         let Some(first) = excerpt.first_from(watcher.start) else { return true };
         if stream.full {
-            self.put_behind(number, excerpt.revision(first));
+            self.mark_unsynced(number, excerpt.revision(first));
             return false;
         }
         // gRPC clients accept messages of up to 4 MiB by default.
         let next = self.revision.next();
-        let Some(rest) = self.tell(number, excerpt, (first, next), BYTES_PER_TURN) else { return true };
-        self.put_behind(number, rest);
+        let Some(rest) = self.send_events(number, excerpt, (first, next), BYTES_PER_TURN) else { return true };
+        self.mark_unsynced(number, rest);
         false
     }
 
     /// Sends a watcher the wanted changes from index `first` to before the revision `next`, up to about `bytes_max`. Returns the
     /// first revision that this bound left out.
-    fn tell(
+    fn send_events(
         &mut self,
         number: u64,
-        excerpt: &mut Excerpt,
+        excerpt: &mut GroupChanges,
         (first, next): (usize, Revision),
         bytes_max: usize,
     ) -> Option<Revision> {
         let watcher = &self.watchers[&number];
-        let past = Past { store: &self.store, compacted: self.compacted };
+        let past = PrevKvSource { store: &self.store, compacted: self.compacted };
         let events = excerpt.events(first, watcher.wants, bytes_max, past);
         if events.bytes.is_empty() {
             return events.rest;
         }
-        let bytes = count_once(&mut self.counted, &self.options.budget, events.bytes);
+        let bytes = charge_once(&mut self.charged, &self.options.budget, events.bytes);
         let stream = self.streams.get_mut(&watcher.stream).expect("a notified watcher has a stream");
-        stream.leave_out_notice(watcher.id);
+        stream.skip_progress(watcher.id);
         // Some clients resume after the header's revision when they reconnect, so nothing up to it may be missing.
-        let header = self.facts.header(events.rest.unwrap_or(next).0 - 1);
+        let header = self.header_fields.header(events.rest.unwrap_or(next).0 - 1);
         // No message can be longer than 2 GiB, whatever the client wants.
         let is_split = watcher.wants.fragments || i32::try_from(bytes.len()).is_err();
         let fragment_bytes = is_split.then_some(self.options.fragment_bytes);
-        let mut of = EventsOf { watcher: number, from: excerpt.revision(first), continues: false };
+        let mut of = EventOrigin { watcher: number, from: excerpt.revision(first), continues: false };
         encode::with_events(header, watcher.id.0, bytes, fragment_bytes, &mut |response| {
             stream.push(response, Some(of), &self.options);
             of.continues = true;
@@ -311,10 +311,10 @@ impl Core {
         self.recent.reset(revision);
         for number in self.synced.drain() {
             let watcher = self.watchers.get_mut(&number).expect("a watcher in a group exists");
-            watcher.state = SyncState::Behind { next: next.max(watcher.start) };
+            watcher.state = SyncState::Unsynced { next: next.max(watcher.start) };
             if let Some(stream) = self.streams.get_mut(&watcher.stream) {
-                stream.behind.insert(number);
-                self.rounds.add(watcher.stream, stream);
+                stream.unsynced.insert(number);
+                self.sync_queue.add(watcher.stream, stream);
             }
         }
     }
@@ -322,21 +322,21 @@ impl Core {
     // ---- streams
 
     fn open(&mut self, stream: u64, outbox: Outbox) {
-        let next_notices_ms = self.now_ms.saturating_add(self.options.progress_interval_ms);
-        self.notices_due_ms = self.notices_due_ms.min(next_notices_ms);
-        self.streams.insert(stream, Stream::new(outbox, next_notices_ms));
+        let next_progress_ms = self.now_ms.saturating_add(self.options.progress_interval_ms);
+        self.progress_due_ms = self.progress_due_ms.min(next_progress_ms);
+        self.streams.insert(stream, WatchStream::new(outbox, next_progress_ms));
     }
 
     fn close(&mut self, stream: u64) {
         let Some(closed) = self.streams.remove(&stream) else { return };
-        self.rounds.remove(stream);
+        self.sync_queue.remove(stream);
         closed.outbox.close();
-        self.leaving.push(Box::new(closed.into_watchers()));
+        self.closing.push(Box::new(closed.into_watchers()));
     }
 
-    fn hear_no_more(&mut self, id: u64) {
+    fn half_close(&mut self, id: u64) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.has_asked_all = true;
+            stream.is_half_closed = true;
             self.end_if_over(id);
         }
     }
@@ -357,65 +357,65 @@ impl Core {
     /// Forgets some watchers of closed streams. Returns true if there are more.
     pub(super) fn forget_some(&mut self) -> bool {
         for _ in 0..FORGOTTEN_PER_TURN {
-            let Some(leaving) = self.leaving.last_mut() else { return false };
-            match leaving.next() {
+            let Some(closing) = self.closing.last_mut() else { return false };
+            match closing.next() {
                 Some(number) => self.forget(number),
-                None => drop(self.leaving.pop()),
+                None => drop(self.closing.pop()),
             }
         }
-        !self.leaving.is_empty()
+        !self.closing.is_empty()
     }
 
     fn resume(&mut self, id: u64) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.full = false;
-        self.rounds.add(id, stream);
+        self.sync_queue.add(id, stream);
     }
 
     /// Reclaims queued events from clients that have stopped reading. Their watchers catch up when the clients read again.
     /// Returns true if more streams remain.
-    fn take_back_some(&mut self) -> bool {
-        for _ in 0..TAKEN_BACK_PER_TURN {
-            let Some(id) = self.stuck.pop() else { return false };
+    fn reclaim_some(&mut self) -> bool {
+        for _ in 0..RECLAIMED_PER_TURN {
+            let Some(id) = self.stalled.pop() else { return false };
             let Some(stream) = self.streams.get(&id).filter(|stream| stream.full) else { continue };
-            for (watcher, from) in stream.outbox.take_back() {
-                self.put_behind(watcher, from);
+            for (watcher, from) in stream.outbox.reclaim() {
+                self.mark_unsynced(watcher, from);
             }
         }
-        !self.stuck.is_empty()
+        !self.stalled.is_empty()
     }
 
     fn tick(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
-        if now_ms >= self.notices_due_ms {
-            self.notices_due_ms = u64::MAX;
+        if now_ms >= self.progress_due_ms {
+            self.progress_due_ms = u64::MAX;
             for (id, stream) in &mut self.streams {
-                if stream.notices.next_ms <= now_ms {
-                    stream.notices.next_ms = now_ms.saturating_add(self.options.progress_interval_ms);
-                    self.notices.extend(stream.notices.begin().then_some(*id));
+                if stream.progress.next_ms <= now_ms {
+                    stream.progress.next_ms = now_ms.saturating_add(self.options.progress_interval_ms);
+                    self.progress_queue.extend(stream.progress.begin().then_some(*id));
                 }
-                self.notices_due_ms = self.notices_due_ms.min(stream.notices.next_ms);
+                self.progress_due_ms = self.progress_due_ms.min(stream.progress.next_ms);
             }
         }
     }
 
     /// Sends some of the due progress notifications.
-    pub(super) fn send_notices(&mut self) {
-        let header = self.facts.header(self.revision.0);
-        let mut left = NOTICES_PER_TURN;
+    pub(super) fn send_progress(&mut self) {
+        let header = self.header_fields.header(self.revision.0);
+        let mut left = NOTIFICATIONS_PER_TURN;
         while left > 0
-            && let Some(id) = self.notices.pop_front()
+            && let Some(id) = self.progress_queue.pop_front()
         {
             let Some(stream) = self.streams.get_mut(&id) else { continue };
-            let next = stream.notices.next(left);
+            let next = stream.progress.next(left);
             left -= next.len();
             if left == 0 {
-                self.notices.push_front(id);
+                self.progress_queue.push_front(id);
             }
             for (id, is_due) in next {
                 let watcher = stream.watcher(id).map(|number| &self.watchers[&number]);
-                if is_due && !stream.full && watcher.is_some_and(|watcher| in_step(watcher, self.revision)) {
-                    stream.send_notice(id, header, &self.options);
+                if is_due && !stream.full && watcher.is_some_and(|watcher| is_synced_at(watcher, self.revision)) {
+                    stream.send_progress(id, header, &self.options);
                 }
             }
         }
@@ -424,11 +424,11 @@ impl Core {
     // ---- requests
 
     fn create(&mut self, stream_id: u64, request: &WatchCreateRequest) {
-        let header = Some(self.facts.header(self.revision.0));
+        let header = Some(self.header_fields.header(self.revision.0));
         let share = WATCHED_BYTES_MAX / self.streams.len().max(1);
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let watched = Watched::from_wire(&request.key, &request.range_end);
-        let bytes = watched.as_ref().map_or(0, Watched::bytes);
+        let watched = WatchedKeys::from_wire(&request.key, &request.range_end);
+        let bytes = watched.as_ref().map_or(0, WatchedKeys::bytes);
         if self.watched_bytes + bytes > WATCHED_BYTES_MAX && stream.watched_bytes + bytes > share {
             return self.refuse(
                 stream_id,
@@ -443,27 +443,27 @@ impl Core {
         self.watched_bytes += bytes;
         let number = self.next_watcher;
         self.next_watcher += 1;
-        let asked = Revision(request.start_revision);
-        stream.add(id, number, (asked > self.revision).then_some(asked), request.progress_notify);
+        let requested = Revision(request.start_revision);
+        stream.add(id, number, (requested > self.revision).then_some(requested), request.progress_notify);
         let created = WatchResponse { header, watch_id: id.0, created: true, ..WatchResponse::default() };
         stream.send_control(&created, &self.options);
 
         let watched = watched.expect("an empty range was refused with the id");
-        let start = if asked == Revision(0) { self.revision.next() } else { asked };
+        let start = if requested == Revision(0) { self.revision.next() } else { requested };
         let state = if start > self.revision {
             SyncState::Synced(self.synced.insert(number, &watched))
         } else {
-            stream.behind.insert(number);
-            self.rounds.add(stream_id, stream);
-            SyncState::Behind { next: start }
+            stream.unsynced.insert(number);
+            self.sync_queue.add(stream_id, stream);
+            SyncState::Unsynced { next: start }
         };
-        let wants = Wants::from_wire(request);
-        let watcher = Watcher { stream: stream_id, id, watched, wants, created: self.revision, start, asked, state };
+        let wants = WatcherOptions::from_wire(request);
+        let watcher = Watcher { stream: stream_id, id, watched, wants, created: self.revision, start, requested, state };
         self.watchers.insert(number, watcher);
     }
 
     fn refuse(&mut self, stream: u64, cancel_reason: String) {
-        let header = Some(self.facts.header(self.revision.0));
+        let header = Some(self.header_fields.header(self.revision.0));
         let Some(stream) = self.streams.get_mut(&stream) else { return };
         let (watch_id, created, canceled) = (WatchId::NONE.0, true, true);
         let refusal = WatchResponse { header, watch_id, created, canceled, cancel_reason, ..WatchResponse::default() };
@@ -471,10 +471,10 @@ impl Core {
     }
 
     fn cancel(&mut self, stream_id: u64, id: WatchId) {
-        let header = Some(self.facts.header(self.revision.0));
+        let header = Some(self.header_fields.header(self.revision.0));
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         // An unknown id gets no answer, as in etcd.
-        let Some(number) = stream.let_go(id) else { return };
+        let Some(number) = stream.release_id(id) else { return };
         let canceled = WatchResponse { header, watch_id: id.0, canceled: true, ..WatchResponse::default() };
         stream.send_control(&canceled, &self.options);
         if let Some(number) = number {
@@ -486,11 +486,11 @@ impl Core {
     /// Sends one progress notification for the whole stream if all its watchers are synced. Otherwise sends none, as in etcd.
     fn answer_progress(&mut self, stream: u64) {
         let Some(stream) = self.streams.get_mut(&stream) else { return };
-        if !stream.behind.is_empty() && !is_on(Sabotage::ProgressBeforeEvent) {
+        if !stream.unsynced.is_empty() && !is_enabled(Failpoint::ProgressBeforeEvent) {
             // Newly created watchers catch up first. All progress requests until then get one notification.
-            stream.asks_progress = true;
-        } else if stream.is_in_step(self.revision) {
-            stream.send_notice(WatchId::NONE, self.facts.header(self.revision.0), &self.options);
+            stream.progress_requested = true;
+        } else if stream.is_synced_at(self.revision) {
+            stream.send_progress(WatchId::NONE, self.header_fields.header(self.revision.0), &self.options);
         }
     }
 
@@ -499,80 +499,80 @@ impl Core {
     fn forget(&mut self, number: u64) {
         let Some(watcher) = self.watchers.remove(&number) else { return };
         self.watched_bytes -= watcher.watched.bytes();
-        if let SyncState::Synced(place) = watcher.state {
-            let moved = self.synced.remove(&watcher.watched, place);
-            self.note_place(moved, place);
+        if let SyncState::Synced(position) = watcher.state {
+            let moved = self.synced.remove(&watcher.watched, position);
+            self.set_position(moved, position);
         }
         if let Some(stream) = self.streams.get_mut(&watcher.stream) {
             stream.watched_bytes -= watcher.watched.bytes();
-            stream.forget(number, watcher.asked);
+            stream.forget(number, watcher.requested);
         }
     }
 
     /// Marks a watcher as unsynced. It still needs published changes from `next` on.
-    fn put_behind(&mut self, number: u64, next: Revision) {
+    fn mark_unsynced(&mut self, number: u64, next: Revision) {
         let watcher = &self.watchers[&number];
         let id = watcher.stream;
         let next = match watcher.state {
-            SyncState::Behind { next: already } => already.min(next),
-            SyncState::Synced(place) => {
-                let moved = self.synced.remove(&watcher.watched, place);
-                self.note_place(moved, place);
+            SyncState::Unsynced { next: already } => already.min(next),
+            SyncState::Synced(position) => {
+                let moved = self.synced.remove(&watcher.watched, position);
+                self.set_position(moved, position);
                 next
             }
         };
-        self.watchers.get_mut(&number).expect("looked up above").state = SyncState::Behind { next };
+        self.watchers.get_mut(&number).expect("looked up above").state = SyncState::Unsynced { next };
         let stream = self.streams.get_mut(&id).expect("an unsynced watcher has a stream");
-        stream.behind.insert(number);
-        self.rounds.add(id, stream);
+        stream.unsynced.insert(number);
+        self.sync_queue.add(id, stream);
     }
 
     /// Records the new position of a watcher that has moved within its group.
-    fn note_place(&mut self, moved: Option<u64>, place: Place) {
+    fn set_position(&mut self, moved: Option<u64>, position: GroupPosition) {
         if let Some(moved) = moved {
-            self.watchers.get_mut(&moved).expect("a watcher in a group exists").state = SyncState::Synced(place);
+            self.watchers.get_mut(&moved).expect("a watcher in a group exists").state = SyncState::Synced(position);
         }
     }
 }
 
 /// Charges events to the budget once for all streams, for as long as any stream holds them.
-fn count_once(counted: &mut HashMap<(usize, usize), Bytes>, budget: &Budget, events: Bytes) -> Bytes {
+fn charge_once(charged: &mut HashMap<(usize, usize), Bytes>, budget: &Budget, events: Bytes) -> Bytes {
     if events.len() <= COPIED_BYTES_MAX {
         return events;
     }
-    let place = (events.as_ptr().addr(), events.len());
-    counted.entry(place).or_insert_with(|| budget.count(events)).clone()
+    let position = (events.as_ptr().addr(), events.len());
+    charged.entry(position).or_insert_with(|| budget.track(events)).clone()
 }
 
 /// The numbers for the metrics.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Counts {
+pub(super) struct WatchCounts {
     pub(super) streams: usize,
     pub(super) watchers: usize,
     pub(super) slow_watchers: usize,
 }
 
-fn in_step(watcher: &Watcher, revision: Revision) -> bool {
+fn is_synced_at(watcher: &Watcher, revision: Revision) -> bool {
     // A watcher that waits for a future revision gets no progress notification until then, as in etcd.
-    let is_synced = matches!(watcher.state, SyncState::Synced(_)) || is_on(Sabotage::ProgressBeforeEvent);
-    is_synced && watcher.asked <= revision
+    let is_synced = matches!(watcher.state, SyncState::Synced(_)) || is_enabled(Failpoint::ProgressBeforeEvent);
+    is_synced && watcher.requested <= revision
 }
 
 #[cfg(test)]
 mod tests {
-    use kuorum_store::mvcc::filter::Floor;
-    use kuorum_store::mvcc::{AppliedMark, MvccOptions};
+    use kuorum_store::mvcc::filter::CompactionFloor;
+    use kuorum_store::mvcc::{LastApplied, MvccOptions};
     use kuorum_store::storage::Storage;
 
-    use super::behind::{REVISIONS_PER_TURN, ROWS_PER_TURN};
+    use super::unsynced::{REVISIONS_PER_TURN, RECORDS_PER_TURN};
     use super::*;
     use crate::cluster::{ClusterId, MemberId};
     use crate::watch::model;
 
     /// Makes a core over a store whose key `k` was put `puts` times.
-    fn core(puts: i64) -> (tempfile::TempDir, Core) {
+    fn core(puts: i64) -> (tempfile::TempDir, WatchCore) {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
             kuorum_store::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
@@ -581,8 +581,8 @@ mod tests {
             txn.put("k".into(), Bytes::new(), 0);
             txn.finish();
         }
-        writer.commit(AppliedMark::default()).unwrap();
-        (dir, Core::new(store, Arc::new(Facts::new(ClusterId(1), MemberId(2))), model::options()))
+        writer.commit(LastApplied::default()).unwrap();
+        (dir, WatchCore::new(store, Arc::new(HeaderFields::new(ClusterId(1), MemberId(2))), model::options()))
     }
 
     #[test]
@@ -590,10 +590,10 @@ mod tests {
         let puts = 3 * i64::try_from(REVISIONS_PER_TURN).unwrap();
         let (_dir, mut core) = core(puts);
         let outbox = Outbox::default();
-        core.handle(Event::Open { stream: 1, outbox: outbox.clone() });
+        core.handle(WatchInput::Open { stream: 1, outbox: outbox.clone() });
         let request = WatchCreateRequest { key: "k".into(), start_revision: 2, ..WatchCreateRequest::default() };
-        core.handle(Event::Create { stream: 1, request });
-        while core.catch_up() {}
+        core.handle(WatchInput::Create { stream: 1, request });
+        while core.sync_watchers() {}
         let mut headers = Vec::new();
         while let Some(response) = outbox.take().response {
             headers.push(response.decode().header.unwrap().revision);
@@ -606,21 +606,21 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_far_behind_holds_nobody_up() {
-        let puts = 3 * i64::try_from(ROWS_PER_TURN).unwrap();
+    fn a_watcher_far_behind_blocks_no_other() {
+        let puts = 3 * i64::try_from(RECORDS_PER_TURN).unwrap();
         let (_dir, mut core) = core(puts);
-        core.handle(Event::Open { stream: 1, outbox: Outbox::default() });
+        core.handle(WatchInput::Open { stream: 1, outbox: Outbox::default() });
         for start_revision in [1, puts - 10] {
             let request = WatchCreateRequest { key: "other".into(), start_revision, ..WatchCreateRequest::default() };
-            core.handle(Event::Create { stream: 1, request });
+            core.handle(WatchInput::Create { stream: 1, request });
         }
         assert_eq!(core.slowest(), Some(Revision(1)));
-        assert!(core.catch_up());
-        assert!(core.catch_up());
+        assert!(core.sync_watchers());
+        assert!(core.sync_watchers());
         assert_eq!(core.counts().slow_watchers, 1);
         assert!(core.slowest() > Some(Revision(1)));
         for _ in 0..4 {
-            core.catch_up();
+            core.sync_watchers();
         }
         assert_eq!((core.counts().slow_watchers, core.slowest()), (0, None));
     }

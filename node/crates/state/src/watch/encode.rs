@@ -16,24 +16,24 @@ const HEAD_BYTES_MAX: usize = 2 + 4 * 11 + 11 + 2;
 
 /// A `WatchResponse` in two parts, its head and its events.
 #[derive(Clone, Debug)]
-pub struct Response {
+pub struct EncodedWatchResponse {
     head: [u8; HEAD_BYTES_MAX],
     head_bytes: u8,
     rest: Bytes,
 }
 
-impl Response {
+impl EncodedWatchResponse {
     /// Makes a response without events.
-    pub(super) fn control(response: &WatchResponse) -> Response {
-        Response { head: [0; HEAD_BYTES_MAX], head_bytes: 0, rest: response.encode_to_vec().into() }
+    pub(super) fn control(response: &WatchResponse) -> EncodedWatchResponse {
+        EncodedWatchResponse { head: [0; HEAD_BYTES_MAX], head_bytes: 0, rest: response.encode_to_vec().into() }
     }
 
-    fn with_events(head: &WatchResponse, events: Bytes) -> Response {
+    fn with_events(head: &WatchResponse, events: Bytes) -> EncodedWatchResponse {
         let mut bytes = [0; HEAD_BYTES_MAX];
         let mut free = &mut bytes[..];
         head.encode(&mut free).expect("HEAD_BYTES_MAX is the longest head");
         let head_bytes = u8::try_from(HEAD_BYTES_MAX - free.len()).expect("HEAD_BYTES_MAX is below 256");
-        Response { head: bytes, head_bytes, rest: events }
+        EncodedWatchResponse { head: bytes, head_bytes, rest: events }
     }
 
     pub fn head(&self) -> &[u8] {
@@ -87,35 +87,35 @@ pub(super) fn with_events(
     watch_id: i64,
     events: Bytes,
     fragment_bytes: Option<usize>,
-    send: &mut impl FnMut(Response),
+    send: &mut impl FnMut(EncodedWatchResponse),
 ) {
     let head = |fragment: bool| WatchResponse { header: Some(header), watch_id, fragment, ..WatchResponse::default() };
     let whole = head(false);
     let mut rest = events;
     if let Some(limit) = fragment_bytes.filter(|limit| whole.encoded_len() + rest.len() >= *limit) {
         let fragment = head(true);
-        let room = limit.saturating_sub(fragment.encoded_len());
+        let bytes_max = limit.saturating_sub(fragment.encoded_len());
         loop {
-            let now = rest.split_to(fitting(&rest, room));
+            let now = rest.split_to(fitting_len(&rest, bytes_max));
             if rest.is_empty() {
                 rest = now;
                 break;
             }
-            send(Response::with_events(&fragment, now));
+            send(EncodedWatchResponse::with_events(&fragment, now));
         }
     }
-    send(Response::with_events(&whole, rest));
+    send(EncodedWatchResponse::with_events(&whole, rest));
 }
 
-/// The length of the first events that together take less than `room` bytes. Covers at least one event.
-fn fitting(events: &[u8], room: usize) -> usize {
+/// The length of the first events that together take less than `bytes_max` bytes. Covers at least one event.
+fn fitting_len(events: &[u8], bytes_max: usize) -> usize {
     let mut end = 0;
     loop {
         // Skips the field key, which is one byte.
         let Some(mut rest) = events.get(end + 1..) else { return end };
         let length = decode_varint(&mut rest).expect("it was encoded here");
         let next = events.len() - rest.len() + usize::try_from(length).expect("it is in memory");
-        if end > 0 && next >= room {
+        if end > 0 && next >= bytes_max {
             return end;
         }
         end = next;
@@ -135,7 +135,7 @@ mod tests {
         }
     }
 
-    fn responses(header: ResponseHeader, events: &[Bytes], fragment_bytes: Option<usize>) -> Vec<Response> {
+    fn responses(header: ResponseHeader, events: &[Bytes], fragment_bytes: Option<usize>) -> Vec<EncodedWatchResponse> {
         let mut responses = Vec::new();
         let events = join(&events.iter().collect::<Vec<_>>());
         with_events(header, 5, events, fragment_bytes, &mut |response| responses.push(response));
@@ -157,7 +157,7 @@ mod tests {
     fn the_longest_head_fits() {
         let header = ResponseHeader { revision: -1, cluster_id: u64::MAX, member_id: u64::MAX, raft_term: u64::MAX };
         let head = WatchResponse { header: Some(header), watch_id: -1, fragment: true, ..WatchResponse::default() };
-        assert_eq!(Response::with_events(&head, Bytes::new()).decode(), head);
+        assert_eq!(EncodedWatchResponse::with_events(&head, Bytes::new()).decode(), head);
         assert_eq!(head.encoded_len(), HEAD_BYTES_MAX);
     }
 
@@ -166,7 +166,7 @@ mod tests {
         let events: Vec<Bytes> = (0..5).map(|_| event(ChangeKind::Put, &kv("a", 400), None)).collect();
         let responses = responses(ResponseHeader::default(), &events, Some(1_000));
         assert!(responses.iter().all(|response| response.head().len() + response.rest().len() < 1_000));
-        let decoded: Vec<WatchResponse> = responses.iter().map(Response::decode).collect();
+        let decoded: Vec<WatchResponse> = responses.iter().map(EncodedWatchResponse::decode).collect();
         assert_eq!(decoded.iter().map(|response| response.events.len()).collect::<Vec<_>>(), [2, 2, 1]);
         assert_eq!(decoded.iter().map(|response| response.fragment).collect::<Vec<_>>(), [true, true, false]);
     }

@@ -7,8 +7,8 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
 use crate::watch::encode;
-use crate::watch::recent::Recorded;
-use crate::watch::watcher::Wants;
+use crate::watch::recent::CachedChange;
+use crate::watch::watcher::WatcherOptions;
 
 /// How many of the last encodings are searched for one that fits. Watchers of the same keys mostly have the same
 /// options.
@@ -19,16 +19,16 @@ const PREVIOUS_BYTES_MAX: usize = 1 << 30;
 
 /// Changes in the order of their revisions.
 #[derive(Default)]
-pub(super) struct Excerpt {
-    changes: Vec<Rc<Recorded>>,
-    encoded: Vec<((usize, Wants), Events)>,
+pub(super) struct GroupChanges {
+    changes: Vec<Rc<CachedChange>>,
+    encoded: Vec<((usize, WatcherOptions), EncodedEvents)>,
     /// Bytes of all encodings so far.
     pub(super) encoded_bytes: usize,
 }
 
 /// Changes in the form that one watcher wants.
 #[derive(Clone)]
-pub(super) struct Events {
+pub(super) struct EncodedEvents {
     /// The events as fields of a response. Empty when the watcher wants none of them.
     pub(super) bytes: Bytes,
     /// The first revision that the bound left out.
@@ -37,13 +37,13 @@ pub(super) struct Events {
 
 /// The source of `prev_kv`.
 #[derive(Clone, Copy)]
-pub(super) struct Past<'a> {
+pub(super) struct PrevKvSource<'a> {
     pub(super) store: &'a Store,
     pub(super) compacted: Revision,
 }
 
-impl Excerpt {
-    pub(super) fn push(&mut self, change: Rc<Recorded>) {
+impl GroupChanges {
+    pub(super) fn push(&mut self, change: Rc<CachedChange>) {
         self.changes.push(change);
     }
 
@@ -53,14 +53,14 @@ impl Excerpt {
         (first < self.changes.len()).then_some(first)
     }
 
-    pub(super) fn revision(&self, place: usize) -> Revision {
-        self.changes[place].revision()
+    pub(super) fn revision(&self, position: usize) -> Revision {
+        self.changes[position].revision()
     }
 
     /// Encodes the wanted changes from index `first` on. Takes whole revisions, up to about `bytes_max`. Returns an
     /// earlier encoding if one fits.
-    pub(super) fn events(&mut self, first: usize, wants: Wants, bytes_max: usize, past: Past<'_>) -> Events {
-        let wants = Wants { fragments: false, ..wants };
+    pub(super) fn events(&mut self, first: usize, wants: WatcherOptions, bytes_max: usize, past: PrevKvSource<'_>) -> EncodedEvents {
+        let wants = WatcherOptions { fragments: false, ..wants };
         let mut lately = self.encoded.iter().rev().take(ENCODED_MAX);
         if let Some((_, events)) = lately.find(|(of, _)| *of == (first, wants)) {
             return events.clone();
@@ -71,7 +71,7 @@ impl Excerpt {
         events
     }
 
-    fn encode(&self, first: usize, wants: Wants, bytes_max: usize, past: Past<'_>) -> Events {
+    fn encode(&self, first: usize, wants: WatcherOptions, bytes_max: usize, past: PrevKvSource<'_>) -> EncodedEvents {
         let mut events: Vec<&Bytes> = Vec::new();
         let (mut bytes, mut last, mut rest) = (0, Revision(0), None);
         for change in self.changes[first..].iter().filter(|change| wants.accepts(change)) {
@@ -86,6 +86,6 @@ impl Excerpt {
             last = change.revision();
             events.push(event);
         }
-        Events { bytes: encode::join(&events), rest }
+        EncodedEvents { bytes: encode::join(&events), rest }
     }
 }

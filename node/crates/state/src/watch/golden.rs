@@ -26,67 +26,67 @@ use kuorum_proto::kuorum::v1::{
     plugin_command, quota_command,
 };
 use kuorum_proto::mvccpb::{KeyValue, event};
-use kuorum_store::mvcc::filter::Floor;
-use kuorum_store::mvcc::query::{RangeAnswer, RangeQuery, SortOrder, SortTarget};
-use kuorum_store::mvcc::{self, AppliedMark, MvccOptions, ReadError, Store, Usage};
-use kuorum_store::storage::{Space, Storage};
+use kuorum_store::mvcc::filter::CompactionFloor;
+use kuorum_store::mvcc::query::{RangeResult, RangeQuery, SortOrder, SortTarget};
+use kuorum_store::mvcc::{self, LastApplied, MvccOptions, ReadError, Store, Usage};
+use kuorum_store::storage::{Keyspace, Storage};
 use kuorum_wal::{EntryKind, LogEntry, Term};
 use prost::Message as _;
 use tempfile::TempDir;
 
-use crate::admission::space::{Room, Sizes};
-use crate::admission::{Gate, Limits, Write};
+use crate::admission::space::{FreeSpace, DiskUsage};
+use crate::admission::{Admitter, RequestLimits, WriteRequest};
 use crate::alarm::Alarms;
-use crate::apply::{self, Applier, Asked, Reply, Unread};
-use crate::cluster::{Change, ClusterId, Facts, Member, MemberId, Members};
+use crate::apply::{self, Applier, EntryOrigin, Reply, DeferredReply};
+use crate::cluster::{MemberChange, ClusterId, HeaderFields, Member, MemberId, Members};
 use crate::command::{self, TXN_DEPTH_MAX, TXN_STACK_BYTES};
 use crate::lease::{LeaseId, Leases, Renewal};
-use crate::policy::plugins::{self, Registry};
+use crate::policy::plugins::{self, PluginRegistry};
 use crate::refusal::Refusal;
-use crate::watch::Options;
-use crate::watch::core::{Core, Counts, Event};
+use crate::watch::WatchOptions;
+use crate::watch::core::{WatchCore, WatchCounts, WatchInput};
 use crate::watch::outbox::Outbox;
 
-type Outcome = Result<String, Box<dyn Error>>;
+type ScriptResult = Result<String, Box<dyn Error>>;
 
-const DUMP: &str = "index";
+const CHECKPOINT: &str = "index";
 
-struct World {
+struct ScriptRunner {
     dir: TempDir,
     /// `None` only while the store is being reopened.
-    core: Option<Parts>,
-    applied: AppliedMark,
+    core: Option<ScriptState>,
+    applied: LastApplied,
     now_ms: u64,
     /// The policy epoch that requests are stamped with.
     epoch: u64,
     /// True while requests go into one batch.
     batch_open: bool,
     /// Responses of the open batch whose deferred reads run after its commit.
-    unread: Vec<Unread>,
+    deferred: Vec<DeferredReply>,
     stream_bytes_max: usize,
 }
 
-struct Parts {
+struct ScriptState {
     storage: Storage,
     store: Store,
     applier: Applier,
     leases: Leases,
     alarms: Alarms,
-    registry: Registry,
-    watch: Core,
+    registry: PluginRegistry,
+    watch: WatchCore,
     streams: BTreeMap<String, (u64, Outbox)>,
 }
 
-impl World {
-    fn new() -> World {
-        let mut world = World {
+impl ScriptRunner {
+    fn new() -> ScriptRunner {
+        let mut world = ScriptRunner {
             dir: TempDir::new().unwrap(),
             core: None,
-            applied: AppliedMark::default(),
+            applied: LastApplied::default(),
             now_ms: 0,
             epoch: 0,
             batch_open: false,
-            unread: Vec::new(),
+            deferred: Vec::new(),
             stream_bytes_max: 1 << 20,
         };
         world.open();
@@ -95,16 +95,16 @@ impl World {
 
     fn open(&mut self) {
         self.core = None;
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&self.dir.path().join("store"), floor.filters()).unwrap();
-        let options = MvccOptions::new(self.dir.path().join(DUMP), 3);
+        let options = MvccOptions::new(self.dir.path().join(CHECKPOINT), 3);
         let (store, writer, applied) = mvcc::open(storage.clone(), floor, options).unwrap();
         self.applied = applied;
         let leases = Leases::new(2);
-        let (alarms, registry) = (Alarms::default(), Registry::default());
+        let (alarms, registry) = (Alarms::default(), PluginRegistry::default());
         apply::recover(&store, &leases, &alarms, &registry).unwrap();
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(2)));
-        let options = Options {
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
+        let options = WatchOptions {
             fragment_bytes: 200,
             progress_interval_ms: 1_000,
             feed_bytes_max: 1 << 20,
@@ -112,34 +112,34 @@ impl World {
             stream_bytes_max: self.stream_bytes_max,
             budget: Budget::new(1 << 20),
         };
-        let watch = Core::new(store.clone(), facts, options);
+        let watch = WatchCore::new(store.clone(), header_fields, options);
         let applier = Applier::new(writer, leases.clone(), alarms.clone(), members(), registry.clone());
         let streams = BTreeMap::new();
-        self.core = Some(Parts { storage, store, applier, leases, alarms, registry, watch, streams });
+        self.core = Some(ScriptState { storage, store, applier, leases, alarms, registry, watch, streams });
     }
 
-    fn parts(&mut self) -> &mut Parts {
+    fn parts(&mut self) -> &mut ScriptState {
         self.core.as_mut().expect("the store is open")
     }
 
-    fn apply(&mut self, command: command::Command) -> Outcome {
-        self.apply_bytes(command.encode(0, crate::command::Judgement::under(self.epoch)))
+    fn apply(&mut self, command: command::Command) -> ScriptResult {
+        self.apply_bytes(command.encode(0, crate::command::AdmissionStamp::with_epoch(self.epoch)))
     }
 
-    fn apply_bytes(&mut self, data: Bytes) -> Outcome {
+    fn apply_bytes(&mut self, data: Bytes) -> ScriptResult {
         self.apply_entry(EntryKind::Normal, data)
     }
 
-    fn apply_entry(&mut self, kind: EntryKind, data: Bytes) -> Outcome {
-        self.applied = AppliedMark { index: self.applied.index.next(), term: Term::new(1) };
+    fn apply_entry(&mut self, kind: EntryKind, data: Bytes) -> ScriptResult {
+        self.applied = LastApplied { index: self.applied.index.next(), term: Term::new(1) };
         let entry = LogEntry { term: Term::new(1), index: self.applied.index, kind, data };
-        let answer = self.parts().applier.apply(entry, Asked::Here).unwrap();
+        let answer = self.parts().applier.apply(entry, EntryOrigin::Local).unwrap();
         if !self.batch_open {
             self.commit(true);
         }
         Ok(match answer {
-            Ok(Reply::Unread(unread)) if self.batch_open => {
-                self.unread.push(*unread);
+            Ok(Reply::Deferred(deferred)) if self.batch_open => {
+                self.deferred.push(*deferred);
                 "to be read".to_owned()
             }
             Ok(reply) => show_reply(&reply),
@@ -150,7 +150,7 @@ impl World {
     }
 
     /// `decide PLUGIN rev=N`, with `warn` or `nospace`, and limits as words `PREFIX:KEYS:BYTES`, where `-` is no limit.
-    fn decide(&mut self, args: &Args<'_>) -> Outcome {
+    fn decide(&mut self, args: &ScriptArgs<'_>) -> ScriptResult {
         let number = |text: &str| (text != "-").then(|| text.parse()).transpose();
         let limit = |text: &str| {
             let mut parts = text.split(':');
@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Shows the cluster-wide quota and the current decision.
-    fn show_quota(&mut self) -> Outcome {
+    fn show_quota(&mut self) -> ScriptResult {
         let quota = self.parts().registry.quota().clone();
         let size = quota.size_bytes().map_or_else(|| "each member's own".to_owned(), |bytes| format!("{bytes} bytes"));
         let decision = quota.decision().map_or_else(String::new, |decision| {
@@ -186,13 +186,13 @@ impl World {
 
     /// Applies a change of plugins. The script names a component by a word for its SHA-256. `bytes=` gives the
     /// component's size.
-    fn plugin(&mut self, name: &str, args: &Args<'_>) -> Outcome {
+    fn plugin(&mut self, name: &str, args: &ScriptArgs<'_>) -> ScriptResult {
         let plugin = args.word(0).unwrap_or_default().to_owned();
         let number = |key: &str| args.key(key).map_or(Ok(0), str::parse::<u64>);
         let (revision, expected_policy_epoch) = (number("rev")?, args.key("epoch").map(str::parse).transpose()?);
         let allow_missing_members = args.has("anyway");
         let change = match name {
-            "piece" => plugin_command::Change::Chunk(piece(args)?),
+            "piece" => plugin_command::Change::Chunk(chunk(args)?),
             "load" => plugin_command::Change::Load(PluginLoad {
                 name: plugin,
                 sha256: sha256(args.word(1).unwrap_or_default()),
@@ -231,13 +231,13 @@ impl World {
     }
 
     /// Shows every plugin, the active revisions and the number of stored chunks.
-    fn show_plugins(&mut self) -> Outcome {
+    fn show_plugins(&mut self) -> ScriptResult {
         let parts = self.parts();
         let mut out = format!("epoch {}", parts.registry.epoch().get());
         for plugin in parts.registry.list() {
             write!(out, "\n{}", show_plugin(&plugin))?;
         }
-        for plugins::InForce { name, revision } in parts.registry.in_force() {
+        for plugins::ActiveRevision { name, revision } in parts.registry.active() {
             write!(out, "\nin force: {name} {}", revision.number)?;
         }
         let pieces = parts.store.sys_scan(b"plugin-chunk/")?.len();
@@ -249,43 +249,43 @@ impl World {
     fn commit(&mut self, pass_on: bool) {
         let applied = self.applied;
         let parts = self.parts();
-        let mvcc::Committed { revision, compacted, changes } = parts.applier.commit(applied).unwrap();
+        let mvcc::CommittedBatch { revision, compacted, changes } = parts.applier.commit(applied).unwrap();
         parts.watch.handle(match pass_on {
-            true => Event::Published { revision, compacted, changes },
-            false => Event::Skipped { revision, compacted },
+            true => WatchInput::Published { revision, compacted, changes },
+            false => WatchInput::Skipped { revision, compacted },
         });
     }
 
-    fn read(&mut self, query: &RangeQuery) -> Outcome {
+    fn read(&mut self, query: &RangeQuery) -> ScriptResult {
         Ok(match self.parts().store.range(query) {
             Ok(answer) => show_range(&answer),
             Err(error) => show_error(&error),
         })
     }
 
-    fn upkeep(&mut self, name: &str, args: &Args<'_>) -> Outcome {
+    fn maintenance(&mut self, name: &str, args: &ScriptArgs<'_>) -> ScriptResult {
         match name {
             // A put that is stamped with the given epoch.
             "put-under" => {
                 let epoch = args.number(0).unwrap_or(0);
                 self.apply_bytes(
                     command::Command::Put(args.put(1))
-                        .encode(0, crate::command::Judgement::under(u64::try_from(epoch)?)),
+                        .encode(0, crate::command::AdmissionStamp::with_epoch(u64::try_from(epoch)?)),
                 )
             }
             "restart" | "restart-without-dump" => {
                 if name == "restart-without-dump" {
                     // The index checkpoint may be missing, and then there is nothing to remove.
-                    std::fs::remove_file(self.dir.path().join(DUMP)).ok();
+                    std::fs::remove_file(self.dir.path().join(CHECKPOINT)).ok();
                 }
                 self.open();
                 Ok(format!("revision {}", self.parts().store.revision()))
             }
-            "dump" => self.parts().store.dump_index().map(|()| "dumped".to_owned()).map_err(Into::into),
+            "dump" => self.parts().store.checkpoint_index().map(|()| "dumped".to_owned()).map_err(Into::into),
             "compact-disk" => {
                 let to = self.parts().store.compacted();
                 let done = self.parts().store.compact_physically(to, &mut || {})?;
-                Ok(format!("removed {} rows, freed {} bytes", done.rows_removed, done.bytes_freed))
+                Ok(format!("removed {} rows, freed {} bytes", done.records_removed, done.bytes_freed))
             }
             "rewrite" => self.parts().store.defragment().map(|()| "rewritten".to_owned()).map_err(Into::into),
             "hash" => Ok(match self.parts().store.hash(args.number(0).unwrap_or(0)) {
@@ -297,8 +297,8 @@ impl World {
                 let row_key = args.number(0).unwrap_or(0).to_be_bytes().to_vec();
                 let mut batch = self.parts().storage.batch();
                 match name {
-                    "damage" => batch.put(Space::Rev, row_key, "damage"),
-                    _ => batch.remove(Space::Rev, row_key),
+                    "damage" => batch.put(Keyspace::Rev, row_key, "damage"),
+                    _ => batch.remove(Keyspace::Rev, row_key),
                 }
                 batch.commit()?;
                 Ok(String::new())
@@ -312,13 +312,13 @@ impl World {
                 self.batch_open = false;
                 self.commit(name == "commit");
                 let mut out = format!("revision {}", self.parts().store.revision());
-                for unread in self.unread.drain(..) {
-                    write!(out, "\n{}", show_reply(&Reply::Unread(Box::new(unread))))?;
+                for deferred in self.deferred.drain(..) {
+                    write!(out, "\n{}", show_reply(&Reply::Deferred(Box::new(deferred))))?;
                 }
                 Ok(out)
             }
             "counts" => {
-                let Counts { streams, watchers, slow_watchers } = self.parts().watch.counts();
+                let WatchCounts { streams, watchers, slow_watchers } = self.parts().watch.counts();
                 Ok(format!("{streams} streams, {watchers} watchers, {slow_watchers} behind"))
             }
             "garbage" => self.apply_bytes(Bytes::from_static(b"\xff\xff\xff")),
@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    fn lease(&mut self, name: &str, args: &Args<'_>) -> Outcome {
+    fn lease(&mut self, name: &str, args: &ScriptArgs<'_>) -> ScriptResult {
         let id = args.number(0).unwrap_or(0);
         let now_ms = self.now_ms;
         match name {
@@ -343,9 +343,9 @@ impl World {
             }
             "keepalive" => Ok(match self.parts().leases.keep_alive(&[LeaseId(id)], now_ms, Term::new(1))[0] {
                 Renewal::Renewed(ttl) => format!("ttl {ttl}"),
-                Renewal::TakeBackFirst => "a checkpoint is in force".to_owned(),
-                Renewal::RanOut => "ran out".to_owned(),
-                Renewal::Gone => "gone".to_owned(),
+                Renewal::ClearCheckpointFirst => "a checkpoint is in force".to_owned(),
+                Renewal::Expired => "ran out".to_owned(),
+                Renewal::NotFound => "gone".to_owned(),
             }),
             "ttl" => {
                 let leases = &self.parts().leases;
@@ -371,13 +371,13 @@ impl World {
         }
     }
 
-    fn watch(&mut self, name: &str, args: &Args<'_>) -> Outcome {
+    fn watch(&mut self, name: &str, args: &ScriptArgs<'_>) -> ScriptResult {
         let stream = args.word(0).unwrap_or("1").to_owned();
         let parts = self.core.as_mut().expect("the store is open");
         let next = parts.streams.len() as u64;
         let (number, outbox) = parts.streams.entry(stream).or_insert_with(|| {
             let outbox = Outbox::default();
-            parts.watch.handle(Event::Open { stream: next, outbox: outbox.clone() });
+            parts.watch.handle(WatchInput::Open { stream: next, outbox: outbox.clone() });
             (next, outbox)
         });
         let stream = *number;
@@ -397,26 +397,26 @@ impl World {
                         .map(|(_, filter)| filter)
                         .collect(),
                 };
-                parts.watch.handle(Event::Create { stream, request });
+                parts.watch.handle(WatchInput::Create { stream, request });
             }
-            "cancel" => parts.watch.handle(Event::Cancel { stream, id: args.number(1).unwrap_or(0) }),
-            "progress" => parts.watch.handle(Event::Progress { stream }),
-            "asked-all" => parts.watch.handle(Event::AskedAll { stream }),
+            "cancel" => parts.watch.handle(WatchInput::Cancel { stream, id: args.number(1).unwrap_or(0) }),
+            "progress" => parts.watch.handle(WatchInput::Progress { stream }),
+            "asked-all" => parts.watch.handle(WatchInput::HalfClosed { stream }),
             "ended" => return Ok(if outbox.has_ended() { "yes" } else { "no" }.to_owned()),
             "tick" => {
-                parts.watch.handle(Event::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
-                parts.watch.send_notices();
+                parts.watch.handle(WatchInput::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
+                parts.watch.send_progress();
             }
-            "catch-up" => while parts.watch.catch_up() {},
-            "catch-up-once" => return Ok(if parts.watch.catch_up() { "more is to do" } else { "rests" }.to_owned()),
+            "catch-up" => while parts.watch.sync_watchers() {},
+            "catch-up-once" => return Ok(if parts.watch.sync_watchers() { "more is to do" } else { "rests" }.to_owned()),
             "close" => {
-                parts.watch.handle(Event::Close { stream });
+                parts.watch.handle(WatchInput::Close { stream });
                 while parts.watch.forget_some() {}
             }
-            "drained" => parts.watch.handle(Event::Drained { stream }),
+            "drained" => parts.watch.handle(WatchInput::Drained { stream }),
             "look-for-memory" => {
-                parts.watch.look_for_memory();
-                while parts.watch.take_turn() {}
+                parts.watch.free_memory();
+                while parts.watch.run_turn() {}
             }
             "events" => return Ok(drain(outbox)),
             // Shows only the count of the events, for long lists.
@@ -427,11 +427,11 @@ impl World {
     }
 }
 
-impl Runner for World {
+impl Runner for ScriptRunner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Outcome {
-        let args = Args(&command.args);
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult {
+        let args = ScriptArgs(&command.args);
         match command.name.as_str() {
             "put" => self.apply(command::Command::Put(args.put(0))),
             "del" => self.apply(command::Command::DeleteRange(args.delete(0))),
@@ -486,7 +486,7 @@ impl Runner for World {
             }
             // The core does not remember over a restart that this member is a learner.
             "promote" => {
-                let change = Change::Promote(MemberId(u64::try_from(args.number(0).unwrap_or(0))?));
+                let change = MemberChange::Promote(MemberId(u64::try_from(args.number(0).unwrap_or(0))?));
                 self.apply_entry(EntryKind::ConfChange, change.encode(0))
             }
             "watch" | "cancel" | "progress" | "tick" | "catch-up" | "catch-up-once" | "events" | "count" | "close"
@@ -496,7 +496,7 @@ impl Runner for World {
                 self.open();
                 Ok(String::new())
             }
-            name => self.upkeep(name, &args),
+            name => self.maintenance(name, &args),
         }
     }
 }
@@ -516,7 +516,7 @@ fn sha256(word: &str) -> Bytes {
 }
 
 /// Reads `piece WORD NUMBER bytes=ALL upload=NUMBER`. The chunk has the right size, or one byte less with `short`.
-fn piece(args: &Args<'_>) -> Result<PluginChunk, Box<dyn Error>> {
+fn chunk(args: &ScriptArgs<'_>) -> Result<PluginChunk, Box<dyn Error>> {
     let number = u32::try_from(args.number(1).unwrap_or(0))?;
     let component_bytes = args.key("bytes").map_or(Ok(1), str::parse::<u64>)?;
     let before = u64::from(number) * plugins::CHUNK_BYTES as u64;
@@ -546,9 +546,9 @@ fn show_plugin(plugin: &Plugin) -> String {
 }
 
 /// The arguments of a command. They are words in order, and `key=value` pairs.
-struct Args<'a>(&'a [Argument]);
+struct ScriptArgs<'a>(&'a [Argument]);
 
-impl<'a> Args<'a> {
+impl<'a> ScriptArgs<'a> {
     fn words(&self) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter_map(|arg| match arg {
             Argument::Positional(word) => Some(word.as_str()),
@@ -705,7 +705,7 @@ fn show_kv(kv: &KeyValue) -> String {
     format!("{}={} created={created} mod={modified} version={version}{lease}", text(&kv.key), text(&kv.value))
 }
 
-fn show_range(answer: &RangeAnswer) -> String {
+fn show_range(answer: &RangeResult) -> String {
     let mut out = format!("count {}{} at {}", answer.count, if answer.more { ", more" } else { "" }, answer.revision);
     for kv in &answer.kvs {
         write!(out, "\n{}", show_kv(kv)).unwrap();
@@ -716,7 +716,7 @@ fn show_range(answer: &RangeAnswer) -> String {
 fn show_error(error: &ReadError) -> String {
     match error {
         ReadError::Refused(refusal) => format!("refused: {refusal:?}"),
-        error @ (ReadError::Large | ReadError::TooLarge | ReadError::Storage(_)) => panic!("the store failed: {error}"),
+        error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_)) => panic!("the store failed: {error}"),
     }
 }
 
@@ -724,7 +724,7 @@ fn show_reply(reply: &Reply) -> String {
     let at = |header: &Option<kuorum_proto::etcdserverpb::ResponseHeader>| header.unwrap_or_default().revision;
     match reply {
         Reply::Empty => "applied".to_owned(),
-        Reply::Unread(unread) => show_reply(&unread.read(&mut kuorum_store::mvcc::Meter::UNBOUNDED.clone()).unwrap()),
+        Reply::Deferred(deferred) => show_reply(&deferred.read(&mut kuorum_store::mvcc::ReadBudget::UNBOUNDED.clone()).unwrap()),
         Reply::Put(put) => {
             let previous = put.prev_kv.as_ref().map(|kv| format!(", before: {}", show_kv(kv))).unwrap_or_default();
             format!("revision {}{previous}", at(&put.header))
@@ -743,10 +743,10 @@ fn show_reply(reply: &Reply) -> String {
         Reply::LeaseRevoke(revoke) => format!("revision {}", at(&revoke.header)),
         Reply::Auth(_) => "users changed".to_owned(),
         Reply::Members(members) => format!("{} members", members.len()),
-        Reply::Plugin(plugins::Outcome::Revision { number, was_there }, epoch) => {
-            format!("revision {number}{}, epoch {epoch}", if *was_there { ", was there" } else { "" })
+        Reply::Plugin(plugins::ChangeOutcome::Revision { number, existed }, epoch) => {
+            format!("revision {number}{}, epoch {epoch}", if *existed { ", was there" } else { "" })
         }
-        Reply::Plugin(plugins::Outcome::Done, epoch) => format!("epoch {epoch}"),
+        Reply::Plugin(plugins::ChangeOutcome::Done, epoch) => format!("epoch {epoch}"),
         Reply::Alarm(alarm) => format!("alarms {:?}", alarm.alarms.iter().map(|a| a.alarm).collect::<Vec<_>>()),
     }
 }
@@ -827,7 +827,7 @@ fn scripts(folder: &str) {
     assert!(!names.is_empty(), "{} has no scripts", path.display());
     for name in names {
         println!("{}", name.display());
-        goldenscript::run(&mut World::new(), &name).unwrap();
+        goldenscript::run(&mut ScriptRunner::new(), &name).unwrap();
     }
 }
 
@@ -865,19 +865,19 @@ fn nested_txn(depth: usize) -> TxnRequest {
 
 /// Admits and applies a transaction on a stack of the size that I/O workers and the apply thread have.
 #[test]
-fn the_deepest_txn_is_admitted_and_carried_out() {
-    let carry_out = || {
-        let limits = Limits { request_bytes_max: 1 << 20, txn_operations_max: 2 * TXN_DEPTH_MAX, quota_bytes: None };
-        let gate = Gate::new(limits, Sizes::default(), Room::default(), &Registry::default());
-        let request = gate.decode_txn(nested_txn(TXN_DEPTH_MAX).encode_to_vec().into()).unwrap();
-        let entry = gate.admit_unasked(Write::Txn(request)).unwrap().into_entry(0).1;
-        let mut world = World::new();
+fn the_deepest_txn_is_admitted_and_applied() {
+    let execute = || {
+        let limits = RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 2 * TXN_DEPTH_MAX, quota_bytes: None };
+        let admitter = Admitter::new(limits, DiskUsage::default(), FreeSpace::default(), &PluginRegistry::default());
+        let request = admitter.decode_txn(nested_txn(TXN_DEPTH_MAX).encode_to_vec().into()).unwrap();
+        let entry = admitter.admit_without_plugins(WriteRequest::Txn(request)).unwrap().into_entry(0).1;
+        let mut world = ScriptRunner::new();
         let answer = world.apply_bytes(entry).unwrap();
         assert!(answer.starts_with("revision 2, then"), "{answer}");
         let everything = RangeQuery { key: "\0".into(), range_end: "\0".into(), ..RangeQuery::default() };
         assert_eq!(world.parts().store.range(&everything).unwrap().count, i64::try_from(TXN_DEPTH_MAX).unwrap());
-        let deeper = gate.decode_txn(nested_txn(TXN_DEPTH_MAX + 1).encode_to_vec().into());
+        let deeper = admitter.decode_txn(nested_txn(TXN_DEPTH_MAX + 1).encode_to_vec().into());
         assert_eq!(deeper, Err(Refusal::TooManyOperations));
     };
-    std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(carry_out).unwrap().join().unwrap();
+    std::thread::Builder::new().stack_size(TXN_STACK_BYTES).spawn(execute).unwrap().join().unwrap();
 }

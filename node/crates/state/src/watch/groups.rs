@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use crate::watch::excerpt::Excerpt;
-use crate::watch::intervals::Intervals;
-use crate::watch::recent::Recorded;
-use crate::watch::watcher::Watched;
+use crate::watch::excerpt::GroupChanges;
+use crate::watch::intervals::IntervalTree;
+use crate::watch::recent::CachedChange;
+use crate::watch::watcher::WatchedKeys;
 
 /// Tables with less capacity than this are never shrunk. Larger ones shrink at four times the capacity that they need.
 const SPARE_MIN: usize = 4_096;
@@ -17,10 +17,10 @@ const SPARE_MIN: usize = 4_096;
 /// finds the groups of ranges, because many watchers tend to watch the same few. Each operation costs at most the
 /// logarithm of the number of watchers.
 #[derive(Default)]
-pub(super) struct Groups {
+pub(super) struct WatcherGroups {
     keys: HashMap<Bytes, u32>,
-    ranges: HashMap<Watched, u32>,
-    intervals: Intervals<u32>,
+    ranges: HashMap<WatchedKeys, u32>,
+    intervals: IntervalTree<u32>,
     /// The watchers of each group, indexed by the group's number.
     members: Vec<Vec<u64>>,
     /// Numbers of removed groups.
@@ -30,30 +30,30 @@ pub(super) struct Groups {
 
 /// The position of a watcher, by group and index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Place {
+pub(super) struct GroupPosition {
     group: u32,
     at: u32,
 }
 
-impl Groups {
+impl WatcherGroups {
     /// The number of watchers in all groups.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn insert(&mut self, watcher: u64, watched: &Watched) -> Place {
+    pub(super) fn insert(&mut self, watcher: u64, watched: &WatchedKeys) -> GroupPosition {
         let group = self.group_of(watched);
         let members = &mut self.members[group as usize];
         members.push(watcher);
         self.len += 1;
         let at = u32::try_from(members.len() - 1).expect("memory ends before four thousand million watchers do");
-        Place { group, at }
+        GroupPosition { group, at }
     }
 
-    fn group_of(&mut self, watched: &Watched) -> u32 {
+    fn group_of(&mut self, watched: &WatchedKeys) -> u32 {
         let known = match watched {
-            Watched::One(key) => self.keys.get(key),
-            Watched::Range(..) => self.ranges.get(watched),
+            WatchedKeys::One(key) => self.keys.get(key),
+            WatchedKeys::Range(..) => self.ranges.get(watched),
         };
         if let Some(group) = known {
             return *group;
@@ -63,10 +63,10 @@ impl Groups {
             u32::try_from(self.members.len() - 1).expect("memory ends before four thousand million groups do")
         });
         match watched {
-            Watched::One(key) => {
+            WatchedKeys::One(key) => {
                 self.keys.insert(key.clone(), group);
             }
-            Watched::Range(start, end) => {
+            WatchedKeys::Range(start, end) => {
                 self.ranges.insert(watched.clone(), group);
                 self.intervals.insert(start.clone(), end.clone(), group);
             }
@@ -75,42 +75,42 @@ impl Groups {
     }
 
     /// Removes the watcher at this position. Returns the watcher that has moved there, if any.
-    pub(super) fn remove(&mut self, watched: &Watched, place: Place) -> Option<u64> {
-        let members = &mut self.members[place.group as usize];
-        members.swap_remove(place.at as usize);
+    pub(super) fn remove(&mut self, watched: &WatchedKeys, position: GroupPosition) -> Option<u64> {
+        let members = &mut self.members[position.group as usize];
+        members.swap_remove(position.at as usize);
         self.len -= 1;
         if !members.is_empty() {
-            return members.get(place.at as usize).copied();
+            return members.get(position.at as usize).copied();
         }
         *members = Vec::new();
-        self.free.push(place.group);
+        self.free.push(position.group);
         match watched {
-            Watched::One(key) => {
+            WatchedKeys::One(key) => {
                 self.keys.remove(key);
             }
-            Watched::Range(start, _) => {
+            WatchedKeys::Range(start, _) => {
                 self.ranges.remove(watched);
-                self.intervals.remove(start, place.group);
+                self.intervals.remove(start, position.group);
             }
         }
         None
     }
 
     /// Calls `found` with the number of every group that watches the key.
-    pub(super) fn at(&self, key: &[u8], found: &mut impl FnMut(u32)) {
+    pub(super) fn matching(&self, key: &[u8], found: &mut impl FnMut(u32)) {
         if let Some(group) = self.keys.get(key) {
             found(*group);
         }
-        self.intervals.at(key, found);
+        self.intervals.find_containing(key, found);
     }
 
     /// Collects the changes for each group that has any. The order of the groups is fixed, so that simulations are reproducible.
-    pub(super) fn excerpts(&self, changes: &[Rc<Recorded>]) -> BTreeMap<u32, Excerpt> {
-        let mut excerpts: BTreeMap<u32, Excerpt> = BTreeMap::new();
+    pub(super) fn changes_by_group(&self, changes: &[Rc<CachedChange>]) -> BTreeMap<u32, GroupChanges> {
+        let mut changes_by_group: BTreeMap<u32, GroupChanges> = BTreeMap::new();
         for change in changes {
-            self.at(change.key(), &mut |group| excerpts.entry(group).or_default().push(Rc::clone(change)));
+            self.matching(change.key(), &mut |group| changes_by_group.entry(group).or_default().push(Rc::clone(change)));
         }
-        excerpts
+        changes_by_group
     }
 
     /// The watcher at this index of a group. `None` past the last.

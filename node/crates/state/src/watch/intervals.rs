@@ -10,80 +10,80 @@ use bytes::Bytes;
 
 /// The end of a range. Exclusive, or unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) enum End {
+pub(super) enum IntervalEnd {
     Before(Bytes),
     Unbounded,
 }
 
-impl End {
+impl IntervalEnd {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
-            End::Before(end) => key < end.as_ref(),
-            End::Unbounded => true,
+            IntervalEnd::Before(end) => key < end.as_ref(),
+            IntervalEnd::Unbounded => true,
         }
     }
 
-    fn max<'a>(&'a self, other: &'a End) -> &'a End {
+    fn max<'a>(&'a self, other: &'a IntervalEnd) -> &'a IntervalEnd {
         match (self, other) {
-            (End::Before(a), End::Before(b)) => {
+            (IntervalEnd::Before(a), IntervalEnd::Before(b)) => {
                 if a >= b {
                     self
                 } else {
                     other
                 }
             }
-            (End::Unbounded, _) => self,
-            (_, End::Unbounded) => other,
+            (IntervalEnd::Unbounded, _) => self,
+            (_, IntervalEnd::Unbounded) => other,
         }
     }
 }
 
-type Tree<T> = Option<Box<Node<T>>>;
+type Tree<T> = Option<Box<TreapNode<T>>>;
 
 /// A range with its value, and the subtrees below it.
 #[derive(Debug)]
-struct Node<T> {
+struct TreapNode<T> {
     start: Bytes,
-    end: End,
+    end: IntervalEnd,
     value: T,
-    drawn: u64,
+    priority: u64,
     /// The greatest end in this subtree.
-    reach: End,
+    max_end: IntervalEnd,
     left: Tree<T>,
     right: Tree<T>,
 }
 
-impl<T: Copy + Ord> Node<T> {
+impl<T: Copy + Ord> TreapNode<T> {
     fn is_before(&self, start: &[u8], value: T) -> bool {
         (self.start.as_ref(), self.value) < (start, value)
     }
 
-    fn renew_reach(&mut self) {
-        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.reach);
-        self.reach = below.fold(&self.end, End::max).clone();
+    fn update_max_end(&mut self) {
+        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.max_end);
+        self.max_end = below.fold(&self.end, IntervalEnd::max).clone();
     }
 }
 
 /// Ranges, each with a value of its own.
 #[derive(Debug)]
-pub(super) struct Intervals<T> {
+pub(super) struct IntervalTree<T> {
     root: Tree<T>,
     inserted: u64,
 }
 
-impl<T> Default for Intervals<T> {
-    fn default() -> Intervals<T> {
-        Intervals { root: None, inserted: 0 }
+impl<T> Default for IntervalTree<T> {
+    fn default() -> IntervalTree<T> {
+        IntervalTree { root: None, inserted: 0 }
     }
 }
 
-impl<T: Copy + Ord> Intervals<T> {
-    pub(super) fn insert(&mut self, start: Bytes, end: End, value: T) {
+impl<T: Copy + Ord> IntervalTree<T> {
+    pub(super) fn insert(&mut self, start: Bytes, end: IntervalEnd, value: T) {
         self.inserted += 1;
         // The priority is the same in every run, and no client can choose it.
-        let mut draw = DefaultHasher::new();
-        draw.write_u64(self.inserted);
-        let node = Node { start, reach: end.clone(), end, value, drawn: draw.finish(), left: None, right: None };
+        let mut hasher = DefaultHasher::new();
+        hasher.write_u64(self.inserted);
+        let node = TreapNode { start, max_end: end.clone(), end, value, priority: hasher.finish(), left: None, right: None };
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 
@@ -93,32 +93,32 @@ impl<T: Copy + Ord> Intervals<T> {
     }
 
     /// Calls `found` with the value of every range that holds the key.
-    pub(super) fn at(&self, key: &[u8], found: &mut impl FnMut(T)) {
-        at(&self.root, key, found);
+    pub(super) fn find_containing(&self, key: &[u8], found: &mut impl FnMut(T)) {
+        find_containing(&self.root, key, found);
     }
 }
 
-fn at<T: Copy>(tree: &Tree<T>, key: &[u8], found: &mut impl FnMut(T)) {
-    let Some(node) = tree.as_ref().filter(|node| node.reach.is_after(key)) else { return };
-    at(&node.left, key, found);
+fn find_containing<T: Copy>(tree: &Tree<T>, key: &[u8], found: &mut impl FnMut(T)) {
+    let Some(node) = tree.as_ref().filter(|node| node.max_end.is_after(key)) else { return };
+    find_containing(&node.left, key, found);
     if node.start.as_ref() <= key {
         if node.end.is_after(key) {
             found(node.value);
         }
-        at(&node.right, key, found);
+        find_containing(&node.right, key, found);
     }
 }
 
-fn insert<T: Copy + Ord>(tree: Tree<T>, mut new: Box<Node<T>>) -> Box<Node<T>> {
+fn insert<T: Copy + Ord>(tree: Tree<T>, mut new: Box<TreapNode<T>>) -> Box<TreapNode<T>> {
     let Some(mut node) = tree else { return new };
-    if new.drawn > node.drawn {
+    if new.priority > node.priority {
         (new.left, new.right) = split(Some(node), &new.start, new.value);
-        new.renew_reach();
+        new.update_max_end();
         return new;
     }
     let side = if node.is_before(&new.start, new.value) { &mut node.right } else { &mut node.left };
     *side = Some(insert(side.take(), new));
-    node.renew_reach();
+    node.update_max_end();
     node
 }
 
@@ -129,7 +129,7 @@ fn remove<T: Copy + Ord>(tree: Tree<T>, start: &[u8], value: T) -> Tree<T> {
     }
     let side = if node.is_before(start, value) { &mut node.right } else { &mut node.left };
     *side = remove(side.take(), start, value);
-    node.renew_reach();
+    node.update_max_end();
     Some(node)
 }
 
@@ -137,14 +137,14 @@ fn remove<T: Copy + Ord>(tree: Tree<T>, start: &[u8], value: T) -> Tree<T> {
 fn split<T: Copy + Ord>(tree: Tree<T>, start: &[u8], value: T) -> (Tree<T>, Tree<T>) {
     let Some(mut node) = tree else { return (None, None) };
     if node.is_before(start, value) {
-        let (before, behind) = split(node.right.take(), start, value);
+        let (before, after) = split(node.right.take(), start, value);
         node.right = before;
-        node.renew_reach();
-        (Some(node), behind)
+        node.update_max_end();
+        (Some(node), after)
     } else {
-        let (before, behind) = split(node.left.take(), start, value);
-        node.left = behind;
-        node.renew_reach();
+        let (before, after) = split(node.left.take(), start, value);
+        node.left = after;
+        node.update_max_end();
         (before, Some(node))
     }
 }
@@ -155,13 +155,13 @@ fn join<T: Copy + Ord>(first: Tree<T>, second: Tree<T>) -> Tree<T> {
         (Some(first), Some(second)) => (first, second),
         (tree, None) | (None, tree) => return tree,
     };
-    if first.drawn > second.drawn {
+    if first.priority > second.priority {
         first.right = join(first.right.take(), Some(second));
-        first.renew_reach();
+        first.update_max_end();
         Some(first)
     } else {
         second.left = join(Some(first), second.left.take());
-        second.renew_reach();
+        second.update_max_end();
         Some(second)
     }
 }
@@ -178,10 +178,10 @@ mod tests {
             removed in prop::collection::vec(any::<prop::sample::Index>(), 0..100),
             key in 0u8..41,
         ) {
-            let mut intervals = Intervals::default();
+            let mut intervals = IntervalTree::default();
             let mut model = Vec::new();
             for (number, (start, length, unbounded)) in ranges.iter().enumerate() {
-                let end = if *unbounded { End::Unbounded } else { End::Before(vec![start.saturating_add(*length)].into()) };
+                let end = if *unbounded { IntervalEnd::Unbounded } else { IntervalEnd::Before(vec![start.saturating_add(*length)].into()) };
                 intervals.insert(vec![*start].into(), end.clone(), number);
                 model.push((number, *start, end));
             }
@@ -192,7 +192,7 @@ mod tests {
                 }
             }
             let mut found = Vec::new();
-            intervals.at(&[key], &mut |number| found.push(number));
+            intervals.find_containing(&[key], &mut |number| found.push(number));
             found.sort_unstable();
             let mut expected: Vec<usize> = model
                 .iter()
@@ -210,9 +210,9 @@ mod tests {
 
     #[test]
     fn ranges_that_come_in_order_and_leave_in_order_make_no_deep_tree() {
-        let mut intervals = Intervals::default();
+        let mut intervals = IntervalTree::default();
         let start = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
-        (0..10_000).for_each(|number| intervals.insert(start(number), End::Unbounded, number));
+        (0..10_000).for_each(|number| intervals.insert(start(number), IntervalEnd::Unbounded, number));
         assert!(depth(&intervals.root) < 50);
         (0..9_900).for_each(|number| intervals.remove(&start(number), number));
         assert!(depth(&intervals.root) < 25);

@@ -7,25 +7,25 @@ use std::sync::Arc;
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchResponse, watch_create_request::FilterType};
 use kuorum_proto::mvccpb::{self, event::EventType};
-use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{self, AppliedMark, Committed, MvccOptions, Store, Writer};
+use kuorum_store::mvcc::{self, LastApplied, CommittedBatch, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tempfile::TempDir;
 
-use super::Options;
-use super::core::{Core, Event};
+use super::WatchOptions;
+use super::core::{WatchCore, WatchInput};
 use super::outbox::Outbox;
-use crate::cluster::{ClusterId, Facts, MemberId};
+use crate::cluster::{ClusterId, HeaderFields, MemberId};
 
 const SEEDS: u64 = 30;
 const STEPS: usize = 400;
 const STREAMS: u64 = 3;
 
-pub(super) fn options() -> Options {
-    Options {
+pub(super) fn options() -> WatchOptions {
+    WatchOptions {
         fragment_bytes: 200,
         progress_interval_ms: 1_000,
         feed_bytes_max: 1 << 20,
@@ -37,7 +37,7 @@ pub(super) fn options() -> Options {
 
 /// A change in the model. `value` is `None` for a delete, and `before` is the value that the key had.
 #[derive(Clone, PartialEq, Debug)]
-struct Change {
+struct ModelChange {
     revision: i64,
     key: String,
     value: Option<String>,
@@ -46,7 +46,7 @@ struct Change {
 
 /// A watcher in the model, with its request and its progress.
 #[derive(Clone, Debug)]
-struct Watching {
+struct ModelWatcher {
     request: WatchCreateRequest,
     /// The first revision for the watcher. Known once the watcher is created.
     start: i64,
@@ -55,8 +55,8 @@ struct Watching {
     fragments_open: bool,
 }
 
-impl Watching {
-    fn wants(&self, change: &Change) -> bool {
+impl ModelWatcher {
+    fn wants(&self, change: &ModelChange) -> bool {
         let (key, end) = (&self.request.key[..], &self.request.range_end[..]);
         let own = if end.is_empty() {
             change.key.as_bytes() == key
@@ -68,47 +68,47 @@ impl Watching {
     }
 
     /// The next change that the watcher must receive.
-    fn next<'a>(&self, history: &'a [Change]) -> Option<(usize, &'a Change)> {
+    fn next<'a>(&self, history: &'a [ModelChange]) -> Option<(usize, &'a ModelChange)> {
         history.iter().enumerate().skip(self.seen).find(|(_, change)| self.wants(change))
     }
 }
 
 /// A watch core over a real store, driven by hand.
-struct Harness {
+struct WatchHarness {
     store: Store,
-    writer: Writer,
-    core: Core,
+    writer: StoreWriter,
+    core: WatchCore,
     outboxes: BTreeMap<u64, Outbox>,
-    applied: AppliedMark,
+    applied: LastApplied,
     _directory: TempDir,
 }
 
-impl Harness {
-    fn new(options: Options) -> Harness {
+impl WatchHarness {
+    fn new(options: WatchOptions) -> WatchHarness {
         let directory = TempDir::new().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&directory.path().join("store"), floor.filters()).unwrap();
         let mvcc_options = MvccOptions::new(directory.path().join("index"), 100);
         let (store, writer, applied) = mvcc::open(storage, floor, mvcc_options).unwrap();
-        let facts = Arc::new(Facts::new(ClusterId(1), MemberId(2)));
-        let core = Core::new(store.clone(), facts, options);
-        Harness { store, writer, core, outboxes: BTreeMap::new(), applied, _directory: directory }
+        let header_fields = Arc::new(HeaderFields::new(ClusterId(1), MemberId(2)));
+        let core = WatchCore::new(store.clone(), header_fields, options);
+        WatchHarness { store, writer, core, outboxes: BTreeMap::new(), applied, _directory: directory }
     }
 
     fn open(&mut self, stream: u64) {
         let outbox = Outbox::default();
         self.outboxes.insert(stream, outbox.clone());
-        self.core.handle(Event::Open { stream, outbox });
+        self.core.handle(WatchInput::Open { stream, outbox });
     }
 
     /// Commits the writes. Passes the changes to the core, or tells it only that there were some.
     fn commit(&mut self, pass_on: bool) {
         self.applied.index = self.applied.index.next();
-        let Committed { revision, compacted, changes } = self.writer.commit(self.applied).unwrap();
+        let CommittedBatch { revision, compacted, changes } = self.writer.commit(self.applied).unwrap();
         self.core.handle(if pass_on {
-            Event::Published { revision, compacted, changes }
+            WatchInput::Published { revision, compacted, changes }
         } else {
-            Event::Skipped { revision, compacted }
+            WatchInput::Skipped { revision, compacted }
         });
     }
 
@@ -127,41 +127,41 @@ impl Harness {
         loop {
             let taken = self.outboxes[&stream].take();
             if taken.resumes {
-                self.core.handle(Event::Drained { stream });
+                self.core.handle(WatchInput::Drained { stream });
             }
             if taken.response.is_some() || !taken.resumes {
                 return taken.response.map(|response| response.decode());
             }
-            while self.core.take_turn() {}
+            while self.core.run_turn() {}
         }
     }
 }
 
-struct World {
+struct WatchModel {
     seed: u64,
     random: StdRng,
-    harness: Harness,
-    history: Vec<Change>,
+    harness: WatchHarness,
+    history: Vec<ModelChange>,
     now: BTreeMap<String, String>,
     revision: i64,
     compacted: i64,
     /// Requested watchers in the order of the requests. Their responses are still to come.
-    asked: BTreeMap<u64, Vec<Watching>>,
-    watching: BTreeMap<(u64, i64), Watching>,
+    requested: BTreeMap<u64, Vec<ModelWatcher>>,
+    watching: BTreeMap<(u64, i64), ModelWatcher>,
     events: usize,
 }
 
-impl World {
-    fn new(seed: u64) -> World {
+impl WatchModel {
+    fn new(seed: u64) -> WatchModel {
         let mut random = StdRng::seed_from_u64(seed);
-        let options = Options {
+        let options = WatchOptions {
             recent_bytes_max: [0, 400, 5_000, 1 << 20][random.random_range(0..4)],
             stream_bytes_max: [0, 300, 2_000, 1 << 20][random.random_range(0..4)],
             ..options()
         };
-        let mut harness = Harness::new(options);
+        let mut harness = WatchHarness::new(options);
         (0..STREAMS).for_each(|stream| harness.open(stream));
-        World {
+        WatchModel {
             seed,
             random,
             harness,
@@ -169,7 +169,7 @@ impl World {
             now: BTreeMap::new(),
             revision: 1,
             compacted: -1,
-            asked: BTreeMap::new(),
+            requested: BTreeMap::new(),
             watching: BTreeMap::new(),
             events: 0,
         }
@@ -200,7 +200,7 @@ impl World {
                     }
                 }
                 self.revision = revision;
-                self.history.push(Change { revision, key, value, before });
+                self.history.push(ModelChange { revision, key, value, before });
             }
             txn.finish();
         }
@@ -230,9 +230,9 @@ impl World {
         request.progress_notify = self.random.random_bool(0.4);
         request.fragment = self.random.random_bool(0.3);
         let watching =
-            Watching { request: request.clone(), start: request.start_revision, seen: 0, fragments_open: false };
-        self.asked.entry(stream).or_default().push(watching);
-        self.harness.core.handle(Event::Create { stream, request });
+            ModelWatcher { request: request.clone(), start: request.start_revision, seen: 0, fragments_open: false };
+        self.requested.entry(stream).or_default().push(watching);
+        self.harness.core.handle(WatchInput::Create { stream, request });
     }
 
     fn compact(&mut self) {
@@ -254,19 +254,19 @@ impl World {
             52..55 => {
                 let chosen = self.random.random_range(0..self.watching.len().max(1));
                 if let Some((stream, id)) = self.watching.keys().nth(chosen).copied() {
-                    self.harness.core.handle(Event::Cancel { stream, id });
+                    self.harness.core.handle(WatchInput::Cancel { stream, id });
                 }
             }
             55..60 => {
                 let stream = self.random.random_range(0..STREAMS);
-                self.harness.core.handle(Event::Progress { stream });
+                self.harness.core.handle(WatchInput::Progress { stream });
             }
             60..65 => {
                 let now_ms = u64::try_from(self.revision).unwrap() * 300;
-                self.harness.core.handle(Event::Tick { now_ms });
+                self.harness.core.handle(WatchInput::Tick { now_ms });
             }
-            65..78 => drop(self.harness.core.take_turn()),
-            78..80 => self.harness.core.look_for_memory(),
+            65..78 => drop(self.harness.core.run_turn()),
+            78..80 => self.harness.core.free_memory(),
             _ => {
                 let stream = self.random.random_range(0..STREAMS);
                 for _ in 0..self.random.random_range(1..20) {
@@ -282,7 +282,7 @@ impl World {
         let revision = response.header.unwrap().revision;
         if response.created {
             assert!(!response.canceled, "seed {seed}: {response:?}");
-            let mut watching = self.asked.get_mut(&stream).unwrap().remove(0);
+            let mut watching = self.requested.get_mut(&stream).unwrap().remove(0);
             if watching.start == 0 {
                 watching.start = revision + 1;
             }
@@ -325,9 +325,9 @@ impl World {
         self.watching.insert((stream, response.watch_id), watching);
     }
 
-    fn check_event(&mut self, watching: &mut Watching, event: &mvccpb::Event) {
+    fn check_event(&mut self, watching: &mut ModelWatcher, event: &mvccpb::Event) {
         let seed = self.seed;
-        let Some((place, change)) = watching.next(&self.history) else {
+        let Some((position, change)) = watching.next(&self.history) else {
             panic!("seed {seed}: {watching:?} is told of {event:?}, which it must not see");
         };
         let kv = event.kv.as_ref().unwrap();
@@ -345,7 +345,7 @@ impl World {
                 assert!(none, "seed {seed}: the version before {change:?} is missing");
             }
         }
-        watching.seen = place + 1;
+        watching.seen = position + 1;
         self.events += 1;
     }
 
@@ -353,7 +353,7 @@ impl World {
     fn finish(mut self) -> usize {
         for round in 0.. {
             assert!(round < 100_000, "seed {}: no end of catching up", self.seed);
-            let mut idle = !self.harness.core.take_turn();
+            let mut idle = !self.harness.core.run_turn();
             for stream in 0..STREAMS {
                 while let Some(response) = self.harness.read(stream) {
                     idle = false;
@@ -369,7 +369,7 @@ impl World {
             assert!(missed.is_none(), "seed {}: {id:?} {watching:?} was never told of {missed:?}", self.seed);
             assert!(!watching.fragments_open, "seed {}: {id:?} waits for a last fragment", self.seed);
         }
-        assert!(self.asked.values().all(Vec::is_empty), "seed {}: a request without a response", self.seed);
+        assert!(self.requested.values().all(Vec::is_empty), "seed {}: a request without a response", self.seed);
         self.events
     }
 }
@@ -378,7 +378,7 @@ impl World {
 fn every_watcher_sees_exactly_its_part_of_the_history() {
     let mut events = 0;
     for seed in 0..SEEDS {
-        let mut world = World::new(seed);
+        let mut world = WatchModel::new(seed);
         for _ in 0..STEPS {
             world.step();
         }

@@ -5,37 +5,37 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use kuorum_base::budget::{Held, Use};
+use kuorum_base::budget::{Reservation, BudgetUse};
 use kuorum_store::mvcc::revision::Revision;
 use parking_lot::Mutex;
 
-use crate::watch::Options;
-use crate::watch::encode::Response;
+use crate::watch::WatchOptions;
+use crate::watch::encode::EncodedWatchResponse;
 
 /// Bytes that may always wait for each client, however much waits for others. So a client that reads goes on while
 /// others hold the whole budget for events and do not read. For ten thousand such clients this makes 160 MiB.
-pub(super) const ALWAYS_BYTES: usize = 16 << 10;
+pub(super) const GUARANTEED_BYTES: usize = 16 << 10;
 /// The size of one step in which an outbox takes memory from the budget. The step is large, so few responses take
 /// any.
-const ROOM_STEP_BYTES: usize = 16 << 10;
+const RESERVE_STEP_BYTES: usize = 16 << 10;
 /// Bytes of one stream's requests that may wait for the watch thread. Past this the next request stays unread. Some
 /// thousand requests fit, and they take the thread a millisecond.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Capacity that an empty queue keeps.
-const SPARE_PLACES_MAX: usize = 16;
+const SPARE_CAPACITY_MAX: usize = 16;
 
 /// The responses on their way to one client, and the size of its waiting requests. The watch thread adds no events
 /// past the stream's bound, which limits the bytes. Control responses are small, and each answers one request.
 // A lock for two owners, the watch thread and the stream's I/O worker. Each holds it for a push or a pop.
 #[derive(Clone, Default)]
-pub(super) struct Outbox(Arc<Mutex<State>>);
+pub(super) struct Outbox(Arc<Mutex<OutboxState>>);
 
 #[derive(Default)]
-struct State {
-    responses: VecDeque<Queued>,
+struct OutboxState {
+    responses: VecDeque<QueuedResponse>,
     bytes: usize,
-    /// Memory from the budget for the bytes beyond [`ALWAYS_BYTES`].
-    room: Option<Held>,
+    /// Memory from the budget for the bytes beyond [`GUARANTEED_BYTES`].
+    reservation: Option<Reservation>,
     /// Set while the watch thread holds events back. They may go on once no more than this many bytes wait.
     resume_bytes: Option<usize>,
     /// True when the client has read something since the watch thread last checked.
@@ -43,21 +43,21 @@ struct State {
     request_bytes: usize,
     reader: Option<Waker>,
     /// Wakes the stream's request side, which waits until another request may be made.
-    asker: Option<Waker>,
+    requester: Option<Waker>,
     closed: bool,
     /// True when it was closed because nothing more can happen on the stream.
     ended: bool,
 }
 
 /// A response, and whose events it holds.
-pub(super) struct Queued {
-    pub(super) response: Response,
-    pub(super) events: Option<EventsOf>,
+pub(super) struct QueuedResponse {
+    pub(super) response: EncodedWatchResponse,
+    pub(super) events: Option<EventOrigin>,
 }
 
 /// The watcher and the first revision of the events in a response.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EventsOf {
+pub(super) struct EventOrigin {
     pub(super) watcher: u64,
     /// The revision of the first event.
     pub(super) from: Revision,
@@ -65,59 +65,59 @@ pub(super) struct EventsOf {
     pub(super) continues: bool,
 }
 
-impl Queued {
+impl QueuedResponse {
     /// The approximate memory that a response holds. Counts shared events in full.
     fn bytes(&self) -> usize {
-        size_of::<Queued>() + self.response.rest().len()
+        size_of::<QueuedResponse>() + self.response.rest().len()
     }
 }
 
 /// The result of polling the outbox.
-pub(super) struct Taken {
-    pub(super) response: Option<Response>,
+pub(super) struct PolledResponse {
+    pub(super) response: Option<EncodedWatchResponse>,
     /// True when events were held back and there is capacity again. The caller must tell the watch thread.
     pub(super) resumes: bool,
 }
 
 impl Outbox {
     /// Adds a response. Returns true if events may follow, which needs few unread bytes and memory from the budget. After
-    /// a false, `Taken::resumes` says when events may follow again.
-    pub(super) fn push(&self, queued: Queued, options: &Options) -> bool {
+    /// a false, `PolledResponse::resumes` says when events may follow again.
+    pub(super) fn push(&self, queued: QueuedResponse, options: &WatchOptions) -> bool {
         let mut state = self.0.lock();
         if state.closed {
             return true;
         }
         state.bytes += queued.bytes();
         state.responses.push_back(queued);
-        let has_room = state.has_room(options);
+        let has_capacity = state.has_capacity(options);
         let reader = state.reader.take();
         drop(state);
         if let Some(reader) = reader {
             reader.wake();
         }
-        has_room
+        has_capacity
     }
 
     /// Reclaims the events at the end of the queue if the client has read nothing since the last call. Stops at the
     /// last control response. Returns for each response the watcher and the revision from which it must get its
     /// events again.
-    pub(super) fn take_back(&self) -> Vec<(u64, Revision)> {
+    pub(super) fn reclaim(&self) -> Vec<(u64, Revision)> {
         let mut state = self.0.lock();
         if std::mem::take(&mut state.was_read) {
             return Vec::new();
         }
         let mut kept = state.responses.iter().rposition(|queued| queued.events.is_none()).map_or(0, |last| last + 1);
         // The client may have read the beginning of a fragmented response already, so its other fragments stay.
-        let continues = |queued: &Queued| queued.events.is_some_and(|events| events.continues);
+        let continues = |queued: &QueuedResponse| queued.events.is_some_and(|events| events.continues);
         while state.responses.get(kept).is_some_and(continues) {
             kept += 1;
         }
         let back = state.responses.split_off(kept);
         state.responses.shrink_to_fit();
-        state.bytes -= back.iter().map(Queued::bytes).sum::<usize>();
-        let room = state.spare_room();
+        state.bytes -= back.iter().map(QueuedResponse::bytes).sum::<usize>();
+        let reservation = state.spare_reservation();
         drop(state);
-        drop(room);
+        drop(reservation);
         back.iter().filter_map(|queued| queued.events.map(|events| (events.watcher, events.from))).collect()
     }
 
@@ -131,20 +131,20 @@ impl Outbox {
         let mut state = self.0.lock();
         state.request_bytes -= bytes;
         if state.request_bytes <= REQUEST_BYTES_MAX / 2 {
-            state.wake_asker();
+            state.wake_requester();
         }
     }
 
-    /// Waits until few requests wait and at most `unread_max` bytes are unread, or [`ALWAYS_BYTES`] while events are held back.
+    /// Waits until few requests wait and at most `unread_max` bytes are unread, or [`GUARANTEED_BYTES`] while events are held back.
     /// Returns at once if the outbox is closed.
     pub(super) async fn wait_ready(&self, unread_max: usize) {
         poll_fn(|context| {
             let mut state = self.0.lock();
-            let unread_max = if state.resume_bytes.is_some() { unread_max.min(ALWAYS_BYTES) } else { unread_max };
+            let unread_max = if state.resume_bytes.is_some() { unread_max.min(GUARANTEED_BYTES) } else { unread_max };
             if (state.request_bytes < REQUEST_BYTES_MAX && state.bytes <= unread_max) || state.closed {
                 return Poll::Ready(());
             }
-            state.asker = Some(context.waker().clone());
+            state.requester = Some(context.waker().clone());
             Poll::Pending
         })
         .await;
@@ -154,7 +154,7 @@ impl Outbox {
     pub(super) fn close(&self) {
         let mut state = self.0.lock();
         state.closed = true;
-        state.wake_asker();
+        state.wake_requester();
         if let Some(reader) = state.reader.take() {
             reader.wake();
         }
@@ -173,16 +173,16 @@ impl Outbox {
     pub(super) fn abandon(&self) {
         let mut state = self.0.lock();
         state.closed = true;
-        let waiting = (std::mem::take(&mut state.responses), state.room.take());
+        let waiting = (std::mem::take(&mut state.responses), state.reservation.take());
         drop(state);
         drop(waiting);
     }
 
     /// Waits for the next response, or until there is capacity again. `None` once the outbox is closed and empty.
-    pub(super) async fn next(&self) -> Option<Taken> {
+    pub(super) async fn next(&self) -> Option<PolledResponse> {
         poll_fn(|context| {
             let mut state = self.0.lock();
-            let (taken, room) = state.take();
+            let (taken, reservation) = state.take();
             if taken.response.is_none() && !taken.resumes {
                 if state.closed {
                     return Poll::Ready(None);
@@ -191,51 +191,51 @@ impl Outbox {
                 return Poll::Pending;
             }
             drop(state);
-            drop(room);
+            drop(reservation);
             Poll::Ready(Some(taken))
         })
         .await
     }
 
     /// Returns the next response if there is one already.
-    pub(super) fn take(&self) -> Taken {
+    pub(super) fn take(&self) -> PolledResponse {
         let (taken, _room) = self.0.lock().take();
         taken
     }
 }
 
-impl State {
-    fn has_room(&mut self, options: &Options) -> bool {
+impl OutboxState {
+    fn has_capacity(&mut self, options: &WatchOptions) -> bool {
         let bytes_max = options.stream_bytes_max;
-        if self.bytes <= bytes_max.min(ALWAYS_BYTES) {
+        if self.bytes <= bytes_max.min(GUARANTEED_BYTES) {
             return true;
         }
-        let held = self.room.as_ref().map_or(0, Held::bytes);
-        let missing = self.bytes.saturating_sub(ALWAYS_BYTES + held).next_multiple_of(ROOM_STEP_BYTES);
-        let is_held = match &mut self.room {
+        let held = self.reservation.as_ref().map_or(0, Reservation::bytes);
+        let missing = self.bytes.saturating_sub(GUARANTEED_BYTES + held).next_multiple_of(RESERVE_STEP_BYTES);
+        let is_held = match &mut self.reservation {
             _ if missing == 0 => true,
-            Some(room) => room.try_grow(Use::Events, missing),
-            room @ None => {
-                *room = options.budget.try_hold(Use::Events, missing);
-                room.is_some()
+            Some(reservation) => reservation.try_grow(BudgetUse::Events, missing),
+            reservation @ None => {
+                *reservation = options.budget.try_reserve(BudgetUse::Events, missing);
+                reservation.is_some()
             }
         };
         if is_held && self.bytes <= bytes_max {
             return true;
         }
-        let enough = if is_held { bytes_max } else { bytes_max.min(ALWAYS_BYTES) };
+        let enough = if is_held { bytes_max } else { bytes_max.min(GUARANTEED_BYTES) };
         self.resume_bytes = Some(enough / 2);
         false
     }
 
     /// Takes out the next response. Also returns memory that is no longer needed.
-    fn take(&mut self) -> (Taken, Option<Held>) {
+    fn take(&mut self) -> (PolledResponse, Option<Reservation>) {
         let queued = self.responses.pop_front();
         if let Some(queued) = &queued {
             self.bytes -= queued.bytes();
             self.was_read = true;
-            self.wake_asker();
-            if self.responses.is_empty() && self.responses.capacity() > SPARE_PLACES_MAX {
+            self.wake_requester();
+            if self.responses.is_empty() && self.responses.capacity() > SPARE_CAPACITY_MAX {
                 self.responses = VecDeque::new();
             }
         }
@@ -243,17 +243,17 @@ impl State {
         if resumes {
             self.resume_bytes = None;
         }
-        (Taken { response: queued.map(|queued| queued.response), resumes }, self.spare_room())
+        (PolledResponse { response: queued.map(|queued| queued.response), resumes }, self.spare_reservation())
     }
 
     /// Memory that is no longer needed. The caller drops it without the lock, because others may wait for the budget.
-    fn spare_room(&mut self) -> Option<Held> {
-        if self.bytes <= ALWAYS_BYTES { self.room.take() } else { None }
+    fn spare_reservation(&mut self) -> Option<Reservation> {
+        if self.bytes <= GUARANTEED_BYTES { self.reservation.take() } else { None }
     }
 
-    fn wake_asker(&mut self) {
-        if let Some(asker) = self.asker.take() {
-            asker.wake();
+    fn wake_requester(&mut self) {
+        if let Some(requester) = self.requester.take() {
+            requester.wake();
         }
     }
 }
@@ -269,51 +269,51 @@ mod tests {
 
     /// Makes a response of about `bytes` bytes. `events` gives the watcher, the first revision and whether it
     /// continues a fragment.
-    fn queued(bytes: usize, events: Option<(u64, i64, bool)>) -> Queued {
+    fn queued(bytes: usize, events: Option<(u64, i64, bool)>) -> QueuedResponse {
         let response = WatchResponse { cancel_reason: "r".repeat(bytes), ..WatchResponse::default() };
-        let events = events.map(|(watcher, from, continues)| EventsOf { watcher, from: Revision(from), continues });
-        Queued { response: Response::control(&response), events }
+        let events = events.map(|(watcher, from, continues)| EventOrigin { watcher, from: Revision(from), continues });
+        QueuedResponse { response: EncodedWatchResponse::control(&response), events }
     }
 
     #[test]
     fn every_client_may_be_sent_something_whatever_waits_for_others() {
-        let options = Options { budget: Budget::new(4 * ROOM_STEP_BYTES), ..model::options() };
+        let options = WatchOptions { budget: Budget::new(4 * RESERVE_STEP_BYTES), ..model::options() };
         let [greedy, late] = [(); 2].map(|()| Outbox::default());
-        let part = ALWAYS_BYTES / 2;
+        let part = GUARANTEED_BYTES / 2;
         let pushed = (0..10).take_while(|_| greedy.push(queued(part, None), &options)).count();
-        assert_eq!((pushed, options.budget.held_bytes()), (5, 2 * ROOM_STEP_BYTES), "half the budget is for events");
+        assert_eq!((pushed, options.budget.reserved_bytes()), (5, 2 * RESERVE_STEP_BYTES), "half the budget is for events");
         assert!(late.push(queued(part, None), &options));
         assert!(!late.push(queued(part, None), &options));
         // The second client resumes only after it has read down to its guaranteed bytes.
         assert!(!late.take().resumes);
         assert!(late.take().resumes && !late.take().resumes);
         while greedy.take().response.is_some() {}
-        assert_eq!(options.budget.held_bytes(), 0);
+        assert_eq!(options.budget.reserved_bytes(), 0);
         assert!(late.push(queued(3 * part, None), &options), "there is room again");
     }
 
     #[test]
-    fn what_nobody_reads_is_taken_back_from_the_last_control_response_on() {
+    fn unread_events_after_the_last_control_response_are_reclaimed() {
         let options = model::options();
         let outbox = Outbox::default();
         for events in [Some((1, 2, false)), None, Some((1, 3, false)), Some((2, 3, false)), Some((2, 3, true))] {
             outbox.push(queued(1, events), &options);
         }
-        assert_eq!(outbox.take_back(), [(1, Revision(3)), (2, Revision(3)), (2, Revision(3))]);
-        assert_eq!(outbox.take_back(), []);
+        assert_eq!(outbox.reclaim(), [(1, Revision(3)), (2, Revision(3)), (2, Revision(3))]);
+        assert_eq!(outbox.reclaim(), []);
         assert_eq!(std::iter::from_fn(|| outbox.take().response).count(), 2);
     }
 
     #[test]
-    fn who_reads_keeps_what_waits_and_a_fragmented_response_stays_whole() {
+    fn a_reading_client_keeps_its_events_and_fragments_stay_whole() {
         let options = model::options();
         let outbox = Outbox::default();
         for events in [Some((1, 2, false)), Some((1, 2, true)), Some((1, 3, false))] {
             outbox.push(queued(1, events), &options);
         }
         assert!(outbox.take().response.is_some());
-        assert_eq!(outbox.take_back(), [], "it was read just now");
-        assert_eq!(outbox.take_back(), [(1, Revision(3))]);
+        assert_eq!(outbox.reclaim(), [], "it was read just now");
+        assert_eq!(outbox.reclaim(), [(1, Revision(3))]);
         assert!(outbox.take().response.is_some() && outbox.take().response.is_none());
     }
 

@@ -8,25 +8,25 @@ use std::rc::Rc;
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::mvcc::Store;
-use kuorum_store::mvcc::query::{Change, ChangeKind, Previous};
+use kuorum_store::mvcc::query::{Change, ChangeKind, PreviousVersion};
 use kuorum_store::mvcc::revision::Revision;
 
 use crate::watch::encode;
-use crate::watch::excerpt::Past;
+use crate::watch::excerpt::PrevKvSource;
 
 /// The fixed cost of a change in bytes, on top of its keys and values.
-const RECORD_BYTES: usize = size_of::<Recorded>() + 128;
+const OVERHEAD_BYTES: usize = size_of::<CachedChange>() + 128;
 
 /// A change and its encodings. Each encoding is made on its first use.
-pub(super) struct Recorded {
+pub(super) struct CachedChange {
     change: Change,
     plain: OnceCell<Bytes>,
     with_previous: OnceCell<Bytes>,
 }
 
-impl Recorded {
-    pub(super) fn new(change: Change) -> Recorded {
-        Recorded { change, plain: OnceCell::new(), with_previous: OnceCell::new() }
+impl CachedChange {
+    pub(super) fn new(change: Change) -> CachedChange {
+        CachedChange { change, plain: OnceCell::new(), with_previous: OnceCell::new() }
     }
 
     pub(super) fn revision(&self) -> Revision {
@@ -46,7 +46,7 @@ impl Recorded {
     }
 
     /// Encodes the change with `prev_kv`. Omits it if there was no previous version or that is compacted.
-    pub(super) fn with_previous(&self, past: Past<'_>) -> &Bytes {
+    pub(super) fn with_previous(&self, past: PrevKvSource<'_>) -> &Bytes {
         if self.revision().0 - 1 < past.compacted.0 {
             return self.plain();
         }
@@ -58,10 +58,10 @@ impl Recorded {
 
     fn previous(&self, store: &Store) -> Option<KeyValue> {
         match &self.change.previous {
-            Previous::Absent => None,
-            Previous::Known(kv) => Some(kv.clone()),
+            PreviousVersion::Absent => None,
+            PreviousVersion::Known(kv) => Some(kv.clone()),
             // The field stays empty after a compaction or a failed read, as in etcd.
-            Previous::Unread(_) => store.get_at(self.key(), Revision(self.revision().0 - 1)).ok().flatten(),
+            PreviousVersion::Unread(_) => store.get_at(self.key(), Revision(self.revision().0 - 1)).ok().flatten(),
         }
     }
 
@@ -69,30 +69,30 @@ impl Recorded {
     fn bytes(&self) -> usize {
         let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len();
         let previous = match &self.change.previous {
-            Previous::Known(kv) => bytes(kv),
-            Previous::Absent => 0,
+            PreviousVersion::Known(kv) => bytes(kv),
+            PreviousVersion::Absent => 0,
             // A watcher may ask for it, and then it is held too.
-            Previous::Unread(row_bytes) => *row_bytes as usize,
+            PreviousVersion::Unread(record_bytes) => *record_bytes as usize,
         };
         // Counts the change and one encoding of it.
-        2 * (bytes(&self.change.kv) + previous) + RECORD_BYTES
+        2 * (bytes(&self.change.kv) + previous) + OVERHEAD_BYTES
     }
 }
 
 /// The ring of recent changes. Holds every change after `complete_after`, up to a bound in bytes.
-pub(super) struct Recent {
-    changes: VecDeque<Rc<Recorded>>,
+pub(super) struct RecentChanges {
+    changes: VecDeque<Rc<CachedChange>>,
     bytes: usize,
     bytes_max: usize,
     complete_after: Revision,
 }
 
-impl Recent {
-    pub(super) fn new(complete_after: Revision, bytes_max: usize) -> Recent {
-        Recent { changes: VecDeque::new(), bytes: 0, bytes_max, complete_after }
+impl RecentChanges {
+    pub(super) fn new(complete_after: Revision, bytes_max: usize) -> RecentChanges {
+        RecentChanges { changes: VecDeque::new(), bytes: 0, bytes_max, complete_after }
     }
 
-    pub(super) fn push(&mut self, change: Rc<Recorded>) {
+    pub(super) fn push(&mut self, change: Rc<CachedChange>) {
         self.bytes += change.bytes();
         self.changes.push_back(change);
         while self.bytes > self.bytes_max {
@@ -110,7 +110,7 @@ impl Recent {
 
     /// Forgets all changes. The changes up to and including `revision` never came here.
     pub(super) fn reset(&mut self, revision: Revision) {
-        *self = Recent::new(revision, self.bytes_max);
+        *self = RecentChanges::new(revision, self.bytes_max);
     }
 
     /// Returns true when all changes since `from` are here.
@@ -119,7 +119,7 @@ impl Recent {
     }
 
     /// The changes since `from` that are here.
-    pub(super) fn since(&self, from: Revision) -> impl Iterator<Item = &Rc<Recorded>> {
+    pub(super) fn since(&self, from: Revision) -> impl Iterator<Item = &Rc<CachedChange>> {
         let start = self.changes.partition_point(|change| change.revision() < from);
         self.changes.range(start..)
     }

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use kuorum_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::watch::Options;
-use crate::watch::encode::Response;
-use crate::watch::outbox::{EventsOf, Outbox, Queued};
+use crate::watch::WatchOptions;
+use crate::watch::encode::EncodedWatchResponse;
+use crate::watch::outbox::{EventOrigin, Outbox, QueuedResponse};
 use crate::watch::watcher::WatchId;
 
 /// How many watchers one stream may hold. The bound stops a client that only ever creates.
 const WATCHERS_MAX: usize = 1 << 20;
 
 /// The periodic progress notifications of one stream.
-pub(super) struct Notices {
+pub(super) struct ProgressNotifications {
     pub(super) next_ms: u64,
     /// Watchers that want notifications. The value is false after an event, which shows progress too.
     wanted: BTreeMap<WatchId, bool>,
@@ -22,7 +22,7 @@ pub(super) struct Notices {
     sent_below: Option<WatchId>,
 }
 
-pub(super) struct Stream {
+pub(super) struct WatchStream {
     pub(super) outbox: Outbox,
     /// The watchers by id. `None` when a compaction cancelled the watcher. Its id stays taken until the client
     /// cancels it.
@@ -33,21 +33,21 @@ pub(super) struct Stream {
     /// The length of all watched keys.
     pub(super) watched_bytes: usize,
     /// The unsynced watchers.
-    pub(super) behind: BTreeSet<u64>,
-    /// The number in `behind` at which the next sync begins, so that every watcher gets a turn.
+    pub(super) unsynced: BTreeSet<u64>,
+    /// The number in `unsynced` at which the next sync begins, so that every watcher gets a turn.
     turn: u64,
     /// Watchers whose start revision is still to come, by that revision.
     awaiting: BTreeSet<(Revision, u64)>,
     /// True when the client requested progress while watchers were unsynced.
-    pub(super) asks_progress: bool,
+    pub(super) progress_requested: bool,
     /// True when the client has half-closed the stream.
-    pub(super) has_asked_all: bool,
-    pub(super) notices: Notices,
+    pub(super) is_half_closed: bool,
+    pub(super) progress: ProgressNotifications,
     /// True when the outbox is full. The stream's watchers stay unsynced until the client has read.
     pub(super) full: bool,
 }
 
-impl Notices {
+impl ProgressNotifications {
     /// Starts a round of notifications. Returns false if there is nothing to send or a round is still running.
     pub(super) fn begin(&mut self) -> bool {
         let begins = self.sent_below.is_none() && !self.wanted.is_empty();
@@ -57,33 +57,33 @@ impl Notices {
         begins
     }
 
-    /// The next watchers of this round, up to `most`, and whether each is due a notification. Fewer than `most` means that
+    /// The next watchers of this round, up to `count_max`, and whether each is due a notification. Fewer than `count_max` means that
     /// the round is over.
-    pub(super) fn next(&mut self, most: usize) -> Vec<(WatchId, bool)> {
+    pub(super) fn next(&mut self, count_max: usize) -> Vec<(WatchId, bool)> {
         let Some(from) = self.sent_below.take() else { return Vec::new() };
-        let wanted = self.wanted.range_mut(from..).take(most);
+        let wanted = self.wanted.range_mut(from..).take(count_max);
         let next: Vec<(WatchId, bool)> = wanted.map(|(id, due)| (*id, std::mem::replace(due, true))).collect();
-        if next.len() == most {
+        if next.len() == count_max {
             self.sent_below = next.last().map(|(id, _)| WatchId(id.0.saturating_add(1)));
         }
         next
     }
 }
 
-impl Stream {
-    pub(super) fn new(outbox: Outbox, next_notices_ms: u64) -> Stream {
-        Stream {
+impl WatchStream {
+    pub(super) fn new(outbox: Outbox, next_progress_ms: u64) -> WatchStream {
+        WatchStream {
             outbox,
             watchers: BTreeMap::new(),
             without_watcher: 0,
             next_id: 0,
             watched_bytes: 0,
-            behind: BTreeSet::new(),
+            unsynced: BTreeSet::new(),
             turn: 0,
             awaiting: BTreeSet::new(),
-            asks_progress: false,
-            has_asked_all: false,
-            notices: Notices { next_ms: next_notices_ms, wanted: BTreeMap::new(), sent_below: None },
+            progress_requested: false,
+            is_half_closed: false,
+            progress: ProgressNotifications { next_ms: next_progress_ms, wanted: BTreeMap::new(), sent_below: None },
             full: false,
         }
     }
@@ -116,18 +116,18 @@ impl Stream {
     }
 
     /// Adds a watcher. `awaited` is its start revision if that is still to come.
-    pub(super) fn add(&mut self, id: WatchId, number: u64, awaited: Option<Revision>, wants_notices: bool) {
+    pub(super) fn add(&mut self, id: WatchId, number: u64, awaited: Option<Revision>, wants_progress: bool) {
         self.watchers.insert(id, Some(number));
         self.awaiting.extend(awaited.map(|revision| (revision, number)));
-        if wants_notices {
-            self.notices.wanted.insert(id, true);
+        if wants_progress {
+            self.progress.wanted.insert(id, true);
         }
     }
 
     /// Releases an id. `None` when the id is not taken, and `Some(None)` when its watcher is gone already.
-    pub(super) fn let_go(&mut self, id: WatchId) -> Option<Option<u64>> {
+    pub(super) fn release_id(&mut self, id: WatchId) -> Option<Option<u64>> {
         let watcher = self.watchers.remove(&id)?;
-        self.notices.wanted.remove(&id);
+        self.progress.wanted.remove(&id);
         self.without_watcher -= usize::from(watcher.is_none());
         Some(watcher)
     }
@@ -135,40 +135,40 @@ impl Stream {
     /// Removes the watcher but keeps its id taken.
     pub(super) fn keep_id(&mut self, id: WatchId) {
         self.watchers.insert(id, None);
-        self.notices.wanted.remove(&id);
+        self.progress.wanted.remove(&id);
         self.without_watcher += 1;
     }
 
     /// Forgets the watcher, except for its id.
-    pub(super) fn forget(&mut self, number: u64, asked: Revision) {
-        self.behind.remove(&number);
-        self.awaiting.remove(&(asked, number));
+    pub(super) fn forget(&mut self, number: u64, requested: Revision) {
+        self.unsynced.remove(&number);
+        self.awaiting.remove(&(requested, number));
     }
 
-    /// Returns the next unsynced watchers, up to `most`, round robin.
-    pub(super) fn next_behind(&mut self, most: usize) -> Vec<u64> {
-        let from_turn = self.behind.range(self.turn..).chain(self.behind.range(..self.turn));
-        let chosen: Vec<u64> = from_turn.copied().take(most).collect();
+    /// Returns the next unsynced watchers, up to `count_max`, round robin.
+    pub(super) fn next_unsynced(&mut self, count_max: usize) -> Vec<u64> {
+        let from_turn = self.unsynced.range(self.turn..).chain(self.unsynced.range(..self.turn));
+        let chosen: Vec<u64> = from_turn.copied().take(count_max).collect();
         self.turn = chosen.last().map_or(0, |last| last + 1);
         chosen
     }
 
     /// Skips the next progress notification of a watcher, because it just got an event.
-    pub(super) fn leave_out_notice(&mut self, id: WatchId) {
-        if let Some(due) = self.notices.wanted.get_mut(&id) {
+    pub(super) fn skip_progress(&mut self, id: WatchId) {
+        if let Some(due) = self.progress.wanted.get_mut(&id) {
             *due = false;
         }
     }
 
     /// Returns true when every watcher has all changes up to this revision and none waits for a later one.
-    pub(super) fn is_in_step(&self, revision: Revision) -> bool {
-        let awaits = self.awaiting.last().is_some_and(|(asked, _)| *asked > revision);
+    pub(super) fn is_synced_at(&self, revision: Revision) -> bool {
+        let awaits = self.awaiting.last().is_some_and(|(requested, _)| *requested > revision);
         !self.watchers.is_empty() && self.without_watcher == 0 && !awaits
     }
 
     /// Returns true when nothing more can happen on this stream.
     pub(super) fn is_over(&self) -> bool {
-        self.has_asked_all && self.watchers.len() == self.without_watcher
+        self.is_half_closed && self.watchers.len() == self.without_watcher
     }
 
     pub(super) fn watcher(&self, id: WatchId) -> Option<u64> {
@@ -181,18 +181,18 @@ impl Stream {
 
     // ---- responses
 
-    pub(super) fn send_control(&mut self, response: &WatchResponse, options: &Options) {
-        self.push(Response::control(response), None, options);
+    pub(super) fn send_control(&mut self, response: &WatchResponse, options: &WatchOptions) {
+        self.push(EncodedWatchResponse::control(response), None, options);
     }
 
     /// Sends a progress notification for one watcher, or for all with the id [`WatchId::NONE`].
-    pub(super) fn send_notice(&mut self, id: WatchId, header: ResponseHeader, options: &Options) {
-        let notice = WatchResponse { header: Some(header), watch_id: id.0, ..WatchResponse::default() };
-        self.send_control(&notice, options);
+    pub(super) fn send_progress(&mut self, id: WatchId, header: ResponseHeader, options: &WatchOptions) {
+        let notification = WatchResponse { header: Some(header), watch_id: id.0, ..WatchResponse::default() };
+        self.send_control(&notification, options);
     }
 
-    pub(super) fn push(&mut self, response: Response, events: Option<EventsOf>, options: &Options) {
-        if !self.outbox.push(Queued { response, events }, options) {
+    pub(super) fn push(&mut self, response: EncodedWatchResponse, events: Option<EventOrigin>, options: &WatchOptions) {
+        if !self.outbox.push(QueuedResponse { response, events }, options) {
             self.full = true;
         }
     }

@@ -5,9 +5,9 @@ use kuorum_proto::etcdserverpb::{WatchCreateRequest, watch_create_request};
 use kuorum_store::mvcc::query::ChangeKind;
 use kuorum_store::mvcc::revision::Revision;
 
-use crate::watch::groups::Place;
-use crate::watch::intervals::End;
-use crate::watch::recent::Recorded;
+use crate::watch::groups::GroupPosition;
+use crate::watch::intervals::IntervalEnd;
+use crate::watch::recent::CachedChange;
 
 /// The id of a watcher, unique within its stream.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -25,32 +25,32 @@ const WATCHER_BYTES: usize = 256;
 
 /// The watched keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) enum Watched {
+pub(super) enum WatchedKeys {
     One(Bytes),
-    Range(Bytes, End),
+    Range(Bytes, IntervalEnd),
 }
 
-impl Watched {
+impl WatchedKeys {
     /// Reads the keys from a request. `None` when the range is empty. An empty key means the smallest one, as in
     /// etcd.
-    pub(super) fn from_wire(key: &[u8], range_end: &[u8]) -> Option<Watched> {
+    pub(super) fn from_wire(key: &[u8], range_end: &[u8]) -> Option<WatchedKeys> {
         // Copies the keys, because a watcher outlives by far the buffer of its request.
         let key = if key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(key) };
         let range_end = Bytes::copy_from_slice(range_end);
         if range_end.is_empty() {
-            return Some(Watched::One(key));
+            return Some(WatchedKeys::One(key));
         }
         if range_end.as_ref() == [0] {
-            return Some(Watched::Range(key, End::Unbounded));
+            return Some(WatchedKeys::Range(key, IntervalEnd::Unbounded));
         }
-        (key < range_end).then_some(Watched::Range(key, End::Before(range_end)))
+        (key < range_end).then_some(WatchedKeys::Range(key, IntervalEnd::Before(range_end)))
     }
 
     /// The memory that a watcher takes, with the keys that the request named.
     pub(super) fn bytes(&self) -> usize {
         let keys_bytes = match self {
-            Watched::One(key) | Watched::Range(key, End::Unbounded) => key.len(),
-            Watched::Range(key, End::Before(end)) => key.len() + end.len(),
+            WatchedKeys::One(key) | WatchedKeys::Range(key, IntervalEnd::Unbounded) => key.len(),
+            WatchedKeys::Range(key, IntervalEnd::Before(end)) => key.len() + end.len(),
         };
         WATCHER_BYTES + keys_bytes
     }
@@ -58,17 +58,17 @@ impl Watched {
 
 /// The options of a watcher. They decide which changes it gets, and in what form.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub(super) struct Wants {
+pub(super) struct WatcherOptions {
     pub(super) no_puts: bool,
     pub(super) no_deletes: bool,
     pub(super) previous: bool,
     pub(super) fragments: bool,
 }
 
-impl Wants {
-    pub(super) fn from_wire(request: &WatchCreateRequest) -> Wants {
+impl WatcherOptions {
+    pub(super) fn from_wire(request: &WatchCreateRequest) -> WatcherOptions {
         let has = |filter: watch_create_request::FilterType| request.filters.contains(&i32::from(filter));
-        Wants {
+        WatcherOptions {
             no_puts: has(watch_create_request::FilterType::Noput),
             no_deletes: has(watch_create_request::FilterType::Nodelete),
             previous: request.prev_kv,
@@ -76,7 +76,7 @@ impl Wants {
         }
     }
 
-    pub(super) fn accepts(self, change: &Recorded) -> bool {
+    pub(super) fn accepts(self, change: &CachedChange) -> bool {
         match change.kind() {
             ChangeKind::Put => !self.no_puts,
             ChangeKind::Delete => !self.no_deletes,
@@ -88,21 +88,21 @@ impl Wants {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SyncState {
     /// The watcher has all published changes, and gets new ones as they come.
-    Synced(Place),
+    Synced(GroupPosition),
     /// The watcher still needs published changes, from the revision `next` on.
-    Behind { next: Revision },
+    Unsynced { next: Revision },
 }
 
 pub(super) struct Watcher {
     pub(super) stream: u64,
     pub(super) id: WatchId,
-    pub(super) watched: Watched,
-    pub(super) wants: Wants,
+    pub(super) watched: WatchedKeys,
+    pub(super) wants: WatcherOptions,
     /// The store's revision when the watcher was created.
     pub(super) created: Revision,
     /// The first revision that the watcher gets.
     pub(super) start: Revision,
     /// The start revision in the client's request. 0 for none.
-    pub(super) asked: Revision,
+    pub(super) requested: Revision,
     pub(super) state: SyncState,
 }

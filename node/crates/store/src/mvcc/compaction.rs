@@ -1,6 +1,6 @@
 //! Physical compaction: removes compacted history from disk.
 //!
-//! [`Writer::compact`](crate::mvcc::Writer::compact) only moves the compacted revision, below which nobody can read. This pass:
+//! [`StoreWriter::compact`](crate::mvcc::Writer::compact) only moves the compacted revision, below which nobody can read. This pass:
 //! 1. hashes the history that it is about to remove;
 //! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
@@ -17,95 +17,95 @@ use std::ops::Bound;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, RevRow, Version};
-use crate::mvcc::store::{KvHash, Sizes, Store, WHOLE};
+use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
+use crate::mvcc::store::{KvHash, StoreSizes, Store, RATIO_ONE};
 use crate::mvcc::{hash, long_scan};
-use crate::storage::{Batch, Space, StorageError, View};
+use crate::storage::{WriteBatch, Keyspace, StorageError, StorageView};
 
 /// Free disk space needed to flush the memtables, including the journal.
-const FLUSH_ROOM_BYTES: u64 = 32 << 20;
+const FLUSH_SPACE_BYTES: u64 = 32 << 20;
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
-pub(super) const DONE_ROW: &[u8] = b"compaction-done";
+pub(super) const COMPACTION_RECORD: &[u8] = b"compaction-done";
 /// The `sys` record with the first revision from which `rev` has all changes.
-pub(super) const KEPT_ROW: &[u8] = b"changes-kept";
+pub(super) const RETAINED_RECORD: &[u8] = b"changes-kept";
 
 /// Statistics of one pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CompactionDone {
+pub struct CompactionStats {
     /// Versions that became obsolete, including tombstones.
-    pub rows_removed: u64,
+    pub records_removed: u64,
     pub bytes_freed: u64,
     /// Version records that the pass read.
-    pub rows_read: u64,
+    pub records_read: u64,
 }
 
-/// The content of the record [`DONE_ROW`].
+/// The content of the record [`COMPACTION_RECORD`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Done {
+pub(super) struct CompactionState {
     pub(super) revision: Revision,
     pub(super) freed_bytes: u64,
 }
 
-impl Done {
-    pub(super) const NONE: Done = Done { revision: Revision(-1), freed_bytes: 0 };
+impl CompactionState {
+    pub(super) const NONE: CompactionState = CompactionState { revision: Revision(-1), freed_bytes: 0 };
 
     pub(super) fn encode(self) -> Vec<u8> {
         [self.revision.0.to_be_bytes(), self.freed_bytes.to_be_bytes()].concat()
     }
 
-    pub(super) fn decode(row: &[u8]) -> Option<Done> {
-        let (revision, freed) = row.split_first_chunk::<8>()?;
+    pub(super) fn decode(record: &[u8]) -> Option<CompactionState> {
+        let (revision, freed) = record.split_first_chunk::<8>()?;
         let freed_bytes = u64::from_be_bytes(freed.try_into().ok()?);
-        Some(Done { revision: Revision(i64::from_be_bytes(*revision)), freed_bytes })
+        Some(CompactionState { revision: Revision(i64::from_be_bytes(*revision)), freed_bytes })
     }
 }
 
 impl Store {
     /// Compacts up to `to`, which must not be above the compacted revision. Blocks, so only the disk thread calls it.
     /// Calls `pause` between batches of records.
-    pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionDone, StorageError> {
+    pub fn compact_physically(&self, to: Revision, pause: &mut dyn FnMut()) -> Result<CompactionStats, StorageError> {
         assert!(
             to <= self.compacted(),
             "history is readable down to {}, not to be removed up to {to}",
             self.compacted()
         );
-        let before = match self.sys_get(DONE_ROW)? {
-            Some(row) => Done::decode(&row).ok_or(StorageError::Damaged { what: "the compaction record" })?,
-            None => Done::NONE,
+        let before = match self.sys_get(COMPACTION_RECORD)? {
+            Some(record) => CompactionState::decode(&record).ok_or(StorageError::CorruptRecord { what: "the compaction record" })?,
+            None => CompactionState::NONE,
         };
         if to <= before.revision {
-            return Ok(CompactionDone::default());
+            return Ok(CompactionStats::default());
         }
-        self.check_room(FLUSH_ROOM_BYTES)?;
-        let hash = match hash::hash(&self.0, before.revision, to, hash::Purpose::Compaction) {
+        self.check_free_space(FLUSH_SPACE_BYTES)?;
+        let hash = match hash::hash(&self.0, before.revision, to, hash::HashPurpose::Compaction) {
             // The disk has no space for sorting. Compaction frees space, so it goes on without a hash.
             Err(StorageError::Io { .. }) => None,
             hashed => Some(hashed?),
         };
-        self.0.pins.remove(to);
+        self.0.pins.mark_removed(to);
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
         self.0.is_compacting.store(true, Ordering::Release);
         let mut pass =
-            Pass { store: self, batch: self.0.storage.batch(), rows: 0, done: CompactionDone::default(), pause };
+            CompactionPass { store: self, batch: self.0.storage.batch(), records: 0, done: CompactionStats::default(), pause };
         pass.run(before.revision, to)?;
         let done = pass.finish(before, to)?;
         // A pass that resumes after a crash has hashed a partly removed history. etcd keeps no hash then either.
         if let Some(hash) = hash.filter(|_| before.revision >= self.0.compacted_at_start) {
             let compact_revision = before.revision.0;
-            self.keep_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
+            self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
-        let below = ChangeId { main: to.min(self.0.dump.revision().next()), sub: 0 };
+        let below = ChangeId { main: to.min(self.0.checkpoint.revision().next()), sub: 0 };
         let mut kept = self.0.storage.batch();
-        kept.put(Space::Sys, Bytes::from_static(KEPT_ROW), below.main.0.to_be_bytes().to_vec());
+        kept.put(Keyspace::Sys, Bytes::from_static(RETAINED_RECORD), below.main.0.to_be_bytes().to_vec());
         kept.commit()?;
         // Drops by the filter and of whole tables are durable at once, so this record and the pass must be durable first.
         self.persist()?;
         self.0.floor.raise(to.0);
-        self.0.storage.drop_rev_tables(&row::rev_key(below))?;
+        self.0.storage.drop_rev_tables(&record::rev_key(below))?;
         self.0.storage.start_flush()?;
         Ok(done)
     }
@@ -114,70 +114,70 @@ impl Store {
     pub fn defragment(&self) -> Result<(), StorageError> {
         self.0.storage.rewrite(self.in_use_bytes())?;
         // No obsolete record is left, so the next measurement gives the exact compression ratio.
-        self.0.taken.store(WHOLE, Ordering::Release);
-        let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
-        self.0.lasting_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
+        self.0.disk_ratio.store(RATIO_ONE, Ordering::Release);
+        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
+        self.0.overhead_bytes.store(allocated_bytes.saturating_sub(in_use_bytes), Ordering::Release);
         Ok(())
     }
 
     /// Estimates how many bytes [`Store::defragment`] would free.
-    pub fn superfluous_bytes(&self) -> u64 {
-        let Sizes { allocated_bytes, in_use_bytes } = self.sizes();
+    pub fn reclaimable_bytes(&self) -> u64 {
+        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
         let other_bytes = allocated_bytes.saturating_sub(in_use_bytes);
         // The overhead can shrink later, such as when a compaction drops the changes of old history.
-        let lasting_bytes = self.0.lasting_bytes.fetch_min(other_bytes, Ordering::AcqRel);
-        other_bytes.saturating_sub(lasting_bytes)
+        let overhead_bytes = self.0.overhead_bytes.fetch_min(other_bytes, Ordering::AcqRel);
+        other_bytes.saturating_sub(overhead_bytes)
     }
 }
 
-struct Pass<'a> {
+struct CompactionPass<'a> {
     store: &'a Store,
-    batch: Batch,
+    batch: WriteBatch,
     /// Records in the batch.
-    rows: usize,
-    done: CompactionDone,
+    records: usize,
+    done: CompactionStats,
     pause: &'a mut dyn FnMut(),
 }
 
-impl Pass<'_> {
+impl CompactionPass<'_> {
     fn run(&mut self, from: Revision, to: Revision) -> Result<(), StorageError> {
         // Starts at the previous compacted revision, whose tombstones were kept.
-        let lowest = row::rev_key(ChangeId { main: from.max(Revision(0)), sub: 0 });
-        let highest = row::rev_key(ChangeId { main: to, sub: u32::MAX });
+        let lowest = record::rev_key(ChangeId { main: from.max(Revision(0)), sub: 0 });
+        let highest = record::rev_key(ChangeId { main: to, sub: u32::MAX });
         let bounds = (Bound::Included(&lowest[..]), Bound::Included(&highest[..]));
         // The pass never needs a record that it has removed, because older generations of a key come first.
-        long_scan::visit(&self.store.0.storage, Space::Rev, bounds, &mut |view, row_key, value| {
-            let (Some(id), Some(rev_row)) = (row::parse_rev_key(row_key), RevRow::decode(value)) else {
-                return Err(StorageError::Damaged { what: "a change record is malformed" });
+        long_scan::visit(&self.store.0.storage, Keyspace::Rev, bounds, &mut |view, record_key, value| {
+            let (Some(id), Some(change_record)) = (record::parse_rev_key(record_key), ChangeRecord::decode(value)) else {
+                return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
             };
-            if rev_row.superseded_bytes > 0 && id.main > from {
-                self.done.rows_removed += 1;
-                self.done.bytes_freed += u64::from(rev_row.superseded_bytes);
+            if change_record.superseded_bytes > 0 && id.main > from {
+                self.done.records_removed += 1;
+                self.done.bytes_freed += u64::from(change_record.superseded_bytes);
             }
-            if rev_row.tombstone && id.main < to {
-                self.done.rows_removed += 1;
-                self.done.bytes_freed += u64::from(rev_row.row_bytes);
-                self.remove_dead(view, &rev_row.key, id)?;
+            if change_record.tombstone && id.main < to {
+                self.done.records_removed += 1;
+                self.done.bytes_freed += u64::from(change_record.record_bytes);
+                self.remove_generation(view, &change_record.key, id)?;
             }
             Ok(())
         })
     }
 
     /// Removes a tombstone and the versions of its generation, oldest first.
-    fn remove_dead(&mut self, view: &View, key: &[u8], tombstone: ChangeId) -> Result<(), StorageError> {
-        let newest = row::kv_key(key, tombstone);
-        self.done.rows_read += 1;
-        if view.get(Space::Kv, &newest)?.is_none() {
+    fn remove_generation(&mut self, view: &StorageView, key: &[u8], tombstone: ChangeId) -> Result<(), StorageError> {
+        let newest = record::kv_key(key, tombstone);
+        self.done.records_read += 1;
+        if view.get(Keyspace::Kv, &newest)?.is_none() {
             // The tombstone is removed last, so an interrupted pass has finished this generation.
             return Ok(());
         }
-        let keeps = is_on(Sabotage::LostTombstone);
-        if let Some(created) = self.generation_start(view, key, &newest)?.filter(|_| !keeps) {
-            let oldest = row::kv_key(key, created);
-            for found in view.scan(Space::Kv, (Bound::Excluded(&newest), Bound::Included(&oldest))).rev() {
-                let (row_key, _) = found?;
-                self.done.rows_read += 1;
-                self.remove(row_key)?;
+        let keeps_versions = is_enabled(Failpoint::LostTombstone);
+        if let Some(created) = self.generation_start(view, key, &newest)?.filter(|_| !keeps_versions) {
+            let oldest = record::kv_key(key, created);
+            for found in view.scan(Keyspace::Kv, (Bound::Excluded(&newest), Bound::Included(&oldest))).rev() {
+                let (record_key, _) = found?;
+                self.done.records_read += 1;
+                self.remove(record_key)?;
             }
         }
         self.remove(newest.into())
@@ -189,26 +189,26 @@ impl Pass<'_> {
     /// gone only for a tombstone that this last compaction kept, and then everything older is gone too.
     fn generation_start(
         &mut self,
-        view: &View,
+        view: &StorageView,
         key: &[u8],
         tombstone: &[u8],
     ) -> Result<Option<ChangeId>, StorageError> {
-        let oldest = row::kv_key(key, ChangeId::default());
-        let Some(found) = view.scan(Space::Kv, (Bound::Excluded(tombstone), Bound::Included(&oldest))).next() else {
+        let oldest = record::kv_key(key, ChangeId::default());
+        let Some(found) = view.scan(Keyspace::Kv, (Bound::Excluded(tombstone), Bound::Included(&oldest))).next() else {
             return Ok(None);
         };
-        self.done.rows_read += 1;
-        match Version::decode(&found?.1) {
-            Some(Version::Value { created, .. }) => Ok(Some(ChangeId { main: created, sub: 0 })),
-            Some(Version::Tombstone) => Ok(None),
-            None => Err(StorageError::Damaged { what: "a version record is malformed" }),
+        self.done.records_read += 1;
+        match VersionRecord::decode(&found?.1) {
+            Some(VersionRecord::Value { created, .. }) => Ok(Some(ChangeId { main: created, sub: 0 })),
+            Some(VersionRecord::Tombstone) => Ok(None),
+            None => Err(StorageError::CorruptRecord { what: "a version record is malformed" }),
         }
     }
 
-    fn remove(&mut self, row_key: Bytes) -> Result<(), StorageError> {
-        self.batch.remove(Space::Kv, row_key);
-        self.rows += 1;
-        if self.rows >= self.store.0.options.compaction_rows_max {
+    fn remove(&mut self, record_key: Bytes) -> Result<(), StorageError> {
+        self.batch.remove(Keyspace::Kv, record_key);
+        self.records += 1;
+        if self.records >= self.store.0.options.compaction_records_max {
             self.flush()?;
             (self.pause)();
         }
@@ -216,13 +216,13 @@ impl Pass<'_> {
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
-        self.rows = 0;
+        self.records = 0;
         std::mem::replace(&mut self.batch, self.store.0.storage.batch()).commit()
     }
 
-    fn finish(mut self, before: Done, to: Revision) -> Result<CompactionDone, StorageError> {
+    fn finish(mut self, before: CompactionState, to: Revision) -> Result<CompactionStats, StorageError> {
         let freed_bytes = before.freed_bytes + self.done.bytes_freed;
-        self.batch.put(Space::Sys, Bytes::from_static(DONE_ROW), Done { revision: to, freed_bytes }.encode());
+        self.batch.put(Keyspace::Sys, Bytes::from_static(COMPACTION_RECORD), CompactionState { revision: to, freed_bytes }.encode());
         self.flush()?;
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
         self.store.0.is_compacting.store(false, Ordering::Release);
@@ -233,15 +233,15 @@ impl Pass<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::filter::Floor;
+    use crate::mvcc::filter::CompactionFloor;
     use crate::mvcc::query::RangeQuery;
-    use crate::mvcc::{AppliedMark, HistoryLimit, MvccOptions, Writer};
+    use crate::mvcc::{LastApplied, HistoryLimit, MvccOptions, StoreWriter};
     use crate::storage::Storage;
 
     const CYCLES: i64 = 10_000;
 
     /// Repeatedly creates one key, sometimes overwrites it, and deletes it.
-    fn cycle(writer: &mut Writer) {
+    fn cycle(writer: &mut StoreWriter) {
         for number in 0..CYCLES {
             for version in 0..=(number % 2) {
                 let mut txn = writer.txn();
@@ -252,13 +252,13 @@ mod tests {
             txn.delete_range(b"k", b"");
             txn.finish();
         }
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
     }
 
     #[test]
-    fn each_row_is_read_about_once_however_often_a_key_was_deleted() {
+    fn each_record_is_read_about_once_however_often_a_key_was_deleted() {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         // One batch, so that a pass that reads removed records again would still find and count them.
         let options = MvccOptions::new(dir.path().join("index"), usize::MAX);
@@ -267,10 +267,10 @@ mod tests {
         let end = writer.revision();
         let to = Revision(end.0 - 12);
         writer.compact(to).unwrap();
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
 
         let answers = || {
-            let limit = HistoryLimit { revisions_max: 100, bytes_max: 1 << 20, rows_max: 100 };
+            let limit = HistoryLimit { revisions_max: 100, bytes_max: 1 << 20, records_max: 100 };
             let history = store.history(to.next(), end, limit, &mut |_| true).unwrap();
             let changes: Vec<_> =
                 history.changes.into_iter().map(|change| (change.id, change.kind, change.kv)).collect();
@@ -280,10 +280,10 @@ mod tests {
             (store.hash(end.0).unwrap().hash, changes, reads.collect::<Vec<_>>())
         };
         let before = answers();
-        let rows = u64::try_from(5 * CYCLES / 2).unwrap();
+        let records = u64::try_from(5 * CYCLES / 2).unwrap();
         let done = store.compact_physically(to, &mut || {}).unwrap();
-        assert!((rows - 20..=rows).contains(&done.rows_removed), "{done:?}");
-        assert!(done.rows_read <= 2 * rows, "{done:?}");
+        assert!((records - 20..=records).contains(&done.records_removed), "{done:?}");
+        assert!(done.records_read <= 2 * records, "{done:?}");
         assert_eq!(answers(), before);
         store.defragment().unwrap();
         assert_eq!(answers(), before);

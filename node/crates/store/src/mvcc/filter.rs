@@ -8,16 +8,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::mvcc::row;
-use crate::storage::{MakeRowFilter, RowFilter};
+use crate::mvcc::record;
+use crate::storage::{FilterFactory, RecordFilter};
 
 /// The revision at or below which superseded versions may be dropped. Physical compaction raises it.
 #[derive(Clone)]
-pub struct Floor(Arc<AtomicI64>);
+pub struct CompactionFloor(Arc<AtomicI64>);
 
-impl Floor {
-    pub fn new() -> Floor {
-        Floor(Arc::new(AtomicI64::new(0)))
+impl CompactionFloor {
+    pub fn new() -> CompactionFloor {
+        CompactionFloor(Arc::new(AtomicI64::new(0)))
     }
 
     pub fn raise(&self, to: i64) {
@@ -25,32 +25,32 @@ impl Floor {
     }
 
     /// Returns a factory of filters. Each filter reads the floor once, when its LSM compaction begins.
-    pub fn filters(&self) -> MakeRowFilter {
+    pub fn filters(&self) -> FilterFactory {
         let floor = Arc::clone(&self.0);
-        Arc::new(move || Box::new(Superseded { floor: floor.load(Ordering::Acquire), key: Vec::new(), covered: false }))
+        Arc::new(move || Box::new(SupersededFilter { floor: floor.load(Ordering::Acquire), key: Vec::new(), is_superseded: false }))
     }
 }
 
 /// The filter of one LSM compaction.
-struct Superseded {
+struct SupersededFilter {
     floor: i64,
     /// The escaped key of the previous record.
     key: Vec<u8>,
     /// True after a version of `key` at or below the floor.
-    covered: bool,
+    is_superseded: bool,
 }
 
-impl RowFilter for Superseded {
-    fn drops(&mut self, row_key: &[u8], _: &[u8]) -> bool {
-        let Some((prefix, id)) = row::split_kv_key(row_key) else { return false };
+impl RecordFilter for SupersededFilter {
+    fn should_drop(&mut self, record_key: &[u8], _: &[u8]) -> bool {
+        let Some((prefix, id)) = record::split_kv_key(record_key) else { return false };
         if self.key != prefix {
             self.key.clear();
             self.key.extend_from_slice(prefix);
-            self.covered = false;
+            self.is_superseded = false;
         }
-        let drops = self.covered;
-        self.covered |= id.main.0 <= self.floor;
-        drops
+        let should_drop = self.is_superseded;
+        self.is_superseded |= id.main.0 <= self.floor;
+        should_drop
     }
 }
 
@@ -60,14 +60,14 @@ mod tests {
     use crate::mvcc::revision::{ChangeId, Revision};
 
     #[test]
-    fn only_versions_below_the_newest_at_the_floor_go() {
-        let floor = Floor::new();
+    fn only_versions_superseded_at_the_floor_are_dropped() {
+        let floor = CompactionFloor::new();
         floor.raise(7);
         let mut filter = (floor.filters())();
-        let mut shown = |key: &str, main: i64| {
-            filter.drops(&row::kv_key(key.as_bytes(), ChangeId { main: Revision(main), sub: 0 }), &[])
+        let mut is_dropped = |key: &str, main: i64| {
+            filter.should_drop(&record::kv_key(key.as_bytes(), ChangeId { main: Revision(main), sub: 0 }), &[])
         };
-        assert_eq!([9, 7, 5, 2].map(|main| shown("a", main)), [false, false, true, true]);
-        assert_eq!([8, 3].map(|main| shown("b", main)), [false, false]);
+        assert_eq!([9, 7, 5, 2].map(|main| is_dropped("a", main)), [false, false, true, true]);
+        assert_eq!([8, 3].map(|main| is_dropped("b", main)), [false, false]);
     }
 }

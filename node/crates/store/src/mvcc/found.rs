@@ -10,7 +10,7 @@ use crate::mvcc::revision::Revision;
 
 /// A borrowed KV pair. Fields that the query does not need are empty or zero.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Found<'a> {
+pub struct KeyValueRef<'a> {
     pub key: &'a [u8],
     pub created: Revision,
     pub modified: Revision,
@@ -19,9 +19,9 @@ pub struct Found<'a> {
     pub value: &'a [u8],
 }
 
-impl<'a> Found<'a> {
-    pub fn of(kv: &'a KeyValue) -> Found<'a> {
-        Found {
+impl<'a> KeyValueRef<'a> {
+    pub fn of(kv: &'a KeyValue) -> KeyValueRef<'a> {
+        KeyValueRef {
             key: &kv.key,
             created: Revision(kv.create_revision),
             modified: Revision(kv.mod_revision),
@@ -44,43 +44,43 @@ impl<'a> Found<'a> {
     }
 
     /// A key without its value and without its lease, as in etcd 3.7.
-    pub(super) fn key_only(key: &'a [u8], state: &KeyState) -> Found<'a> {
+    pub(super) fn key_only(key: &'a [u8], state: &KeyState) -> KeyValueRef<'a> {
         let (created, modified, version) = (state.created, state.modified.main, state.version);
-        Found { key, created, modified, version, lease: 0, value: &[] }
+        KeyValueRef { key, created, modified, version, lease: 0, value: &[] }
     }
 
-    pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> Found<'a> {
-        Found { lease: state.lease, value, ..Found::key_only(key, state) }
+    pub fn new(key: &'a [u8], state: &KeyState, value: &'a [u8]) -> KeyValueRef<'a> {
+        KeyValueRef { lease: state.lease, value, ..KeyValueRef::key_only(key, state) }
     }
 }
 
 /// Receives the keys that a read finds, in key order.
-pub trait Sink {
+pub trait RangeSink {
     /// Discards all keys so far. The read starts over, because a compaction has overtaken it.
     fn restart(&mut self);
     /// Receives a key. Breaks when it wants no more.
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()>;
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()>;
 
     /// Whether the sink wants this key. All fields but the value are set. The value is read only for a wanted key.
-    fn wants(&self, _found: Found<'_>) -> bool {
+    fn wants(&self, _found: KeyValueRef<'_>) -> bool {
         true
     }
 }
 
-impl Sink for Vec<KeyValue> {
+impl RangeSink for Vec<KeyValue> {
     fn restart(&mut self) {
         self.clear();
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         self.push(found.to_owned());
         ControlFlow::Continue(())
     }
 }
 
-/// The summary of a read whose keys went to a [`Sink`].
+/// The summary of a read whose keys went to a [`RangeSink`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RangeEnd {
+pub struct RangeSummary {
     /// True when the limit left out keys of the range.
     pub more: bool,
     /// The number of keys in the range at the revision read, whatever the limit.

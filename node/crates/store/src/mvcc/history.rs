@@ -6,11 +6,11 @@ use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::query::{BadRevision, Change, ChangeKind, Previous};
+use crate::mvcc::query::{BadRevision, Change, ChangeKind, PreviousVersion};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, RevRow, Version};
+use crate::mvcc::record::{self, ChangeRecord, VersionRecord};
 use crate::mvcc::store::Store;
-use crate::storage::{Space, StorageError, View};
+use crate::storage::{Keyspace, StorageError, StorageView};
 
 /// The limits of one history read. It returns whole revisions, and at least one.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,7 @@ pub struct HistoryLimit {
     /// Bytes of matching keys and values.
     pub bytes_max: usize,
     /// Changes scanned, matching or not.
-    pub rows_max: usize,
+    pub records_max: usize,
 }
 
 /// Changes in order, and the revision at which to continue.
@@ -54,29 +54,29 @@ impl Store {
 }
 
 fn read(
-    view: &View,
+    view: &StorageView,
     from: Revision,
     through: Revision,
     limit: HistoryLimit,
     keep: &mut dyn FnMut(&[u8]) -> bool,
 ) -> Result<History, StorageError> {
-    let lowest = row::rev_key(ChangeId { main: from, sub: 0 });
-    let highest = row::rev_key(ChangeId { main: through, sub: u32::MAX });
+    let lowest = record::rev_key(ChangeId { main: from, sub: 0 });
+    let highest = record::rev_key(ChangeId { main: through, sub: u32::MAX });
     let mut changes: Vec<Change> = Vec::new();
-    let (mut revisions, mut bytes, mut rows) = (0, 0, 0);
+    let (mut revisions, mut bytes, mut records) = (0, 0, 0);
     let mut last = from;
-    for found in view.scan(Space::Rev, (Bound::Included(&lowest), Bound::Included(&highest))) {
-        let (row_key, value) = found?;
-        let damaged = StorageError::Damaged { what: "a change record is malformed" };
-        let (Some(id), Some(rev_row)) = (row::parse_rev_key(&row_key), RevRow::decode(&value)) else {
-            return Err(damaged);
+    for found in view.scan(Keyspace::Rev, (Bound::Included(&lowest), Bound::Included(&highest))) {
+        let (record_key, value) = found?;
+        let corrupt = StorageError::CorruptRecord { what: "a change record is malformed" };
+        let (Some(id), Some(change_record)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
+            return Err(corrupt);
         };
-        if id.main != last && rows >= limit.rows_max {
+        if id.main != last && records >= limit.records_max {
             return Ok(History { changes, next: id.main });
         }
         last = id.main;
-        rows += 1;
-        if !keep(&rev_row.key) {
+        records += 1;
+        if !keep(&change_record.key) {
             continue;
         }
         if changes.last().is_none_or(|last| last.id.main != id.main) {
@@ -86,24 +86,24 @@ fn read(
             revisions += 1;
         }
         // A missing record was compacted during the read. The whole read is then refused.
-        let Some(change) = load(view, id, rev_row)? else { continue };
+        let Some(change) = load(view, id, change_record)? else { continue };
         bytes += change.kv.key.len() + change.kv.value.len();
         changes.push(change);
     }
     Ok(History { changes, next: from.max(through.next()) })
 }
 
-fn load(view: &View, id: ChangeId, rev_row: RevRow) -> Result<Option<Change>, StorageError> {
-    let superseded_bytes = rev_row.superseded_bytes;
-    let previous = if superseded_bytes == 0 { Previous::Absent } else { Previous::Unread(superseded_bytes) };
-    let key = rev_row.key;
-    if rev_row.tombstone {
+fn load(view: &StorageView, id: ChangeId, change_record: ChangeRecord) -> Result<Option<Change>, StorageError> {
+    let superseded_bytes = change_record.superseded_bytes;
+    let previous = if superseded_bytes == 0 { PreviousVersion::Absent } else { PreviousVersion::Unread(superseded_bytes) };
+    let key = change_record.key;
+    if change_record.tombstone {
         let kv = KeyValue { key, mod_revision: id.main.0, ..KeyValue::default() };
         return Ok(Some(Change { id, kind: ChangeKind::Delete, kv, previous }));
     }
-    let Some(row) = view.get(Space::Kv, &row::kv_key(&key, id))? else { return Ok(None) };
-    let Some(Version::Value { created, version, lease, value }) = Version::decode(&row) else {
-        return Err(StorageError::Damaged { what: "a version record is malformed" });
+    let Some(record) = view.get(Keyspace::Kv, &record::kv_key(&key, id))? else { return Ok(None) };
+    let Some(VersionRecord::Value { created, version, lease, value }) = VersionRecord::decode(&record) else {
+        return Err(StorageError::CorruptRecord { what: "a version record is malformed" });
     };
     let value = Bytes::copy_from_slice(&value);
     let kv = KeyValue { key, create_revision: created.0, mod_revision: id.main.0, version, value, lease };
@@ -113,14 +113,14 @@ fn load(view: &View, id: ChangeId, rev_row: RevRow) -> Result<Option<Change>, St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::filter::Floor;
-    use crate::mvcc::{AppliedMark, MvccOptions};
+    use crate::mvcc::filter::CompactionFloor;
+    use crate::mvcc::{LastApplied, MvccOptions};
     use crate::storage::Storage;
 
     #[test]
-    fn a_portion_is_bounded_by_the_changes_passed_over_and_ends_at_the_current_revision() {
+    fn a_read_is_bounded_by_scanned_changes_and_ends_at_the_current_revision() {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
             crate::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
@@ -130,8 +130,8 @@ mod tests {
             txn.put("b".into(), Bytes::new(), 0);
             txn.finish();
         }
-        writer.commit(AppliedMark::default()).unwrap();
-        let limit = HistoryLimit { revisions_max: 1_000, bytes_max: 1 << 20, rows_max: 15 };
+        writer.commit(LastApplied::default()).unwrap();
+        let limit = HistoryLimit { revisions_max: 1_000, bytes_max: 1 << 20, records_max: 15 };
         let next = |from| store.history(Revision(from), Revision(99), limit, &mut |_| false).unwrap().next.0;
         assert_eq!([2, 10, 50, 60].map(next), [10, 18, 52, 60]);
     }

@@ -14,11 +14,11 @@
 //!
 //! The tree is a B+tree of packed leaves (`leaf`) under inner nodes (`inner`). An inner node knows the number of keys below each
 //! child and their bytes, so a count or a sum takes two walks from the root. Keys may have any length, and one that does not fit
-//! a page gets a page of its own. `bulk` builds an index from sorted keys. `dump` writes it to a file and reads it back.
+//! a page gets a page of its own. `bulk` builds an index from sorted keys. `checkpoint` writes it to a file and reads it back.
 
 mod bulk;
-mod dump;
-mod extremes;
+mod checkpoint;
+mod field_bounds;
 mod inner;
 mod key_order;
 mod leaf;
@@ -31,25 +31,25 @@ mod varint;
 use std::ops::ControlFlow;
 
 pub use self::bulk::KeyIndexBuilder;
-pub use self::dump::{DumpHeader, DumpWriter};
-pub use self::extremes::Extremes;
-use self::inner::Inner;
-use self::leaf::Entry;
+pub use self::checkpoint::{CheckpointHeader, CheckpointWriter};
+pub use self::field_bounds::FieldBounds;
+use self::inner::InnerNode;
+use self::leaf::LeafEntry;
 use self::separators::Separators;
 pub use self::state::KeyState;
 use super::key_range::KeyRange;
-use super::row;
+use super::record;
 use super::usage::Usage;
 
 pub struct KeyIndex {
-    root: Inner,
+    root: InnerNode,
     len: usize,
 }
 
 impl KeyIndex {
     #[cfg(test)]
     pub fn new() -> Self {
-        KeyIndex { root: Inner::empty(), len: 0 }
+        KeyIndex { root: InnerNode::empty(), len: 0 }
     }
 
     pub fn get(&self, key: &[u8]) -> Option<KeyState> {
@@ -58,15 +58,15 @@ impl KeyIndex {
 
     /// Sets the state of `key`. Returns its old state.
     pub fn insert(&mut self, key: &[u8], state: KeyState) -> Option<KeyState> {
-        let bytes = state.pair_bytes(row::escapes(key));
-        let previous = self.root.insert(Entry { key, value: state.pack().as_slice(), bytes });
+        let bytes = state.pair_bytes(record::escapes(key));
+        let previous = self.root.insert(LeafEntry { key, value: state.pack().as_slice(), bytes });
         if previous.is_none() {
             self.len += 1;
         }
         if self.root.is_overfull() {
-            let mut left = std::mem::replace(&mut self.root, Inner::empty());
+            let mut left = std::mem::replace(&mut self.root, InnerNode::empty());
             let (separator, right) = left.split(key);
-            self.root = Inner::of_nodes(Separators::from_iter([separator]), [left, right]);
+            self.root = InnerNode::of_nodes(Separators::from_iter([separator]), [left, right]);
         }
         previous.map(|previous| previous.state)
     }
@@ -75,14 +75,14 @@ impl KeyIndex {
     pub fn remove(&mut self, key: &[u8]) -> Option<KeyState> {
         let previous = self.root.remove(key)?;
         self.len -= 1;
-        self.tidy_root();
+        self.shrink_root();
         Some(previous.state)
     }
 
     /// Removes levels that are no longer needed.
-    fn tidy_root(&mut self) {
+    fn shrink_root(&mut self) {
         if self.len == 0 {
-            self.root = Inner::empty();
+            self.root = InnerNode::empty();
         }
         while let Some(node) = self.root.take_only_node() {
             self.root = node;
@@ -100,7 +100,7 @@ impl KeyIndex {
         };
         let removed = usize::try_from(removed.keys).expect("no more keys are removed than exist");
         self.len -= removed;
-        self.tidy_root();
+        self.shrink_root();
         removed
     }
 
@@ -121,7 +121,7 @@ impl KeyIndex {
     /// The space that the keys in `range` take. Takes time logarithmic in the number of all keys.
     pub fn usage(&self, range: KeyRange<'_>) -> Usage {
         let bytes = match range {
-            KeyRange::One(key) => self.get(key).map_or(0, |state| state.pair_bytes(row::escapes(key))),
+            KeyRange::One(key) => self.get(key).map_or(0, |state| state.pair_bytes(record::escapes(key))),
             KeyRange::Span(start, end) => self.root.bytes_before(end).saturating_sub(self.root.bytes_before(start)),
             KeyRange::From(start) => self.root.bytes() - self.root.bytes_before(start),
         };
@@ -130,12 +130,12 @@ impl KeyIndex {
 
     /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call takes
     /// time logarithmic in the number of keys, plus a scan of the leaves that have changed.
-    pub fn extremes(&self, range: KeyRange<'_>) -> Option<Extremes> {
+    pub fn field_bounds(&self, range: KeyRange<'_>) -> Option<FieldBounds> {
         match range {
-            KeyRange::One(key) => self.get(key).map(Extremes::from),
+            KeyRange::One(key) => self.get(key).map(FieldBounds::from),
             KeyRange::Span(start, end) if end <= start => None,
-            KeyRange::Span(start, end) => self.root.extremes(Some(start), Some(end)),
-            KeyRange::From(start) => self.root.extremes(Some(start), None),
+            KeyRange::Span(start, end) => self.root.field_bounds(Some(start), Some(end)),
+            KeyRange::From(start) => self.root.field_bounds(Some(start), None),
         }
     }
 
@@ -148,14 +148,14 @@ impl KeyIndex {
     /// Calls `f` with each key that has a lease, and with that lease. Leaves without such keys cost next to nothing.
     pub(crate) fn visit_leased(&self, f: &mut dyn FnMut(i64, &[u8])) {
         let mut key = Vec::new();
-        let mut show = |key: &[u8], state: &KeyState| {
+        let mut visit_key = |key: &[u8], state: &KeyState| {
             if state.lease != 0 {
                 f(state.lease, key);
             }
             ControlFlow::Continue(())
         };
         let _never_breaks = self.root.visit_leaves(&[], &mut |leaf| match leaf.may_have_leases() {
-            true => leaf.visit(0..leaf.len(), &mut key, &mut show),
+            true => leaf.visit(0..leaf.len(), &mut key, &mut visit_key),
             false => ControlFlow::Continue(()),
         });
     }

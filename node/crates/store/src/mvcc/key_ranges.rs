@@ -13,12 +13,12 @@ use crate::mvcc::key_range::KeyRange;
 /// A set of keys that consists of ranges. The ranges may touch or overlap.
 pub trait KeySet {
     /// The exclusive end of a range that contains `key`. `None` when no range does, `Some(None)` when the range is unbounded.
-    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>>;
+    fn containing_end(&self, key: &[u8]) -> Option<Option<&[u8]>>;
 
     /// Whether all keys of a range are in the set. An empty range counts as its first key.
     fn covers(&self, range: KeyRange<'_>) -> bool {
         let mut from = range.start();
-        while let Some(to) = self.end_around(from) {
+        while let Some(to) = self.containing_end(from) {
             match (range.end(), to) {
                 (_, None) | (Bound::Included(_), _) => return true,
                 (Bound::Excluded(end), Some(to)) if end <= to => return true,
@@ -31,7 +31,7 @@ pub trait KeySet {
     /// Whether all of these sorted keys are in the set. Takes one lookup for each range, however many keys there are.
     fn contains_all(&self, mut keys: &[Bytes]) -> bool {
         while let Some(key) = keys.first() {
-            match self.end_around(key) {
+            match self.containing_end(key) {
                 None => return false,
                 Some(None) => return true,
                 Some(Some(end)) => keys = &keys[keys.partition_point(|key| key[..] < *end)..],
@@ -86,11 +86,11 @@ impl KeyRanges {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.end_around(key).is_some()
+        self.containing_end(key).is_some()
     }
 
     /// The parts of `range` that are not in the set, in order. `range` must not be a single key.
-    pub fn rest<'a>(&'a self, range: KeyRange<'a>) -> Vec<KeyRange<'a>> {
+    pub fn uncovered<'a>(&'a self, range: KeyRange<'a>) -> Vec<KeyRange<'a>> {
         let (mut from, end) = (range.start(), range.end());
         let ends_by = |key: &[u8]| matches!(end, Bound::Excluded(end) if end <= key);
         let mut rest = Vec::new();
@@ -124,7 +124,7 @@ impl KeyRanges {
 }
 
 impl KeySet for KeyRanges {
-    fn end_around(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+    fn containing_end(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         let (_, end) = self.at_or_before(key)?;
         let end = end.as_deref();
         end.is_none_or(|end| key < end).then_some(end)
@@ -173,15 +173,15 @@ mod tests {
                 prop_assert_eq!(set.covers(KeyRange::One(key)), is_in, "{:?}", key);
                 prop_assert_eq!(set.contains_all(&[key.clone().into()]), is_in, "{:?}", key);
                 for (start, end) in &more {
-                    let asked = KeyRange::from_wire(start, end);
-                    if matches!(asked, KeyRange::One(_)) {
+                    let queried = KeyRange::from_wire(start, end);
+                    if matches!(queried, KeyRange::One(_)) {
                         continue;
                     }
-                    if !asked.is_empty() {
-                        prop_assert_eq!(set.covers(asked), set.rest(asked).is_empty(), "{:?}", asked);
+                    if !queried.is_empty() {
+                        prop_assert_eq!(set.covers(queried), set.uncovered(queried).is_empty(), "{:?}", queried);
                     }
-                    let rest = set.rest(asked).iter().filter(|range| range.contains(key)).count();
-                    prop_assert_eq!(rest, usize::from(asked.contains(key) && !is_in), "{:?} of {:?}", key, asked);
+                    let rest = set.uncovered(queried).iter().filter(|range| range.contains(key)).count();
+                    prop_assert_eq!(rest, usize::from(queried.contains(key) && !is_in), "{:?} of {:?}", key, queried);
                 }
             }
         }

@@ -4,7 +4,7 @@
 //! pass, and so do values that are no longer than the ones they replace, even where usage is already above the limit.
 //! Limits may overlap. A key counts for each of its prefixes.
 //!
-//! The key index knows the usage of any prefix as of the last commit. A [`Tally`] holds the current batch's changes since then.
+//! The key index knows the usage of any prefix as of the last commit. A [`BatchUsage`] holds the current batch's changes since then.
 //! It is empty after each commit, so no counter has to survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,18 +29,18 @@ pub struct PrefixLimit {
 
 /// All active limits, sorted by prefix.
 #[derive(Default, Debug)]
-pub struct Limits(Vec<Row>);
+pub struct PrefixLimits(Vec<LimitNode>);
 
 #[derive(Debug)]
-struct Row {
+struct LimitNode {
     limit: PrefixLimit,
     /// The exclusive end of the prefix, as on the wire.
     end: Vec<u8>,
     /// The index of the longest other prefix that this one starts with.
-    outer: Option<usize>,
+    parent: Option<usize>,
 }
 
-impl Row {
+impl LimitNode {
     fn range(&self) -> KeyRange<'_> {
         KeyRange::from_wire(&self.limit.prefix, &self.end)
     }
@@ -54,17 +54,17 @@ impl Row {
 
 /// The keys that a request puts and deletes, for the limit check. It puts no key twice.
 #[derive(Default)]
-pub struct Outline<'a> {
+pub struct WriteSet<'a> {
     /// Keys that are put, with the bytes of their values.
     pub puts: Vec<(&'a [u8], usize)>,
     pub deleted_keys: BTreeSet<&'a [u8]>,
     pub deleted_ranges: KeyRanges,
 }
 
-impl Outline<'_> {
+impl WriteSet<'_> {
     /// Drops the puts that the request deletes again: a transaction may delete what a nested one has put.
-    pub fn leave_out_deleted(&mut self) {
-        let Outline { puts, deleted_keys, deleted_ranges } = self;
+    pub fn drop_deleted_puts(&mut self) {
+        let WriteSet { puts, deleted_keys, deleted_ranges } = self;
         puts.retain(|(key, _)| !deleted_keys.contains(key) && !deleted_ranges.contains(key));
     }
 }
@@ -106,14 +106,14 @@ impl fmt::Display for OverLimit {
 
 /// A change in the usage of a prefix.
 #[derive(Clone, Copy, Default, Debug)]
-struct Change {
+struct UsageDelta {
     keys: i64,
     bytes: i64,
 }
 
-impl Change {
+impl UsageDelta {
     /// Adds the change of a key. Each side is the bytes of the key with its value, or `None` while there is no such key.
-    fn note(&mut self, before: Option<u64>, now: Option<u64>) {
+    fn add_key(&mut self, before: Option<u64>, now: Option<u64>) {
         let bytes =
             |pair: Option<u64>| pair.map_or(0, |bytes| i64::try_from(bytes).expect("a pair is far below 4 GiB"));
         self.keys += i64::from(now.is_some()) - i64::from(before.is_some());
@@ -126,20 +126,20 @@ impl Change {
     }
 }
 
-impl Limits {
-    pub fn new(mut limits: Vec<PrefixLimit>) -> Limits {
+impl PrefixLimits {
+    pub fn new(mut limits: Vec<PrefixLimit>) -> PrefixLimits {
         limits.sort_by(|one, other| one.prefix.cmp(&other.prefix));
-        let mut rows: Vec<Row> = Vec::with_capacity(limits.len());
+        let mut nodes: Vec<LimitNode> = Vec::with_capacity(limits.len());
         for limit in limits {
-            let mut outer = rows.len().checked_sub(1);
-            while let Some(place) = outer
-                && !limit.prefix.starts_with(&rows[place].limit.prefix)
+            let mut parent = nodes.len().checked_sub(1);
+            while let Some(slot) = parent
+                && !limit.prefix.starts_with(&nodes[slot].limit.prefix)
             {
-                outer = rows[place].outer;
+                parent = nodes[slot].parent;
             }
-            rows.push(Row { end: prefix_end(&limit.prefix), limit, outer });
+            nodes.push(LimitNode { end: prefix_end(&limit.prefix), limit, parent });
         }
-        Limits(rows)
+        PrefixLimits(nodes)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -147,33 +147,33 @@ impl Limits {
     }
 
     /// The indexes of the limits that a key counts for.
-    fn around(&self, key: &[u8]) -> impl Iterator<Item = usize> {
+    fn matching(&self, key: &[u8]) -> impl Iterator<Item = usize> {
         // All prefixes of the key sort before it, and everything between such a prefix and the key starts with that prefix.
-        let last = self.0.partition_point(|row| row.limit.prefix[..] <= *key).checked_sub(1);
-        std::iter::successors(last, move |place| self.0[*place].outer)
-            .filter(move |place| key.starts_with(&self.0[*place].limit.prefix))
+        let last = self.0.partition_point(|node| node.limit.prefix[..] <= *key).checked_sub(1);
+        std::iter::successors(last, move |slot| self.0[*slot].parent)
+            .filter(move |slot| key.starts_with(&self.0[*slot].limit.prefix))
     }
 
     /// Refuses a request that would exceed a limit.
-    pub(super) fn check(&self, outline: &Outline<'_>, now: &impl Now) -> Result<(), Box<OverLimit>> {
-        let mut changes: BTreeMap<usize, Change> = BTreeMap::new();
-        for (key, value_bytes) in &outline.puts {
+    pub(super) fn check(&self, write_set: &WriteSet<'_>, now: &impl UsageSource) -> Result<(), Box<OverLimit>> {
+        let mut changes: BTreeMap<usize, UsageDelta> = BTreeMap::new();
+        for (key, value_bytes) in &write_set.puts {
             let mut before = None;
-            for place in self.around(key) {
+            for slot in self.matching(key) {
                 let before = *before.get_or_insert_with(|| now.pair_bytes(key));
-                changes.entry(place).or_default().note(before, Some((key.len() + value_bytes) as u64));
+                changes.entry(slot).or_default().add_key(before, Some((key.len() + value_bytes) as u64));
             }
         }
-        for (place, change) in changes {
-            let row = &self.0[place];
-            let before = now.below(place, row.range());
+        for (slot, change) in changes {
+            let node = &self.0[slot];
+            let before = now.prefix_usage(slot, node.range());
             let mut then = change.after(before);
-            if row.allows(before, then) {
+            if node.allows(before, then) {
                 continue;
             }
-            then -= freed(outline, row, now);
-            if !row.allows(before, then) {
-                return Err(Box::new(OverLimit { limit: row.limit.clone(), now: before, then, shows_usage: true }));
+            then -= freed(write_set, node, now);
+            if !node.allows(before, then) {
+                return Err(Box::new(OverLimit { limit: node.limit.clone(), now: before, then, shows_usage: true }));
             }
         }
         Ok(())
@@ -181,17 +181,17 @@ impl Limits {
 }
 
 /// The keys and bytes that a request deletes below a prefix.
-fn freed(outline: &Outline<'_>, row: &Row, now: &impl Now) -> Usage {
-    let alone = |key: &&&[u8]| key.starts_with(&row.limit.prefix) && !outline.deleted_ranges.contains(key);
-    let pairs = outline.deleted_keys.iter().filter(alone).filter_map(|key| now.pair_bytes(key));
+fn freed(write_set: &WriteSet<'_>, node: &LimitNode, now: &impl UsageSource) -> Usage {
+    let alone = |key: &&&[u8]| key.starts_with(&node.limit.prefix) && !write_set.deleted_ranges.contains(key);
+    let pairs = write_set.deleted_keys.iter().filter(alone).filter_map(|key| now.pair_bytes(key));
     let keys: Usage = pairs.map(|bytes| Usage { keys: 1, bytes }).sum();
-    let common = outline.deleted_ranges.iter().map(|range| common_part(range, row.range()));
-    let ranges: Usage = common.map(|range| now.in_settled(range)).sum();
+    let common = write_set.deleted_ranges.iter().map(|range| intersection(range, node.range()));
+    let ranges: Usage = common.map(|range| now.usage_in(range)).sum();
     keys + ranges
 }
 
 /// The keys that are in both ranges. Neither is a single key.
-fn common_part<'a>(one: KeyRange<'a>, other: KeyRange<'a>) -> KeyRange<'a> {
+fn intersection<'a>(one: KeyRange<'a>, other: KeyRange<'a>) -> KeyRange<'a> {
     let start = one.start().max(other.start());
     match (one.end(), other.end()) {
         (Bound::Excluded(one), Bound::Excluded(other)) => KeyRange::Span(start, one.min(other)),
@@ -201,57 +201,57 @@ fn common_part<'a>(one: KeyRange<'a>, other: KeyRange<'a>) -> KeyRange<'a> {
 }
 
 /// The usage before a request.
-pub(super) trait Now {
+pub(super) trait UsageSource {
     /// The bytes of a key and its value. `None` if there is no such key.
     fn pair_bytes(&self, key: &[u8]) -> Option<u64>;
 
     /// The usage of the prefix of the limit with this index.
-    fn below(&self, place: usize, range: KeyRange<'_>) -> Usage;
+    fn prefix_usage(&self, slot: usize, range: KeyRange<'_>) -> Usage;
 
-    /// The usage of any range. The request must start with an empty overlay, see [`super::Writer::settle`].
-    fn in_settled(&self, range: KeyRange<'_>) -> Usage;
+    /// The usage of any range. The request must start with an empty overlay, see [`super::StoreWriter::commit_early`].
+    fn usage_in(&self, range: KeyRange<'_>) -> Usage;
 }
 
 /// Caches the usage of each limited prefix as of the last commit. So the key index counts once a commit, not once a put.
 #[derive(Default)]
-pub(super) struct Counted(Vec<OnceLock<Usage>>);
+pub(super) struct UsageCache(Vec<OnceLock<Usage>>);
 
-impl Counted {
-    pub(super) fn new(limits: &Limits) -> Counted {
-        Counted(limits.0.iter().map(|_| OnceLock::new()).collect())
+impl UsageCache {
+    pub(super) fn new(limits: &PrefixLimits) -> UsageCache {
+        UsageCache(limits.0.iter().map(|_| OnceLock::new()).collect())
     }
 
     /// The usage of the prefix with this index. `count` queries the key index.
-    pub(super) fn below(&self, place: usize, count: impl FnOnce() -> Usage) -> Usage {
-        *self.0[place].get_or_init(count)
+    pub(super) fn prefix_usage(&self, slot: usize, count: impl FnOnce() -> Usage) -> Usage {
+        *self.0[slot].get_or_init(count)
     }
 }
 
 /// The current batch's change in the usage of each limited prefix. The key index does not include it yet.
 #[derive(Default)]
-pub(super) struct Tally(Vec<Change>);
+pub(super) struct BatchUsage(Vec<UsageDelta>);
 
-impl Tally {
+impl BatchUsage {
     /// An empty tally for these limits.
-    pub(super) fn new(limits: &Limits) -> Tally {
-        Tally(vec![Change::default(); limits.0.len()])
+    pub(super) fn new(limits: &PrefixLimits) -> BatchUsage {
+        BatchUsage(vec![UsageDelta::default(); limits.0.len()])
     }
 
     /// Adds the change of a key. Each side is the bytes of the key with its value.
-    pub(super) fn note(&mut self, limits: &Limits, key: &[u8], before: Option<u64>, now: Option<u64>) {
-        for place in limits.around(key) {
-            self.0[place].note(before, now);
+    pub(super) fn add_key(&mut self, limits: &PrefixLimits, key: &[u8], before: Option<u64>, now: Option<u64>) {
+        for slot in limits.matching(key) {
+            self.0[slot].add_key(before, now);
         }
     }
 
     /// Resets all changes to zero, once the key index includes them.
     pub(super) fn clear(&mut self) {
-        self.0.fill(Change::default());
+        self.0.fill(UsageDelta::default());
     }
 
     /// The usage of the prefix with this index. `committed` is its usage in the key index.
-    pub(super) fn add_to(&self, place: usize, committed: Usage) -> Usage {
-        self.0[place].after(committed)
+    pub(super) fn add_to(&self, slot: usize, committed: Usage) -> Usage {
+        self.0[slot].after(committed)
     }
 }
 
@@ -264,39 +264,39 @@ mod tests {
     }
 
     /// A fake store: the length of each key's value.
-    struct Pairs(BTreeMap<&'static str, u64>);
+    struct FakeStore(BTreeMap<&'static str, u64>);
 
-    impl Now for Pairs {
+    impl UsageSource for FakeStore {
         fn pair_bytes(&self, key: &[u8]) -> Option<u64> {
             let known = self.0.iter().find(|(known, _)| known.as_bytes() == key);
             known.map(|(key, value)| key.len() as u64 + value)
         }
 
-        fn below(&self, _: usize, range: KeyRange<'_>) -> Usage {
-            self.in_settled(range)
+        fn prefix_usage(&self, _: usize, range: KeyRange<'_>) -> Usage {
+            self.usage_in(range)
         }
 
-        fn in_settled(&self, range: KeyRange<'_>) -> Usage {
+        fn usage_in(&self, range: KeyRange<'_>) -> Usage {
             let inside = self.0.iter().filter(|(key, _)| range.contains(key.as_bytes()));
             inside.map(|(key, value)| Usage { keys: 1, bytes: key.len() as u64 + value }).sum()
         }
     }
 
     #[track_caller]
-    fn check(limits: &Limits, outline: &Outline<'_>, refusal: Option<&str>) {
-        let pairs = Pairs(BTreeMap::from([("a/1", 7), ("a/2", 7), ("a/b/1", 5), ("c", 1)]));
-        let refused = limits.check(outline, &pairs).err().map(|over| over.to_string());
+    fn check(limits: &PrefixLimits, write_set: &WriteSet<'_>, refusal: Option<&str>) {
+        let pairs = FakeStore(BTreeMap::from([("a/1", 7), ("a/2", 7), ("a/b/1", 5), ("c", 1)]));
+        let refused = limits.check(write_set, &pairs).err().map(|over| over.to_string());
         assert_eq!(refused.as_deref(), refusal);
     }
 
-    fn puts<const N: usize>(puts: [(&'static str, usize); N]) -> Outline<'static> {
+    fn puts<const N: usize>(puts: [(&'static str, usize); N]) -> WriteSet<'static> {
         let puts = puts.map(|(key, bytes)| (key.as_bytes(), bytes)).to_vec();
-        Outline { puts, ..Outline::default() }
+        WriteSet { puts, ..WriteSet::default() }
     }
 
     #[test]
-    fn each_prefix_around_a_key_has_its_say() {
-        let limits = Limits::new(vec![
+    fn every_prefix_of_a_key_is_checked() {
+        let limits = PrefixLimits::new(vec![
             limit("a/b/", None, Some(15)),
             limit("a/", Some(4), Some(40)),
             limit("a/0", Some(0), None),
@@ -313,8 +313,8 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_no_more_than_before_passes_any_limit() {
-        let limits = Limits::new(vec![limit("", Some(0), Some(0))]);
+    fn a_request_that_does_not_grow_usage_passes_any_limit() {
+        let limits = PrefixLimits::new(vec![limit("", Some(0), Some(0))]);
         check(&limits, &puts([("a/1", 7), ("c", 0)]), None);
         let longer = "the limit below \"\" is 0 bytes: keys and values take 32, and this request would make it 33";
         check(&limits, &puts([("a/1", 8)]), Some(longer));
@@ -324,7 +324,7 @@ mod tests {
         check(&limits, &swap, None);
         // A key that is emptied and then deleted counts once.
         swap.puts.extend([(&b"a/1"[..], 0), (b"a/4", 7)]);
-        swap.leave_out_deleted();
+        swap.drop_deleted_puts();
         check(&limits, &swap, Some("the limit below \"\" is 0 keys: there are 4, and this request would make it 5"));
         // A key that is deleted by name and by a range counts once.
         let mut twice = puts([("a/3", 7), ("a/4", 7)]);

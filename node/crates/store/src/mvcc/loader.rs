@@ -10,26 +10,26 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use crate::mvcc::key_index::KeyState;
-use crate::mvcc::row;
-use crate::mvcc::store::{Inner, NO_VALUE};
-use crate::storage::{Row, Space, StorageError};
+use crate::mvcc::record;
+use crate::mvcc::store::{StoreInner, NO_VALUE};
+use crate::storage::{Record, Keyspace, StorageError};
 
 /// Consecutive cache misses before an iterator is opened. Opening one costs about two lookups.
-const MISSES_BEFORE_WALK: u32 = 3;
+const MISSES_BEFORE_SCAN: u32 = 3;
 /// Records skipped for one key before the iterator is dropped.
 const STEPS_MAX: u32 = 16;
 
-pub(super) struct Loader<'a> {
-    inner: &'a Inner,
+pub(super) struct ValueLoader<'a> {
+    inner: &'a StoreInner,
     misses: u32,
-    walk: Option<Walk>,
+    scan: Option<RecordScan>,
 }
 
-type Walk = Box<dyn Iterator<Item = Result<Row, StorageError>>>;
+type RecordScan = Box<dyn Iterator<Item = Result<Record, StorageError>>>;
 
-impl<'a> Loader<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Loader<'a> {
-        Loader { inner, misses: 0, walk: None }
+impl<'a> ValueLoader<'a> {
+    pub(super) fn new(inner: &'a StoreInner) -> ValueLoader<'a> {
+        ValueLoader { inner, misses: 0, scan: None }
     }
 
     /// Calls `visit` with the value of this version. Keys must come in ascending order. Returns false when the record is gone,
@@ -41,46 +41,46 @@ impl<'a> Loader<'a> {
         visit: impl FnOnce(&[u8]),
     ) -> Result<bool, StorageError> {
         if let Some(value) = self.inner.values.get(key, state.modified) {
-            if self.walk.is_none() {
+            if self.scan.is_none() {
                 self.misses = 0;
             }
             visit(&value);
             return Ok(true);
         }
         self.misses += 1;
-        if self.misses <= MISSES_BEFORE_WALK {
-            let loaded = self.inner.load_row(key, state.modified)?;
+        if self.misses <= MISSES_BEFORE_SCAN {
+            let loaded = self.inner.load_value(key, state.modified)?;
             return Ok(loaded.as_deref().map(visit).is_some());
         }
-        let wanted = row::kv_key(key, state.modified);
-        match self.walk_to(&wanted)? {
-            Some(row) => {
-                visit(row::value_row(&row).ok_or(NO_VALUE)?.value);
+        let wanted = record::kv_key(key, state.modified);
+        match self.advance_to(&wanted)? {
+            Some(record) => {
+                visit(record::value_record(&record).ok_or(NO_VALUE)?.value);
                 Ok(true)
             }
             None => {
-                let loaded = self.inner.load_row(key, state.modified)?;
+                let loaded = self.inner.load_value(key, state.modified)?;
                 Ok(loaded.as_deref().map(visit).is_some())
             }
         }
     }
 
     /// Advances the iterator to this record. `None` when the iterator is past it, or too far from it.
-    fn walk_to(&mut self, wanted: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let walk = self.walk.get_or_insert_with(|| {
+    fn advance_to(&mut self, wanted: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let scan = self.scan.get_or_insert_with(|| {
             let bounds = (Bound::Included(wanted), Bound::Unbounded);
-            Box::new(self.inner.storage.view().scan(Space::Kv, bounds))
+            Box::new(self.inner.storage.view().scan(Keyspace::Kv, bounds))
         });
         for _ in 0..STEPS_MAX {
-            let Some(row) = walk.next() else { break };
-            let (row_key, value) = row?;
-            match row_key.as_ref().cmp(wanted) {
+            let Some(record) = scan.next() else { break };
+            let (record_key, value) = record?;
+            match record_key.as_ref().cmp(wanted) {
                 Ordering::Less => {}
                 Ordering::Equal => return Ok(Some(value)),
                 Ordering::Greater => break,
             }
         }
-        self.walk = None;
+        self.scan = None;
         Ok(None)
     }
 }

@@ -7,9 +7,9 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 
-use crate::storage::{Space, Storage, StorageError, View};
+use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The bytes and records read through one view. That takes about 0.1 s, or 0.5 s on a throttled thread.
 const VIEW_BYTES_MAX: usize = 32 << 20;
@@ -18,20 +18,20 @@ const VIEW_ROWS_MAX: usize = 16_384;
 /// Calls `visit` with each record between the bounds, in key order, and with the view that it came from.
 pub(super) fn visit(
     storage: &Storage,
-    space: Space,
+    keyspace: Keyspace,
     (low, high): (Bound<&[u8]>, Bound<&[u8]>),
-    visit: &mut dyn FnMut(&View, &Bytes, &Bytes) -> Result<(), StorageError>,
+    visit: &mut dyn FnMut(&StorageView, &Bytes, &Bytes) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let mut low = low.map(Bytes::copy_from_slice);
     loop {
         let view = storage.view();
-        let (mut bytes, mut rows, mut last) = (0, 0, None);
-        for row in view.scan(space, (low.as_ref().map(AsRef::as_ref), high)) {
-            let (key, value) = row?;
+        let (mut bytes, mut records, mut last) = (0, 0, None);
+        for record in view.scan(keyspace, (low.as_ref().map(AsRef::as_ref), high)) {
+            let (key, value) = record?;
             visit(&view, &key, &value)?;
-            rest::if_due();
-            (bytes, rows) = (bytes + key.len() + value.len(), rows + 1);
-            if bytes >= VIEW_BYTES_MAX || rows == VIEW_ROWS_MAX {
+            throttle::pause_if_due();
+            (bytes, records) = (bytes + key.len() + value.len(), records + 1);
+            if bytes >= VIEW_BYTES_MAX || records == VIEW_ROWS_MAX {
                 // A copy: the key may be a slice of a block.
                 last = Some(Bytes::copy_from_slice(&key));
                 break;

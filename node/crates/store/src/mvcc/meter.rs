@@ -1,41 +1,41 @@
 //! The budget for the work and memory of a read.
 
-use kuorum_base::clock::rest;
+use kuorum_base::clock::throttle;
 
 use crate::mvcc::ReadError;
 
 /// A long read checks whether to yield after this many keys, or after a value this large. A check costs some nanoseconds.
-const KEYS_BETWEEN_LOOKS: usize = 16;
-const BYTES_BETWEEN_LOOKS: usize = 8 << 10;
+const KEYS_BETWEEN_YIELDS: usize = 16;
+const BYTES_BETWEEN_YIELDS: usize = 8 << 10;
 
 /// The remaining budget of one request. All its reads share it.
 #[derive(Clone, Copy, Debug)]
-pub struct Meter {
+pub struct ReadBudget {
     /// Keys that may still be visited, or records in a scan.
     pub keys: usize,
     /// Bytes of keys and values that may still be visited.
     pub bytes: usize,
     /// Allows scans of the engine. Their cost is not known in advance, since they skip superseded records.
-    pub scans: bool,
+    pub allows_scans: bool,
     /// Bytes that the results may still take until they are sent.
-    pub kept_bytes: usize,
+    pub result_bytes: usize,
 }
 
-impl Meter {
-    pub const UNBOUNDED: Meter = Meter { keys: usize::MAX, bytes: usize::MAX, scans: true, kept_bytes: usize::MAX };
+impl ReadBudget {
+    pub const UNBOUNDED: ReadBudget = ReadBudget { keys: usize::MAX, bytes: usize::MAX, allows_scans: true, result_bytes: usize::MAX };
 
     /// Charges one key or record of this size.
     ///
     /// # Errors
-    /// Returns `Large` when the budget is used up.
-    pub(super) fn look(&mut self, bytes: usize) -> Result<(), ReadError> {
+    /// Returns `OverBudget` when the budget is used up.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), ReadError> {
         if self.keys == 0 || self.bytes < bytes {
-            return Err(ReadError::Large);
+            return Err(ReadError::OverBudget);
         }
         self.keys -= 1;
         self.bytes -= bytes;
-        if self.keys.is_multiple_of(KEYS_BETWEEN_LOOKS) || bytes >= BYTES_BETWEEN_LOOKS {
-            rest::if_due();
+        if self.keys.is_multiple_of(KEYS_BETWEEN_YIELDS) || bytes >= BYTES_BETWEEN_YIELDS {
+            throttle::pause_if_due();
         }
         Ok(())
     }

@@ -12,12 +12,12 @@ use std::ops::Bound;
 use tempfile::TempDir;
 
 use super::*;
-use crate::mvcc::filter::Floor;
+use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::limits::Now as _;
+use crate::mvcc::limits::UsageSource as _;
 use crate::mvcc::query::{BadRevision, RangeQuery};
 use crate::mvcc::revision::Revision;
-use crate::storage::{Space, Storage};
+use crate::storage::{Keyspace, Storage};
 
 const STEPS: u32 = 700;
 /// Prefixes with limits that forbid nothing. They are counted all the same.
@@ -25,12 +25,12 @@ const LIMITED: [&str; 4] = ["", "a", "ab", "c"];
 const KEYS: [&str; 8] = ["a", "a\0", "a\0b", "ab", "b", "c", "ca", "d"];
 
 /// A version: value, or none for a tombstone; created, version.
-type Stored = Option<(String, i64, i64)>;
+type ModelVersion = Option<(String, i64, i64)>;
 
 #[derive(Default)]
 struct Model {
     /// By key, versions by change id.
-    versions: BTreeMap<String, BTreeMap<(i64, u32), Stored>>,
+    versions: BTreeMap<String, BTreeMap<(i64, u32), ModelVersion>>,
     revision: i64,
     compacted: i64,
 }
@@ -72,7 +72,7 @@ impl Model {
             .filter(|(_, stored)| stored.is_some())
             .map(|(id, _)| *id)
             .collect();
-        let mut records: BTreeMap<(i64, u32), (&String, &Stored)> = BTreeMap::new();
+        let mut records: BTreeMap<(i64, u32), (&String, &ModelVersion)> = BTreeMap::new();
         for (key, versions) in &self.versions {
             for (id, stored) in versions.range(..=(at, u32::MAX)) {
                 let left =
@@ -114,28 +114,28 @@ impl Model {
     }
 }
 
-struct Subject {
+struct TestStore {
     dir: TempDir,
-    open: Option<(Store, Writer)>,
-    applied: AppliedMark,
+    open: Option<(Store, StoreWriter)>,
+    applied: LastApplied,
 }
 
-impl Subject {
-    fn new() -> Subject {
-        let mut subject = Subject { dir: TempDir::new().unwrap(), open: None, applied: AppliedMark::default() };
+impl TestStore {
+    fn new() -> TestStore {
+        let mut subject = TestStore { dir: TempDir::new().unwrap(), open: None, applied: LastApplied::default() };
         subject.reopen();
         subject
     }
 
     fn reopen(&mut self) {
         self.open = None;
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&self.dir.path().join("store"), floor.filters()).unwrap();
         let options = MvccOptions::new(self.dir.path().join("index"), 2);
         let (store, mut writer, applied) = super::open(storage, floor, options).unwrap();
         assert_eq!(applied, self.applied);
         let limit = |prefix: &str| PrefixLimit { prefix: prefix.to_owned().into(), ..PrefixLimit::default() };
-        writer.set_limits(Limits::new(LIMITED.map(limit).into()));
+        writer.set_limits(PrefixLimits::new(LIMITED.map(limit).into()));
         self.open = Some((store, writer));
     }
 
@@ -143,7 +143,7 @@ impl Subject {
         &self.open.as_ref().unwrap().0
     }
 
-    fn writer(&mut self) -> &mut Writer {
+    fn writer(&mut self) -> &mut StoreWriter {
         &mut self.open.as_mut().unwrap().1
     }
 
@@ -155,11 +155,11 @@ impl Subject {
 }
 
 /// One request of a few writes, in the model and in the store.
-fn write(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
+fn write(random: &mut StdRng, model: &mut Model, subject: &mut TestStore) {
     let mut txn = subject.writer().txn();
-    for (place, prefix) in LIMITED.into_iter().enumerate() {
+    for (slot, prefix) in LIMITED.into_iter().enumerate() {
         let end = key_range::prefix_end(prefix.as_bytes());
-        let counted = txn.below(place, KeyRange::from_wire(prefix.as_bytes(), &end));
+        let counted = txn.prefix_usage(slot, KeyRange::from_wire(prefix.as_bytes(), &end));
         assert_eq!(counted, model.usage(prefix), "below {prefix:?}, in a batch");
     }
     let main = model.revision + 1;
@@ -192,7 +192,7 @@ fn write(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
     }
 }
 
-fn check_reads(random: &mut StdRng, model: &Model, subject: &Subject) {
+fn check_reads(random: &mut StdRng, model: &Model, subject: &TestStore) {
     let revision = random.random_range(model.compacted.max(1) - 1..=model.revision + 1);
     let (from, to) = [("a", "z"), ("a", "b"), ("a\0", "c"), ("c", "a")][random.random_range(0..4)];
     let limit = random.random_range(0..4);
@@ -203,7 +203,7 @@ fn check_reads(random: &mut StdRng, model: &Model, subject: &Subject) {
     match answer {
         Err(ReadError::Refused(BadRevision::Future { .. })) => assert!(revision > model.revision),
         Err(ReadError::Refused(BadRevision::Compacted { .. })) => assert!(revision < model.compacted),
-        Err(error @ (ReadError::Large | ReadError::TooLarge | ReadError::Storage(_))) => panic!("{error}"),
+        Err(error @ (ReadError::OverBudget | ReadError::ResultTooLarge | ReadError::Storage(_))) => panic!("{error}"),
         Ok(answer) => {
             let at = if revision <= 0 { model.revision } else { revision };
             let expected = model.range(from, to, at);
@@ -212,23 +212,23 @@ fn check_reads(random: &mut StdRng, model: &Model, subject: &Subject) {
                 assert_eq!((answer.kvs.len(), answer.more), (0, false));
                 return;
             }
-            let shown = if limit > 0 { expected.len().min(usize::try_from(limit).unwrap()) } else { expected.len() };
-            assert_eq!(answer.kvs, expected[..shown], "{from}..{to} at {at}");
-            assert_eq!(answer.more, shown < expected.len());
+            let returned = if limit > 0 { expected.len().min(usize::try_from(limit).unwrap()) } else { expected.len() };
+            assert_eq!(answer.kvs, expected[..returned], "{from}..{to} at {at}");
+            assert_eq!(answer.more, returned < expected.len());
         }
     }
 }
 
-fn check_history(random: &mut StdRng, model: &Model, subject: &Subject) {
+fn check_history(random: &mut StdRng, model: &Model, subject: &TestStore) {
     let from = model.compacted.max(1);
     let mut any_limit = || [1, 7, 1 << 20][random.random_range(0..3)];
-    let limit = HistoryLimit { revisions_max: any_limit(), bytes_max: any_limit(), rows_max: any_limit() };
+    let limit = HistoryLimit { revisions_max: any_limit(), bytes_max: any_limit(), records_max: any_limit() };
     let (mut changes, mut next) = (Vec::new(), Revision(from));
     while next.0 <= model.revision {
-        let portion = subject.store().history(next, Revision(i64::MAX - 1), limit, &mut |_| true).unwrap();
-        assert!(portion.next > next, "{next}");
-        changes.extend(portion.changes);
-        next = portion.next;
+        let chunk = subject.store().history(next, Revision(i64::MAX - 1), limit, &mut |_| true).unwrap();
+        assert!(chunk.next > next, "{next}");
+        changes.extend(chunk.changes);
+        next = chunk.next;
     }
     let found: Vec<(i64, u32, String, bool)> = changes
         .iter()
@@ -249,26 +249,26 @@ fn check_history(random: &mut StdRng, model: &Model, subject: &Subject) {
 }
 
 /// Bytes of the live records, counted one by one.
-fn bytes_in_use(model: &Model, subject: &Subject) -> u64 {
+fn bytes_in_use(model: &Model, subject: &TestStore) -> u64 {
     let view = subject.store().0.storage.view();
     let mut bytes = 0;
-    for found in view.scan(Space::Kv, (Bound::Unbounded, Bound::Unbounded)) {
-        let (row_key, value) = found.unwrap();
-        let (prefix, id) = row::split_kv_key(&row_key).unwrap();
-        let key = String::from_utf8(row::unescape(prefix)).unwrap();
+    for found in view.scan(Keyspace::Kv, (Bound::Unbounded, Bound::Unbounded)) {
+        let (record_key, value) = found.unwrap();
+        let (prefix, id) = record::split_kv_key(&record_key).unwrap();
+        let key = String::from_utf8(record::unescape(prefix)).unwrap();
         let versions = &model.versions[&key];
         let needed = id.main.0 > model.compacted
             || versions.range(..=(model.compacted, u32::MAX)).next_back().is_some_and(|(last, stored)| {
                 (last.0, last.1) == (id.main.0, id.sub) && (stored.is_some() || last.0 == model.compacted)
             });
         if needed {
-            bytes += (row_key.len() + value.len()) as u64;
+            bytes += (record_key.len() + value.len()) as u64;
         }
     }
     bytes
 }
 
-fn step(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
+fn step(random: &mut StdRng, model: &mut Model, subject: &mut TestStore) {
     match random.random_range(0..100) {
         0..55 => {
             for _ in 0..random.random_range(1..4) {
@@ -288,15 +288,15 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
         }
         84..88 => {
             if random.random_range(0..3) == 0 {
-                cut_compaction(random.random_range(0..4), model, subject);
+                interrupt_compaction(random.random_range(0..4), model, subject);
             }
             subject.store().compact_physically(Revision(model.compacted), &mut || {}).unwrap();
-            let in_use = subject.store().sizes().in_use_bytes - subject_fixed(subject);
+            let in_use = subject.store().sizes().in_use_bytes - fixed_bytes(subject);
             assert_eq!(in_use, bytes_in_use(model, subject), "bytes in use, compacted to {}", model.compacted);
         }
         88..90 => subject.store().defragment().unwrap(),
         90..92 => subject.store().0.storage.start_flush().unwrap(),
-        92..94 => subject.store().dump_index().unwrap(),
+        92..94 => subject.store().checkpoint_index().unwrap(),
         94..97 => {
             let at = random.random_range(model.compacted.max(1)..=model.revision);
             if subject.store().0.compaction_hashes.read().iter().all(|stored| stored.hash_revision != at) {
@@ -318,7 +318,7 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut Subject) {
 }
 
 /// Interrupts the physical compaction after some batches, as a crash would.
-fn cut_compaction(batches: u32, model: &Model, subject: &mut Subject) {
+fn interrupt_compaction(batches: u32, model: &Model, subject: &mut TestStore) {
     let store = subject.store().clone();
     let mut left = batches;
     let mut pause = || match left.checked_sub(1) {
@@ -333,20 +333,20 @@ fn cut_compaction(batches: u32, model: &Model, subject: &mut Subject) {
 }
 
 /// The bytes that `sizes` adds for the `sys` records.
-fn subject_fixed(subject: &Subject) -> u64 {
+fn fixed_bytes(subject: &TestStore) -> u64 {
     let inner = &subject.store().0;
-    let rows = inner.written_bytes.load(std::sync::atomic::Ordering::Acquire)
+    let records = inner.written_bytes.load(std::sync::atomic::Ordering::Acquire)
         - inner.freed_bytes.load(std::sync::atomic::Ordering::Acquire);
-    subject.store().sizes().in_use_bytes - rows
+    subject.store().sizes().in_use_bytes - records
 }
 
 #[test]
-fn random_histories_are_those_of_the_model() {
+fn random_histories_match_the_model() {
     for seed in 0..6_u64 {
         println!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let mut model = Model { revision: 1, compacted: -1, ..Model::default() };
-        let mut subject = Subject::new();
+        let mut subject = TestStore::new();
         for _ in 0..STEPS {
             step(&mut random, &mut model, &mut subject);
         }

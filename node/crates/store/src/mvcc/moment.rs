@@ -8,33 +8,33 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use crate::mvcc::ReadError;
-use crate::mvcc::found::Sink as _;
+use crate::mvcc::sink::RangeSink as _;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::meter::Meter;
-use crate::mvcc::query::{BadRevision, RangeAnswer, RangeQuery};
+use crate::mvcc::read_budget::ReadBudget;
+use crate::mvcc::query::{BadRevision, RangeResult, RangeQuery};
 use crate::mvcc::revision::ChangeId;
 use crate::mvcc::selection::Selection;
-use crate::mvcc::store::{Extent, Store, scan};
-use crate::storage::View;
+use crate::mvcc::store::{ScanExtent, Store, scan};
+use crate::storage::StorageView;
 
 /// The store and a view of it, set when the batch is committed. The view keeps old tables of the engine alive, so
 /// drop it soon. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Moment(Arc<OnceLock<(Store, View)>>);
+pub struct BatchView(Arc<OnceLock<(Store, StorageView)>>);
 
-impl PartialEq for Moment {
-    fn eq(&self, other: &Moment) -> bool {
+impl PartialEq for BatchView {
+    fn eq(&self, other: &BatchView) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl fmt::Debug for Moment {
+impl fmt::Debug for BatchView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Moment").field(&self.0.get().is_some()).finish()
     }
 }
 
-impl Moment {
+impl BatchView {
     /// Opens the view. The commit must call this before it publishes a compaction of the same batch.
     pub(super) fn set(&self, store: &Store) {
         let is_first = self.0.set((store.clone(), store.0.storage.view())).is_ok();
@@ -45,23 +45,23 @@ impl Moment {
     /// it, and must not have been compacted when the batch was applied.
     ///
     /// # Errors
-    /// Returns `Large` or `TooLarge` when the budget is used up.
-    pub fn range(&self, query: &RangeQuery, at: ChangeId, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
+    /// Returns `OverBudget` or `ResultTooLarge` when the budget is used up.
+    pub fn range(&self, query: &RangeQuery, at: ChangeId, budget: &mut ReadBudget) -> Result<RangeResult, ReadError> {
         let (store, view) = self.0.get().expect("responses leave the apply thread after the commit");
-        let mut selection = Selection::new(query, meter);
-        let count = match store.visit_as_of(query, at, meter, &mut selection) {
+        let mut selection = Selection::new(query, budget);
+        let count = match store.visit_as_of(query, at, budget, &mut selection) {
             Err(ReadError::Refused(BadRevision::Compacted { .. })) => {
                 let keys = KeyRange::from_wire(&query.key, &query.range_end);
-                if !meter.scans && !matches!(keys, KeyRange::One(_)) {
-                    return Err(ReadError::Large);
+                if !budget.allows_scans && !matches!(keys, KeyRange::One(_)) {
+                    return Err(ReadError::OverBudget);
                 }
                 selection.restart();
                 let limit = if query.count_only { Some(0) } else { query.fetch_limit() };
-                let extent = limit.map_or(Extent::All, Extent::FirstAndCount);
-                scan(view, keys, at, extent, query.wants_values(), meter, &mut selection)?
+                let extent = limit.map_or(ScanExtent::All, ScanExtent::FirstAndCount);
+                scan(view, keys, at, extent, query.wants_values(), budget, &mut selection)?
             }
             count => count?,
         };
-        selection.finish(count, at.main, meter)
+        selection.finish(count, at.main, budget)
     }
 }

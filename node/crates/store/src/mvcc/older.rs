@@ -8,15 +8,15 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::found::{Found, Sink};
+use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::key_index::KeyState;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::loader::Loader;
-use crate::mvcc::meter::Meter;
+use crate::mvcc::loader::ValueLoader;
+use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, RevRow};
-use crate::mvcc::store::{Extent, INDEX_KEYS_MAX, Inner, Published, States, found, row_at, scan, show};
-use crate::storage::{Space, StorageError, View};
+use crate::mvcc::record::{self, ChangeRecord};
+use crate::mvcc::store::{ScanExtent, INDEX_KEYS_MAX, StoreInner, PublishedState, KeyStates, found, record_at, scan, emit};
+use crate::storage::{Keyspace, StorageError, StorageView};
 
 /// The typical size of a change record.
 const CHANGE_BYTES: u64 = 128;
@@ -24,7 +24,7 @@ const CHANGE_BYTES: u64 = 128;
 const CHANGED_ONE_IN: usize = 8;
 
 /// A read at an older revision.
-pub(super) struct Older<'a> {
+pub(super) struct HistoricalRead<'a> {
     pub(super) keys: KeyRange<'a>,
     pub(super) at: ChangeId,
     /// The number of keys wanted. `None` for all.
@@ -35,87 +35,87 @@ pub(super) struct Older<'a> {
 }
 
 /// The range at the current revision.
-pub(super) struct Now {
+pub(super) struct CurrentRange {
     revision: Revision,
     count: usize,
     /// The number of changes that cost as much to read as a scan of the range.
-    worth_changes: usize,
+    break_even_changes: usize,
     /// The first keys, if the read is for a page.
-    first: States,
+    first: KeyStates,
 }
 
 /// The result of reading the changes since the older revision.
-struct Since {
+struct ChangesSince {
     /// The number of keys that the range held then.
     count: usize,
     /// The first key of the range that was deleted since. Below it, the key index has all keys of that revision.
     first_deleted: Option<Bytes>,
 }
 
-impl Older<'_> {
+impl HistoricalRead<'_> {
     /// The limit, if the read is for a page and counts the whole range.
     fn page(&self) -> Option<usize> {
         self.limit.filter(|_| self.is_counted && !matches!(self.keys, KeyRange::One(_)))
     }
 
     /// Copies what the read needs from the key index.
-    pub(super) fn look_at(&self, published: &Published) -> Now {
+    pub(super) fn capture(&self, published: &PublishedState) -> CurrentRange {
         let usage = published.index.usage(self.keys);
         let [count, worth] =
             [usage.keys, usage.bytes / CHANGE_BYTES].map(|it| usize::try_from(it).unwrap_or(usize::MAX));
         let first =
-            States::collect(&published.index, self.keys, self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX));
-        Now { revision: published.revision, count, worth_changes: count.max(worth), first }
+            KeyStates::collect(&published.index, self.keys, self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX));
+        CurrentRange { revision: published.revision, count, break_even_changes: count.max(worth), first }
     }
 
     /// Passes the keys up to the limit to `sink`, and returns the count.
     pub(super) fn read(
         &self,
-        inner: &Inner,
-        now: &Now,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
+        inner: &StoreInner,
+        now: &CurrentRange,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
     ) -> Result<usize, ReadError> {
         let view = inner.storage.view();
         if let Some(limit) = self.page()
-            && let Some(Since { count, first_deleted }) = count_back(&view, self.keys, self.at, now, meter)?
+            && let Some(ChangesSince { count, first_deleted }) = count_from_changes(&view, self.keys, self.at, now, budget)?
         {
             let known = now.first.iter().take_while(|(key, _)| first_deleted.as_deref().is_none_or(|gone| *key < gone));
-            self.read_page((inner, &view), known, limit.min(count), meter, sink)?;
+            self.read_page((inner, &view), known, limit.min(count), budget, sink)?;
             return Ok(count);
         }
-        let extent = if self.is_counted { Extent::FirstAndCount } else { Extent::First };
-        scan(&view, self.keys, self.at, self.limit.map_or(Extent::All, extent), self.values, meter, sink)
+        let extent = if self.is_counted { ScanExtent::FirstAndCount } else { ScanExtent::First };
+        scan(&view, self.keys, self.at, self.limit.map_or(ScanExtent::All, extent), self.values, budget, sink)
     }
 
-    /// Passes `left` keys to `sink`. `known` are index keys that include every key of that revision. A scan finds the rest.
+    /// Passes `left` keys to `sink`. `cached` are index keys that include every key of that revision. A scan finds the rest.
     fn read_page<'k>(
         &self,
-        (inner, view): (&Inner, &View),
+        (inner, view): (&StoreInner, &StorageView),
         known: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
         mut left: usize,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
     ) -> Result<(), ReadError> {
-        let (mut loader, mut lookups, mut last) = (Loader::new(inner), left.div_ceil(CHANGED_ONE_IN), None);
+        let (mut loader, mut lookups, mut last) = (ValueLoader::new(inner), left.div_ceil(CHANGED_ONE_IN), None);
         for (key, state) in known.take(left) {
             let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
-            let mut show = |found: Found<'_>| {
+            let mut emit_key = |found: KeyValueRef<'_>| {
                 (left, bytes) = (left - 1, bytes + found.value.len());
-                flow = show(found, sink);
+                flow = emit(found, sink);
             };
             if state.modified > self.at {
                 let Some(fewer) = lookups.checked_sub(1) else { break };
                 lookups = fewer;
-                if let Some((id, row)) = row_at(view, key, self.at)? {
-                    show(found(key, id, &row, self.values)?);
+                if let Some((id, record)) = record_at(view, key, self.at)? {
+                    emit_key(found(key, id, &record, self.values)?);
                 }
             } else if !self.values {
-                show(Found::key_only(key, state));
-            } else if !loader.load(key, state, |value| show(Found::new(key, state, value)))? {
+                emit_key(KeyValueRef::key_only(key, state));
+            } else if !loader.load(key, state, |value| emit_key(KeyValueRef::new(key, state, value)))? {
                 break;
             }
-            meter.look(bytes)?;
+            budget.charge(bytes)?;
             if flow.is_break() {
                 return Ok(());
             }
@@ -126,44 +126,44 @@ impl Older<'_> {
             KeyRange::Span(_, end) => KeyRange::Span(&from, end),
             KeyRange::One(_) | KeyRange::From(_) => KeyRange::From(&from),
         };
-        scan(view, rest, self.at, Extent::First(left), self.values, meter, sink).map(drop)
+        scan(view, rest, self.at, ScanExtent::First(left), self.values, budget, sink).map(drop)
     }
 }
 
 /// Counts the keys that the range held at an older change, from the creates and deletes since. `None` when so much has changed
 /// that a scan of the range is cheaper.
-fn count_back(
-    view: &View,
+fn count_from_changes(
+    view: &StorageView,
     keys: KeyRange<'_>,
     at: ChangeId,
-    now: &Now,
-    meter: &mut Meter,
-) -> Result<Option<Since>, ReadError> {
-    let first = row::rev_key(at);
-    let last = row::rev_key(ChangeId::end_of(now.revision));
+    now: &CurrentRange,
+    budget: &mut ReadBudget,
+) -> Result<Option<ChangesSince>, ReadError> {
+    let first = record::rev_key(at);
+    let last = record::rev_key(ChangeId::end_of(now.revision));
     // Each revision has at least one change.
     let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
-    if revisions > now.worth_changes {
+    if revisions > now.break_even_changes {
         return Ok(None);
     }
-    let (mut since, mut rows) = (Since { count: now.count, first_deleted: None }, 0);
-    for found in view.scan(Space::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
+    let (mut since, mut records) = (ChangesSince { count: now.count, first_deleted: None }, 0);
+    for found in view.scan(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))).rev() {
         let (_, value) = found?;
-        meter.look(value.len())?;
-        let rev_row = RevRow::decode(&value).ok_or(StorageError::Damaged { what: "a change record is malformed" })?;
-        rows += 1;
-        if rows > now.worth_changes {
+        budget.charge(value.len())?;
+        let change_record = ChangeRecord::decode(&value).ok_or(StorageError::CorruptRecord { what: "a change record is malformed" })?;
+        records += 1;
+        if records > now.break_even_changes {
             return Ok(None);
         }
-        if !keys.contains(&rev_row.key) {
+        if !keys.contains(&change_record.key) {
             continue;
         }
         // The scan runs backwards, so that the count is never negative.
-        match (rev_row.superseded_bytes > 0, rev_row.tombstone) {
+        match (change_record.superseded_bytes > 0, change_record.tombstone) {
             (false, false) => since.count -= 1,
             (true, true) => {
                 since.count += 1;
-                since.first_deleted = since.first_deleted.into_iter().chain([rev_row.key]).min();
+                since.first_deleted = since.first_deleted.into_iter().chain([change_record.key]).min();
             }
             (true, false) | (false, true) => {}
         }
@@ -176,7 +176,7 @@ mod tests {
     use rand::prelude::*;
 
     use super::*;
-    use crate::mvcc::AppliedMark;
+    use crate::mvcc::LastApplied;
     use crate::mvcc::query::RangeQuery;
     use crate::mvcc::store::tests::filled;
 
@@ -199,7 +199,7 @@ mod tests {
                     lease => drop(txn.put(key.into(), lease.to_string().into(), lease)),
                 }
                 txn.finish();
-                writer.commit(AppliedMark::default()).unwrap();
+                writer.commit(LastApplied::default()).unwrap();
                 let now = store.range(&query).unwrap();
                 assert_eq!((&now.kvs, now.count, now.more), (&then.kvs, then.count, then.more));
             }
@@ -207,10 +207,10 @@ mod tests {
     }
 
     #[test]
-    fn a_page_of_a_moment_ago_does_not_look_at_other_versions() {
+    fn a_page_at_a_recent_revision_does_not_scan_other_versions() {
         let (_dir, store, _writer) = filled(100);
         let query = RangeQuery { revision: store.revision().0 - 1, ..page(0, 50) };
-        let answer = store.range_within(&query, &mut Meter { keys: 55, ..Meter::UNBOUNDED });
+        let answer = store.range_within(&query, &mut ReadBudget { keys: 55, ..ReadBudget::UNBOUNDED });
         assert_eq!(answer.unwrap().kvs.len(), 50);
     }
 }

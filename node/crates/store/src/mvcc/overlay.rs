@@ -15,14 +15,14 @@ use crate::mvcc::key_ranges::KeyRanges;
 #[derive(Default)]
 pub(super) struct Overlay {
     /// The changed keys. `None` for a deleted key.
-    keys: BTreeMap<Bytes, Option<Put>>,
+    keys: BTreeMap<Bytes, Option<OverlayPut>>,
     /// Ranges whose keys in the index are all deleted.
-    emptied: KeyRanges,
+    deleted_ranges: KeyRanges,
 }
 
 /// A key that the batch has put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Put {
+pub(super) struct OverlayPut {
     pub(super) state: KeyState,
     /// The index of the key's last change within the batch.
     pub(super) change: usize,
@@ -30,18 +30,18 @@ pub(super) struct Put {
 
 impl Overlay {
     pub(super) fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.emptied.is_empty()
+        self.keys.is_empty() && self.deleted_ranges.is_empty()
     }
 
     /// The batch's change to a key. `None` when the key is as in the index, and `Some(None)` when it is deleted.
-    pub(super) fn get(&self, key: &[u8]) -> Option<Option<Put>> {
+    pub(super) fn get(&self, key: &[u8]) -> Option<Option<OverlayPut>> {
         match self.keys.get(key) {
             Some(put) => Some(*put),
-            None => self.emptied.contains(key).then_some(None),
+            None => self.deleted_ranges.contains(key).then_some(None),
         }
     }
 
-    pub(super) fn put(&mut self, key: Bytes, put: Put) {
+    pub(super) fn put(&mut self, key: Bytes, put: OverlayPut) {
         self.keys.insert(key, Some(put));
     }
 
@@ -55,11 +55,11 @@ impl Overlay {
         if !range.is_empty() {
             let bounds = (Bound::Included(Bytes::copy_from_slice(range.start())), owned(range.end()));
             self.keys.extract_if(bounds, |_, _| true).for_each(drop);
-            self.emptied.insert(range);
+            self.deleted_ranges.insert(range);
         }
     }
 
-    pub(super) fn puts(&self) -> impl Iterator<Item = &Put> {
+    pub(super) fn puts(&self) -> impl Iterator<Item = &OverlayPut> {
         self.keys.values().flatten()
     }
 
@@ -74,7 +74,7 @@ impl Overlay {
             return;
         }
         let mut pending = self.keys.range::<[u8], _>((Bound::Included(range.start()), range.end())).peekable();
-        let mut show = |key: &[u8], state: Option<&KeyState>| match state {
+        let mut emit = |key: &[u8], state: Option<&KeyState>| match state {
             Some(state) => f(key, state),
             None => ControlFlow::Continue(()),
         };
@@ -82,10 +82,10 @@ impl Overlay {
         let one = [range];
         let rest;
         let parts = match range {
-            KeyRange::One(key) if self.emptied.contains(key) => &[][..],
+            KeyRange::One(key) if self.deleted_ranges.contains(key) => &[][..],
             KeyRange::One(_) => &one,
             KeyRange::Span(..) | KeyRange::From(_) => {
-                rest = self.emptied.rest(range);
+                rest = self.deleted_ranges.uncovered(range);
                 &rest[..]
             }
         };
@@ -94,11 +94,11 @@ impl Overlay {
                 while flow.is_continue()
                     && let Some((before, put)) = pending.next_if(|(before, _)| before[..] < *key)
                 {
-                    flow = show(before, put.as_ref().map(|put| &put.state));
+                    flow = emit(before, put.as_ref().map(|put| &put.state));
                 }
                 if flow.is_continue() {
                     let over = pending.next_if(|(same, _)| same[..] == *key);
-                    flow = show(key, over.map_or(Some(state), |(_, put)| put.as_ref().map(|put| &put.state)));
+                    flow = emit(key, over.map_or(Some(state), |(_, put)| put.as_ref().map(|put| &put.state)));
                 }
                 flow
             });
@@ -106,13 +106,13 @@ impl Overlay {
         while flow.is_continue()
             && let Some((key, put)) = pending.next()
         {
-            flow = show(key, put.as_ref().map(|put| &put.state));
+            flow = emit(key, put.as_ref().map(|put| &put.state));
         }
     }
 
     /// Writes the changes into the index.
-    pub(super) fn fold_into(self, index: &mut KeyIndex) {
-        for range in self.emptied.iter() {
+    pub(super) fn merge_into(self, index: &mut KeyIndex) {
+        for range in self.deleted_ranges.iter() {
             index.remove_range(range);
         }
         for (key, put) in &self.keys {
@@ -139,16 +139,16 @@ mod tests {
 
     fn state(number: i64) -> KeyState {
         let modified = ChangeId { main: Revision(number), sub: 0 };
-        KeyState { modified, created: Revision(1), version: 1, lease: 0, row_bytes: 10 }
+        KeyState { modified, created: Revision(1), version: 1, lease: 0, record_bytes: 10 }
     }
 
     fn seen(
         range: KeyRange<'_>,
         limit: usize,
-        show: impl FnOnce(&mut dyn FnMut(&[u8], &KeyState) -> ControlFlow<()>),
+        emit: impl FnOnce(&mut dyn FnMut(&[u8], &KeyState) -> ControlFlow<()>),
     ) -> Vec<(Vec<u8>, KeyState)> {
         let mut seen = Vec::new();
-        show(&mut |key, state| {
+        emit(&mut |key, state| {
             assert!(range.contains(key), "{range:?}");
             seen.push((key.to_vec(), *state));
             if seen.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -158,7 +158,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Op {
-        Put(Vec<u8>),
+        OverlayPut(Vec<u8>),
         Delete(Vec<u8>),
         Empty(Vec<u8>, Vec<u8>),
     }
@@ -170,7 +170,7 @@ mod tests {
     fn op() -> impl Strategy<Value = Op> {
         let empty = (key(), key()).prop_filter("several keys", |(_, end)| !end.is_empty());
         prop_oneof![
-            4 => key().prop_map(Op::Put),
+            4 => key().prop_map(Op::OverlayPut),
             2 => key().prop_map(Op::Delete),
             2 => empty.prop_map(|(key, end)| Op::Empty(key, end)),
         ]
@@ -178,7 +178,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_batch_sees_the_index_with_what_it_did(
+        fn a_batch_sees_the_index_with_its_own_changes(
             keys in prop::collection::btree_set(key(), 0..9),
             ops in prop::collection::vec(op(), 0..9),
             ranges in prop::collection::vec((key(), key(), 1..4_usize), 9),
@@ -190,8 +190,8 @@ mod tests {
             }
             for (number, op) in (2..).zip(ops) {
                 match op {
-                    Op::Put(key) => {
-                        overlay.put(key.clone().into(), Put { state: state(number), change: 0 });
+                    Op::OverlayPut(key) => {
+                        overlay.put(key.clone().into(), OverlayPut { state: state(number), change: 0 });
                         model.insert(key, state(number));
                     }
                     Op::Delete(key) => {
@@ -213,7 +213,7 @@ mod tests {
                 let now = overlay.get(key).map_or_else(|| index.get(key), |put| put.map(|put| put.state));
                 prop_assert_eq!(now, model.get(key).copied());
             }
-            overlay.fold_into(&mut index);
+            overlay.merge_into(&mut index);
             let all = seen(KeyRange::ALL, usize::MAX, |f| index.visit(KeyRange::ALL, |key, state| f(key, state)));
             prop_assert_eq!(all, model.into_iter().collect::<Vec<_>>());
         }

@@ -9,47 +9,47 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::mvcc::ReadError;
-use crate::mvcc::found::Sink;
+use crate::mvcc::sink::RangeSink;
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::meter::Meter;
+use crate::mvcc::read_budget::ReadBudget;
 use crate::mvcc::query::{BadRevision, RangeQuery};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::store::{Extent, Store, scan};
+use crate::mvcc::store::{ScanExtent, Store, scan};
 
 /// The pinned revisions.
-pub(super) struct Pins(
+pub(super) struct RevisionPins(
     // A lock, because readers pin on any thread while the disk thread checks. It is held for map operations only.
-    Mutex<State>,
+    Mutex<PinState>,
 );
 
-struct State {
+struct PinState {
     /// The number of readers of each revision.
     readers: BTreeMap<Revision, usize>,
     /// The store may lack versions that were superseded at or below this revision.
     removed: Revision,
 }
 
-impl Pins {
-    pub(super) fn new(removed: Revision) -> Pins {
-        Pins(Mutex::new(State { readers: BTreeMap::new(), removed }))
+impl RevisionPins {
+    pub(super) fn new(removed: Revision) -> RevisionPins {
+        RevisionPins(Mutex::new(PinState { readers: BTreeMap::new(), removed }))
     }
 
     /// Notes that versions superseded at or below this revision are removed from now on.
-    pub(super) fn remove(&self, to: Revision) {
+    pub(super) fn mark_removed(&self, to: Revision) {
         let mut state = self.0.lock();
         state.removed = state.removed.max(to);
     }
 }
 
 /// Keeps a revision readable until it is dropped.
-pub struct Pin {
+pub struct RevisionPin {
     store: Store,
     at: Revision,
 }
 
 impl Store {
     /// Keeps a revision readable. 0 means the current one. Returns the current revision too.
-    pub(super) fn pin(&self, revision: i64) -> Result<(Pin, Revision), ReadError> {
+    pub(super) fn pin(&self, revision: i64) -> Result<(RevisionPin, Revision), ReadError> {
         // Takes the lock first, so that no later compaction can remove anything before the pin is there.
         let mut state = self.0.pins.0.lock();
         // Loaded before the current revision, which then is never below it.
@@ -63,18 +63,18 @@ impl Store {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted }));
         }
         *state.readers.entry(at).or_default() += 1;
-        Ok((Pin { store: self.clone(), at }, current))
+        Ok((RevisionPin { store: self.clone(), at }, current))
     }
 
     /// Whether a reader has pinned versions that a compaction up to this revision would remove.
-    pub fn is_read_below(&self, to: Revision) -> bool {
+    pub fn is_pinned_below(&self, to: Revision) -> bool {
         let state = self.0.pins.0.lock();
         // Skips readers that an earlier compaction did not wait for. They can't continue anyway.
         state.removed < to && state.readers.range(state.removed..to).next().is_some()
     }
 }
 
-impl Pin {
+impl RevisionPin {
     pub(super) fn at(&self) -> Revision {
         self.at
     }
@@ -92,16 +92,16 @@ impl Pin {
     }
 
     /// Passes the keys of the query's range from `from` on to `sink`, until it breaks.
-    pub fn visit(&self, query: &RangeQuery, from: &[u8], sink: &mut dyn Sink) -> Result<(), ReadError> {
+    pub fn visit(&self, query: &RangeQuery, from: &[u8], sink: &mut dyn RangeSink) -> Result<(), ReadError> {
         let keys = KeyRange::from_wire(from, &query.range_end);
         let view = self.store.0.storage.view();
         let (at, values) = (ChangeId::end_of(self.at), query.wants_values());
-        scan(&view, keys, at, Extent::All, values, &mut Meter::UNBOUNDED.clone(), sink)?;
+        scan(&view, keys, at, ScanExtent::All, values, &mut ReadBudget::UNBOUNDED.clone(), sink)?;
         self.check()
     }
 }
 
-impl Drop for Pin {
+impl Drop for RevisionPin {
     fn drop(&mut self) {
         let mut state = self.store.0.pins.0.lock();
         let readers = state.readers.get_mut(&self.at).expect("a pin is counted until it is dropped");
@@ -118,11 +118,11 @@ mod tests {
     use kuorum_proto::mvccpb::KeyValue;
 
     use super::*;
-    use crate::mvcc::AppliedMark;
+    use crate::mvcc::LastApplied;
     use crate::mvcc::store::tests::filled;
 
     #[test]
-    fn a_revision_is_read_bit_by_bit_until_a_compaction_waits_no_more() {
+    fn a_pinned_revision_is_readable_until_physical_compaction() {
         const KEYS: usize = 20;
         let (_dir, store, mut writer) = filled(KEYS);
         let all = RangeQuery { key: "\0".into(), range_end: "\0".into(), ..RangeQuery::default() };
@@ -141,12 +141,12 @@ mod tests {
             }
             let to = writer.revision();
             writer.compact(to).unwrap();
-            writer.commit(AppliedMark::default()).unwrap();
+            writer.commit(LastApplied::default()).unwrap();
             to
         };
         let to = change("later");
-        assert!(store.is_read_below(to) && !store.is_read_below(pin.at()));
-        let rest = |pin: &Pin| {
+        assert!(store.is_pinned_below(to) && !store.is_pinned_below(pin.at()));
+        let rest = |pin: &RevisionPin| {
             let mut rest: Vec<KeyValue> = Vec::new();
             pin.visit(&all, b"00007", &mut rest).map(|()| rest)
         };
@@ -156,7 +156,7 @@ mod tests {
         assert!(matches!(rest(&pin), Err(ReadError::Refused(BadRevision::Compacted { .. }))));
         // A reader that can't continue delays no compaction, and new readers are served.
         let later = change("latest");
-        assert!(!store.is_read_below(later));
+        assert!(!store.is_pinned_below(later));
         let (newer, _) = store.visit_and_pin(&all, &mut seen).unwrap();
         drop((pin, newer));
         assert!(store.0.pins.0.lock().readers.is_empty());

@@ -57,7 +57,7 @@ pub enum SortTarget {
 
 /// The result of a [`RangeQuery`].
 #[derive(Clone, Debug, Default)]
-pub struct RangeAnswer {
+pub struct RangeResult {
     pub kvs: Vec<KeyValue>,
     /// True when the limit left out keys of the range.
     pub more: bool,
@@ -84,7 +84,7 @@ pub struct Change {
     /// The stored key-value for a put. For a delete it has only the key and the mod revision, as on etcd's wire.
     pub kv: KeyValue,
     /// The version that the change replaced.
-    pub previous: Previous,
+    pub previous: PreviousVersion,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +95,7 @@ pub enum ChangeKind {
 
 /// The version that a change replaced, as far as it is known without a read.
 #[derive(Clone, Debug)]
-pub enum Previous {
+pub enum PreviousVersion {
     /// The key did not exist.
     Absent,
     /// The version was loaded or cached at the time of the change.

@@ -5,8 +5,8 @@ use std::cmp::Ordering;
 
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::found::Found;
-use crate::mvcc::query::{RangeAnswer, RangeQuery, SortOrder, SortTarget};
+use crate::mvcc::sink::KeyValueRef;
+use crate::mvcc::query::{RangeResult, RangeQuery, SortOrder, SortTarget};
 use crate::mvcc::revision::Revision;
 
 impl RangeQuery {
@@ -36,9 +36,9 @@ impl RangeQuery {
 }
 
 /// Turns the fetched key-values into the result.
-pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeAnswer {
+pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeResult {
     if query.has_bounds() {
-        kvs.retain(|kv| within_bounds(query, Found::of(kv)));
+        kvs.retain(|kv| within_bounds(query, KeyValueRef::of(kv)));
     }
     sort(query.target, query.order, &mut kvs);
     let mut more = false;
@@ -55,10 +55,10 @@ pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision
         }
     }
     let count = i64::try_from(count).expect("fewer keys than bytes of memory");
-    RangeAnswer { kvs, more, count, revision }
+    RangeResult { kvs, more, count, revision }
 }
 
-pub(super) fn within_bounds(query: &RangeQuery, found: Found<'_>) -> bool {
+pub(super) fn within_bounds(query: &RangeQuery, found: KeyValueRef<'_>) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(found.modified.0, query.min_mod_revision, query.max_mod_revision)
         && within(found.created.0, query.min_create_revision, query.max_create_revision)
@@ -68,12 +68,12 @@ pub(super) fn within_bounds(query: &RangeQuery, found: Found<'_>) -> bool {
 pub fn sort(target: SortTarget, order: SortOrder, kvs: &mut [KeyValue]) {
     // They come in key order already.
     if target != SortTarget::Key || order == SortOrder::Descend {
-        kvs.sort_by(|a, b| compare(target, order, Found::of(a), Found::of(b)));
+        kvs.sort_by(|a, b| compare(target, order, KeyValueRef::of(a), KeyValueRef::of(b)));
     }
 }
 
 /// Compares two key-values in the requested order. Without an order the lesser one goes first.
-pub(super) fn compare(target: SortTarget, order: SortOrder, a: Found<'_>, b: Found<'_>) -> Ordering {
+pub(super) fn compare(target: SortTarget, order: SortOrder, a: KeyValueRef<'_>, b: KeyValueRef<'_>) -> Ordering {
     let ascending = match target {
         SortTarget::Key => a.key.cmp(b.key),
         SortTarget::Version => a.version.cmp(&b.version),

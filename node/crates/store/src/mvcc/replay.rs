@@ -7,15 +7,15 @@ use std::ops::{Bound, Range};
 
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, PutFacts, RevRow};
-use crate::storage::{Row, Space, StorageError, View};
+use crate::mvcc::record::{self, PutMetadata, ChangeRecord};
+use crate::storage::{Record, Keyspace, StorageError, StorageView};
 
 /// The memory of a chunk. Small in tests, so that they have many chunks.
-const PART_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
+const CHUNK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 
 /// Changes sorted by key. Those of one key keep their revision order.
 #[derive(Default)]
-struct Part {
+struct ReplayChunk {
     keys: Vec<u8>,
     /// The span of each key in `keys`, and its new state unless it was deleted.
     changes: Vec<(Range<usize>, Option<KeyState>)>,
@@ -24,57 +24,57 @@ struct Part {
 
 /// Applies the changes after the checkpoint to the index. Returns false when a put's record lacks the key's metadata.
 pub(super) fn replay(
-    view: &View,
-    dumped: Revision,
+    view: &StorageView,
+    checkpointed: Revision,
     revision: Revision,
     index: &mut KeyIndex,
 ) -> Result<bool, StorageError> {
-    let after = row::rev_key(ChangeId { main: dumped, sub: u32::MAX });
-    let last = row::rev_key(ChangeId { main: revision, sub: u32::MAX });
-    let mut rows = view.scan(Space::Rev, (Bound::Excluded(&after), Bound::Included(&last)));
-    let mut next = Part::read(&mut rows)?;
-    while let Some(mut part) = next {
-        if part.is_last {
-            part.carry_out(index);
+    let after = record::rev_key(ChangeId { main: checkpointed, sub: u32::MAX });
+    let last = record::rev_key(ChangeId { main: revision, sub: u32::MAX });
+    let mut records = view.scan(Keyspace::Rev, (Bound::Excluded(&after), Bound::Included(&last)));
+    let mut next = ReplayChunk::read(&mut records)?;
+    while let Some(mut chunk) = next {
+        if chunk.is_last {
+            chunk.apply(index);
             return Ok(true);
         }
         next = std::thread::scope(|scope| {
-            std::thread::Builder::new().spawn_scoped(scope, || part.carry_out(index)).ok();
-            Part::read(&mut rows)
+            std::thread::Builder::new().spawn_scoped(scope, || chunk.apply(index)).ok();
+            ReplayChunk::read(&mut records)
         })?;
         // The chunk is empty by now, unless the thread could not be spawned.
-        part.carry_out(index);
+        chunk.apply(index);
     }
     Ok(false)
 }
 
-impl Part {
+impl ReplayChunk {
     /// Returns `None` when a put's record lacks the key's metadata.
-    fn read(rows: &mut impl Iterator<Item = Result<Row, StorageError>>) -> Result<Option<Part>, StorageError> {
-        let mut part = Part::default();
-        while part.keys.len() + size_of_val(&part.changes[..]) < PART_BYTES {
-            let Some((row_key, value)) = rows.next().transpose()? else {
-                part.is_last = true;
+    fn read(records: &mut impl Iterator<Item = Result<Record, StorageError>>) -> Result<Option<ReplayChunk>, StorageError> {
+        let mut chunk = ReplayChunk::default();
+        while chunk.keys.len() + size_of_val(&chunk.changes[..]) < CHUNK_BYTES {
+            let Some((record_key, value)) = records.next().transpose()? else {
+                chunk.is_last = true;
                 break;
             };
-            let (Some(modified), Some(change)) = (row::parse_rev_key(&row_key), RevRow::decode(&value)) else {
-                return Err(StorageError::Damaged { what: "a change record is malformed" });
+            let (Some(modified), Some(change)) = (record::parse_rev_key(&record_key), ChangeRecord::decode(&value)) else {
+                return Err(StorageError::CorruptRecord { what: "a change record is malformed" });
             };
             let state = match change.put {
-                Some(PutFacts { created, version, lease }) => {
-                    Some(KeyState { modified, created, version, lease, row_bytes: change.row_bytes })
+                Some(PutMetadata { created, version, lease }) => {
+                    Some(KeyState { modified, created, version, lease, record_bytes: change.record_bytes })
                 }
                 None if change.tombstone => None,
                 None => return Ok(None),
             };
-            part.changes.push((part.keys.len()..part.keys.len() + change.key.len(), state));
-            part.keys.extend_from_slice(&change.key);
+            chunk.changes.push((chunk.keys.len()..chunk.keys.len() + change.key.len(), state));
+            chunk.keys.extend_from_slice(&change.key);
         }
-        part.changes.sort_by_key(|(key, _)| &part.keys[key.clone()]);
-        Ok(Some(part))
+        chunk.changes.sort_by_key(|(key, _)| &chunk.keys[key.clone()]);
+        Ok(Some(chunk))
     }
 
-    fn carry_out(&mut self, index: &mut KeyIndex) {
+    fn apply(&mut self, index: &mut KeyIndex) {
         for (key, state) in self.changes.drain(..) {
             match state {
                 Some(state) => index.insert(&self.keys[key], state),

@@ -22,33 +22,33 @@ const ID_BYTES: usize = 12;
 
 const FLAGS_BYTES: usize = 1;
 const TOMBSTONE: u8 = 1;
-/// A flag of a change record: it repeats the version's metadata, see [`PutFacts`].
+/// A flag of a change record: it repeats the version's metadata, see [`PutMetadata`].
 const HAS_PUT: u8 = 2;
 
 /// A stored version of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Version {
+pub enum VersionRecord {
     Value { created: Revision, version: i64, lease: i64, value: Bytes },
     Tombstone,
 }
 
 /// A stored change.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RevRow {
+pub struct ChangeRecord {
     pub tombstone: bool,
     /// The size of the version's record in `kv`.
-    pub row_bytes: u32,
+    pub record_bytes: u32,
     /// The size of the record that this version superseded. 0 when there was none.
     pub superseded_bytes: u32,
     /// Lets startup replay changes without reading their versions. `None` for a delete, in records restored from a snapshot,
     /// and in any stored record without the flag [`HAS_PUT`].
-    pub put: Option<PutFacts>,
+    pub put: Option<PutMetadata>,
     pub key: Bytes,
 }
 
 /// The state of a key after a put, without the value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PutFacts {
+pub struct PutMetadata {
     pub created: Revision,
     pub version: i64,
     pub lease: i64,
@@ -70,11 +70,11 @@ pub(crate) fn escapes(key: &[u8]) -> usize {
 }
 
 /// The bytes of a user key and its value, derived from their record's size. `escapes` is the key's escape count.
-pub(crate) fn pair_bytes(row_bytes: u32, escapes: usize, facts: PutFacts) -> u64 {
-    let PutFacts { created, version, lease } = facts;
+pub(crate) fn pair_bytes(record_bytes: u32, escapes: usize, metadata: PutMetadata) -> u64 {
+    let PutMetadata { created, version, lease } = metadata;
     let numbers = [created.0, version, lease].map(|number| encoded_len_varint(number.cast_unsigned()));
-    let beside = escapes + TERMINATOR.len() + ID_BYTES + FLAGS_BYTES + numbers.iter().sum::<usize>();
-    u64::from(row_bytes).saturating_sub(beside as u64)
+    let overhead = escapes + TERMINATOR.len() + ID_BYTES + FLAGS_BYTES + numbers.iter().sum::<usize>();
+    u64::from(record_bytes).saturating_sub(overhead as u64)
 }
 
 /// The common prefix of the record keys of all versions of this key.
@@ -94,18 +94,18 @@ pub(crate) fn kv_bound(key: &[u8]) -> Vec<u8> {
 
 /// The record key of one version.
 pub fn kv_key(key: &[u8], id: ChangeId) -> Vec<u8> {
-    version_of(kv_prefix(key), id)
+    version_key(kv_prefix(key), id)
 }
 
 /// The record key of one version. `prefix` comes from [`kv_prefix`].
-pub(crate) fn version_of(mut prefix: Vec<u8>, id: ChangeId) -> Vec<u8> {
+pub(crate) fn version_key(mut prefix: Vec<u8>, id: ChangeId) -> Vec<u8> {
     prefix.extend_from_slice(&(!id.main.0).to_be_bytes());
     prefix.extend_from_slice(&(!id.sub).to_be_bytes());
     prefix
 }
 
 /// A bound after every version of a key and before the next key. `prefix` comes from [`kv_prefix`].
-pub(crate) fn behind_versions(mut prefix: Vec<u8>) -> Vec<u8> {
+pub(crate) fn after_versions(mut prefix: Vec<u8>) -> Vec<u8> {
     let last = prefix.last_mut().expect("a prefix ends with a terminator");
     // The new byte lies between that of the terminator and that of an escaped zero.
     *last += 1;
@@ -113,9 +113,9 @@ pub(crate) fn behind_versions(mut prefix: Vec<u8>) -> Vec<u8> {
 }
 
 /// Splits a record key of `kv` into the escaped user key with its terminator, and the change id.
-pub fn split_kv_key(row_key: &[u8]) -> Option<(&[u8], ChangeId)> {
-    let at = row_key.len().checked_sub(ID_BYTES)?;
-    let (prefix, id) = row_key.split_at(at);
+pub fn split_kv_key(record_key: &[u8]) -> Option<(&[u8], ChangeId)> {
+    let at = record_key.len().checked_sub(ID_BYTES)?;
+    let (prefix, id) = record_key.split_at(at);
     if !prefix.ends_with(&TERMINATOR) {
         return None;
     }
@@ -146,11 +146,11 @@ pub(crate) fn unescape_into(prefix: &[u8], key: &mut Vec<u8>) {
     key.extend_from_slice(rest);
 }
 
-impl Version {
+impl VersionRecord {
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Version::Tombstone => vec![TOMBSTONE],
-            Version::Value { created, version, lease, value } => {
+            VersionRecord::Tombstone => vec![TOMBSTONE],
+            VersionRecord::Value { created, version, lease, value } => {
                 let mut out = Vec::with_capacity(value.len() + 16);
                 out.push(0);
                 encode_varint(created.0.cast_unsigned(), &mut out);
@@ -163,18 +163,18 @@ impl Version {
     }
 
     /// Decodes a record. The user value is a slice of it.
-    pub fn decode(row: &Bytes) -> Option<Version> {
-        if is_tombstone(row) {
-            return Some(Version::Tombstone);
+    pub fn decode(record: &Bytes) -> Option<VersionRecord> {
+        if is_tombstone(record) {
+            return Some(VersionRecord::Tombstone);
         }
-        let ValueRow { created, version, lease, value } = value_row(row)?;
-        Some(Version::Value { created, version, lease, value: row.slice_ref(value) })
+        let ValueRecord { created, version, lease, value } = value_record(record)?;
+        Some(VersionRecord::Value { created, version, lease, value: record.slice_ref(value) })
     }
 }
 
 /// A version's record, decoded without a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ValueRow<'a> {
+pub struct ValueRecord<'a> {
     pub created: Revision,
     pub version: i64,
     pub lease: i64,
@@ -182,19 +182,19 @@ pub struct ValueRow<'a> {
 }
 
 /// Decodes a version's record without a copy. `None` for a tombstone or a corrupt record.
-pub(crate) fn value_row(row: &[u8]) -> Option<ValueRow<'_>> {
-    let (flags, mut rest) = row.split_first()?;
+pub(crate) fn value_record(record: &[u8]) -> Option<ValueRecord<'_>> {
+    let (flags, mut rest) = record.split_first()?;
     if flags & TOMBSTONE != 0 {
         return None;
     }
     let mut number = || decode_varint(&mut rest).ok().map(u64::cast_signed);
     let (created, version, lease) = (Revision(number()?), number()?, number()?);
-    Some(ValueRow { created, version, lease, value: rest })
+    Some(ValueRecord { created, version, lease, value: rest })
 }
 
 /// Whether a record is a tombstone. Reads only the flags.
-pub fn is_tombstone(row: &[u8]) -> bool {
-    row.first().is_some_and(|flags| flags & TOMBSTONE != 0)
+pub fn is_tombstone(record: &[u8]) -> bool {
+    record.first().is_some_and(|flags| flags & TOMBSTONE != 0)
 }
 
 pub fn rev_key(id: ChangeId) -> [u8; ID_BYTES] {
@@ -204,41 +204,41 @@ pub fn rev_key(id: ChangeId) -> [u8; ID_BYTES] {
     out
 }
 
-pub(crate) fn parse_rev_key(row_key: &[u8]) -> Option<ChangeId> {
-    let (main, sub) = row_key.split_first_chunk::<8>()?;
+pub(crate) fn parse_rev_key(record_key: &[u8]) -> Option<ChangeId> {
+    let (main, sub) = record_key.split_first_chunk::<8>()?;
     let sub = u32::from_be_bytes(sub.try_into().ok()?);
     Some(ChangeId { main: Revision(i64::from_be_bytes(*main)), sub })
 }
 
-impl RevRow {
+impl ChangeRecord {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.key.len() + 20);
         out.push(if self.tombstone { TOMBSTONE } else { 0 } | if self.put.is_some() { HAS_PUT } else { 0 });
-        encode_varint(self.row_bytes.into(), &mut out);
+        encode_varint(self.record_bytes.into(), &mut out);
         encode_varint(self.superseded_bytes.into(), &mut out);
-        if let Some(PutFacts { created, version, lease }) = self.put {
+        if let Some(PutMetadata { created, version, lease }) = self.put {
             [created.0, version, lease].into_iter().for_each(|number| encode_varint(number.cast_unsigned(), &mut out));
         }
         out.extend_from_slice(&self.key);
         out
     }
 
-    pub fn decode(row: &Bytes) -> Option<RevRow> {
-        let mut rest = row.clone();
+    pub fn decode(record: &Bytes) -> Option<ChangeRecord> {
+        let mut rest = record.clone();
         if !rest.has_remaining() {
             return None;
         }
         let flags = rest.get_u8();
         let mut number = || decode_varint(&mut rest).ok();
-        let (row_bytes, superseded_bytes) = (u32::try_from(number()?).ok()?, u32::try_from(number()?).ok()?);
+        let (record_bytes, superseded_bytes) = (u32::try_from(number()?).ok()?, u32::try_from(number()?).ok()?);
         let put = if flags & HAS_PUT == 0 {
             None
         } else {
             let (created, version, lease) = (number()?, number()?, number()?);
             let created = Revision(created.cast_signed());
-            Some(PutFacts { created, version: version.cast_signed(), lease: lease.cast_signed() })
+            Some(PutMetadata { created, version: version.cast_signed(), lease: lease.cast_signed() })
         };
-        Some(RevRow { tombstone: flags & TOMBSTONE != 0, row_bytes, superseded_bytes, put, key: rest })
+        Some(ChangeRecord { tombstone: flags & TOMBSTONE != 0, record_bytes, superseded_bytes, put, key: rest })
     }
 }
 
@@ -257,52 +257,52 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_sort_by_key_then_newest_first(a in keys(), b in keys(), x in 1i64..5, y in 1i64..5, s in 0u32..3, t in 0u32..3) {
-            let by_rows = kv_key(&a, id(x, s)).cmp(&kv_key(&b, id(y, t)));
-            prop_assert_eq!(by_rows, a.cmp(&b).then(id(y, t).cmp(&id(x, s))));
+        fn records_sort_by_key_then_newest_first(a in keys(), b in keys(), x in 1i64..5, y in 1i64..5, s in 0u32..3, t in 0u32..3) {
+            let by_records = kv_key(&a, id(x, s)).cmp(&kv_key(&b, id(y, t)));
+            prop_assert_eq!(by_records, a.cmp(&b).then(id(y, t).cmp(&id(x, s))));
             prop_assert_eq!(rev_key(id(x, s)).cmp(&rev_key(id(y, t))), id(x, s).cmp(&id(y, t)));
         }
 
         #[test]
-        fn a_bound_stands_before_its_key_and_after_smaller_ones(a in keys(), b in keys(), x in 1i64..5) {
-            let row = kv_key(&a, id(x, 0));
-            prop_assert_eq!(kv_bound(&b) <= row, b <= a);
+        fn a_bound_sorts_before_its_key_and_after_smaller_ones(a in keys(), b in keys(), x in 1i64..5) {
+            let record = kv_key(&a, id(x, 0));
+            prop_assert_eq!(kv_bound(&b) <= record, b <= a);
         }
 
         #[test]
-        fn row_keys_give_back_key_and_id(key in keys(), main in 1i64.., sub: u32) {
-            let row = kv_key(&key, id(main, sub));
-            let (prefix, found) = split_kv_key(&row).unwrap();
+        fn record_keys_round_trip(key in keys(), main in 1i64.., sub: u32) {
+            let record = kv_key(&key, id(main, sub));
+            let (prefix, found) = split_kv_key(&record).unwrap();
             prop_assert_eq!((unescape(prefix), found), (key.clone(), id(main, sub)));
             prop_assert_eq!(prefix, kv_prefix(&key));
         }
 
         #[test]
-        fn values_come_back(created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
-            let stored = Version::Value { created: Revision(created), version, lease, value: value.into() };
-            prop_assert_eq!(Version::decode(&stored.encode().into()), Some(stored));
+        fn values_round_trip(created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
+            let stored = VersionRecord::Value { created: Revision(created), version, lease, value: value.into() };
+            prop_assert_eq!(VersionRecord::decode(&stored.encode().into()), Some(stored));
         }
 
         #[test]
-        fn a_row_s_size_tells_that_of_key_and_value(key in keys(), created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
-            let facts = PutFacts { created: Revision(created), version, lease };
+        fn record_size_gives_the_size_of_key_and_value(key in keys(), created in 1i64.., version in 1i64.., lease: i64, value: Vec<u8>) {
+            let metadata = PutMetadata { created: Revision(created), version, lease };
             let pair = (key.len() + value.len()) as u64;
-            let row = Version::Value { created: Revision(created), version, lease, value: value.into() }.encode();
-            let row_bytes = u32::try_from(kv_key(&key, id(7, 1)).len() + row.len()).unwrap();
-            prop_assert_eq!(pair_bytes(row_bytes, escapes(&key), facts), pair);
+            let record = VersionRecord::Value { created: Revision(created), version, lease, value: value.into() }.encode();
+            let record_bytes = u32::try_from(kv_key(&key, id(7, 1)).len() + record.len()).unwrap();
+            prop_assert_eq!(pair_bytes(record_bytes, escapes(&key), metadata), pair);
         }
 
         #[test]
-        fn changes_come_back(row_bytes: u32, superseded_bytes: u32, facts: Option<(i64, i64, i64)>, key: Vec<u8>) {
-            let put = facts.map(|(created, version, lease)| PutFacts { created: Revision(created), version, lease });
-            let change = RevRow { tombstone: put.is_none(), row_bytes, superseded_bytes, put, key: key.into() };
-            prop_assert_eq!(RevRow::decode(&change.encode().into()), Some(change));
+        fn changes_round_trip(record_bytes: u32, superseded_bytes: u32, metadata: Option<(i64, i64, i64)>, key: Vec<u8>) {
+            let put = metadata.map(|(created, version, lease)| PutMetadata { created: Revision(created), version, lease });
+            let change = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.into() };
+            prop_assert_eq!(ChangeRecord::decode(&change.encode().into()), Some(change));
         }
 
         #[test]
         fn no_bytes_make_decoding_panic(bytes: Vec<u8>) {
             let bytes = Bytes::from(bytes);
-            drop((Version::decode(&bytes), RevRow::decode(&bytes)));
+            drop((VersionRecord::decode(&bytes), ChangeRecord::decode(&bytes)));
             if let Some((prefix, _)) = split_kv_key(&bytes) {
                 unescape(prefix);
             }

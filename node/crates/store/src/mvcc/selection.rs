@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::found::{Found, Sink};
-use crate::mvcc::meter::Meter;
-use crate::mvcc::query::{RangeAnswer, RangeQuery, SortTarget};
+use crate::mvcc::sink::{KeyValueRef, RangeSink};
+use crate::mvcc::read_budget::ReadBudget;
+use crate::mvcc::query::{RangeResult, RangeQuery, SortTarget};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::{ReadError, range};
 
@@ -28,18 +28,18 @@ pub(super) struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     /// Makes an empty selection. It holds no more than the budget allows.
-    pub(super) fn new(query: &'a RangeQuery, meter: &Meter) -> Selection<'a> {
+    pub(super) fn new(query: &'a RangeQuery, budget: &ReadBudget) -> Selection<'a> {
         let needed = usize::try_from(query.limit).ok().filter(|limit| *limit > 0).map(|limit| limit.saturating_add(1));
         let (kvs, last_needed) = (Vec::new(), None);
-        Selection { query, kvs, needed, last_needed, bytes: 0, bytes_max: meter.kept_bytes }
+        Selection { query, kvs, needed, last_needed, bytes: 0, bytes_max: budget.result_bytes }
     }
 
     /// Returns the result, and charges its memory to the budget.
     ///
     /// # Errors
-    /// Returns `TooLarge` when the result exceeds the budget.
-    pub(super) fn finish(self, count: usize, current: Revision, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
-        meter.kept_bytes = self.bytes_max.checked_sub(self.bytes).ok_or(ReadError::TooLarge)?;
+    /// Returns `ResultTooLarge` when the result exceeds the budget.
+    pub(super) fn finish(self, count: usize, current: Revision, budget: &mut ReadBudget) -> Result<RangeResult, ReadError> {
+        budget.result_bytes = self.bytes_max.checked_sub(self.bytes).ok_or(ReadError::ResultTooLarge)?;
         Ok(range::finish(self.query, self.kvs, count, current))
     }
 
@@ -57,23 +57,23 @@ fn bytes_of(kv: &KeyValue) -> usize {
     KV_BYTES + kv.key.len() + kv.value.len()
 }
 
-impl Sink for Selection<'_> {
+impl RangeSink for Selection<'_> {
     fn restart(&mut self) {
         self.kvs.clear();
         self.last_needed = None;
         self.bytes = 0;
     }
 
-    fn wants(&self, found: Found<'_>) -> bool {
+    fn wants(&self, found: KeyValueRef<'_>) -> bool {
         let RangeQuery { target, order, .. } = *self.query;
         // Equal key-values keep their key order, and the earlier one was found first. Values are not known yet.
         let is_needed = |last| {
-            target == SortTarget::Value || range::compare(target, order, found, Found::of(last)) == Ordering::Less
+            target == SortTarget::Value || range::compare(target, order, found, KeyValueRef::of(last)) == Ordering::Less
         };
         range::within_bounds(self.query, found) && self.last_needed.as_ref().is_none_or(is_needed)
     }
 
-    fn push(&mut self, found: Found<'_>) -> ControlFlow<()> {
+    fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
         let kv = found.to_owned();
         self.bytes += bytes_of(&kv);
         self.kvs.push(kv);
@@ -103,7 +103,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_left_out_on_the_way_is_not_missed(
+        fn pruning_does_not_change_the_result(
             kvs in prop::collection::vec((1..5_i64, 1..9_i64, 1..4_i64, 0..4_u8), 0..60),
             limit in 0..7_i64,
             (target, order) in (0..5_usize, 0..3_usize),
@@ -119,31 +119,31 @@ mod tests {
                 max_mod_revision: bounds.1,
                 ..RangeQuery::default()
             };
-            let mut selection = Selection::new(&query, &Meter::UNBOUNDED);
+            let mut selection = Selection::new(&query, &ReadBudget::UNBOUNDED);
             for kv in &kvs {
-                let found = Found::of(kv);
-                if selection.wants(Found { value: &[], ..found }) {
+                let found = KeyValueRef::of(kv);
+                if selection.wants(KeyValueRef { value: &[], ..found }) {
                     prop_assert_eq!(selection.push(found), ControlFlow::Continue(()));
                 }
             }
             let kept = if limit > 0 { 2 * usize::try_from(limit).unwrap() + 2 } else { usize::MAX };
             prop_assert!(selection.kvs.len() < kept);
             let (count, current) = (kvs.len(), Revision(9));
-            let answer = selection.finish(count, current, &mut Meter::UNBOUNDED.clone()).unwrap();
+            let answer = selection.finish(count, current, &mut ReadBudget::UNBOUNDED.clone()).unwrap();
             let whole = range::finish(&query, kvs, count, current);
             prop_assert_eq!((answer.kvs, answer.more, answer.count), (whole.kvs, whole.more, whole.count));
         }
     }
 
     #[test]
-    fn what_takes_more_than_it_may_is_refused() {
+    fn a_result_over_budget_is_refused() {
         let query = RangeQuery::default();
         let kv = found(0, (1, 1, 1, 1));
-        let mut meter = Meter { kept_bytes: 3 * bytes_of(&kv), ..Meter::UNBOUNDED };
+        let mut budget = ReadBudget { result_bytes: 3 * bytes_of(&kv), ..ReadBudget::UNBOUNDED };
         let mut select = |keys: usize| {
-            let mut selection = Selection::new(&query, &meter);
-            let pushed = (0..keys).take_while(|_| selection.push(Found::of(&kv)).is_continue()).count();
-            (pushed, selection.finish(keys, Revision(1), &mut meter).is_ok())
+            let mut selection = Selection::new(&query, &budget);
+            let pushed = (0..keys).take_while(|_| selection.push(KeyValueRef::of(&kv)).is_continue()).count();
+            (pushed, selection.finish(keys, Revision(1), &mut budget).is_ok())
         };
         assert_eq!([select(2), select(2), select(1), select(1)], [(2, true), (1, false), (1, true), (0, false)]);
     }

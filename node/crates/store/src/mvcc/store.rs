@@ -1,7 +1,7 @@
 //! Reads of the store, from any thread.
 //!
 //! A read at the current revision takes its keys from the key index under a short lock, and their values from the value cache or
-//! the engine. A very large read is one scan of the engine. For older revisions see [`super::older`]. A result always belongs to
+//! the engine. A very large read is one scan of the engine. For older revisions see [`super::historical_read`]. A result always belongs to
 //! one revision: newer records are skipped, and a read that a compaction overtakes starts over or is refused.
 
 use std::ops::{Bound, ControlFlow};
@@ -12,32 +12,32 @@ use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 use parking_lot::RwLock;
 
-use crate::mvcc::filter::Floor;
-use crate::mvcc::found::{Found, RangeEnd, Sink};
+use crate::mvcc::filter::CompactionFloor;
+use crate::mvcc::sink::{KeyValueRef, RangeSummary, RangeSink};
 use crate::mvcc::hash;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::{KeyRange, prefix_end};
-use crate::mvcc::limits::{self, Counted, Limits, Outline, OverLimit};
-use crate::mvcc::loader::Loader;
-use crate::mvcc::meter::Meter;
-use crate::mvcc::older::Older;
-use crate::mvcc::pin::{Pin, Pins};
-use crate::mvcc::query::{BadRevision, RangeAnswer, RangeQuery};
+use crate::mvcc::limits::{self, UsageCache, PrefixLimits, WriteSet, OverLimit};
+use crate::mvcc::loader::ValueLoader;
+use crate::mvcc::read_budget::ReadBudget;
+use crate::mvcc::historical_read::HistoricalRead;
+use crate::mvcc::pin::{RevisionPin, RevisionPins};
+use crate::mvcc::query::{BadRevision, RangeResult, RangeQuery};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row;
+use crate::mvcc::record;
 use crate::mvcc::selection::Selection;
-use crate::mvcc::startup::Dump;
+use crate::mvcc::startup::IndexCheckpoint;
 use crate::mvcc::usage::Usage;
 use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::{MvccOptions, ReadError};
-use crate::storage::{Space, Storage, StorageError, View};
+use crate::storage::{Keyspace, Storage, StorageError, StorageView};
 
 /// The fixed size assumed for the `sys` keyspace: a few hundred bytes, in one block. The caller adds plugin components.
-const FIXED_ROWS_BYTES: u64 = 4_096;
+const SYS_RECORDS_BYTES: u64 = 4_096;
 /// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine, without a lock.
 pub(super) const INDEX_KEYS_MAX: usize = 16_384;
 /// The error for a live key whose record holds no value.
-pub(super) const NO_VALUE: StorageError = StorageError::Damaged { what: "a live key's record holds no value" };
+pub(super) const NO_VALUE: StorageError = StorageError::CorruptRecord { what: "a live key's record holds no value" };
 /// Versions of one key that a scan skips before it seeks to the next key. A seek costs about ten steps. Each [`STEP_BYTES`] of a
 /// value count as one more step.
 const STEPS_MAX: usize = 16;
@@ -51,7 +51,7 @@ const COMPACTION_HASHES_MAX: usize = 10;
 
 /// The store, for readers. Cheap to clone.
 #[derive(Clone)]
-pub struct Store(pub(super) Arc<Inner>);
+pub struct Store(pub(super) Arc<StoreInner>);
 
 impl PartialEq for Store {
     /// Compares identity, not content.
@@ -60,74 +60,74 @@ impl PartialEq for Store {
     }
 }
 
-pub(super) struct Inner {
+pub(super) struct StoreInner {
     pub(super) storage: Storage,
     /// The state that readers see. Only the apply thread writes it, once a batch, after the batch is in the engine.
     // A lock, since every I/O worker reads and the apply thread writes. It is held for index operations only.
-    pub(super) published: RwLock<Published>,
+    pub(super) published: RwLock<PublishedState>,
     pub(super) compacted: AtomicI64,
     pub(super) values: ValueCache,
-    pub(super) floor: Floor,
+    pub(super) floor: CompactionFloor,
     /// An earlier process may have begun a compaction up to this revision.
     pub(super) compacted_at_start: Revision,
     /// Total bytes of records written, and total bytes that compactions made obsolete. The difference is in use.
     pub(super) written_bytes: AtomicU64,
     pub(super) freed_bytes: AtomicU64,
-    /// The compression ratio: disk bytes for each live byte, in parts of [`WHOLE`]. It is the minimum since the last
+    /// The compression ratio: disk bytes for each live byte, in parts of [`RATIO_ONE`]. It is the minimum since the last
     /// defragmentation, because obsolete records take disk space too.
-    pub(super) taken: AtomicU64,
+    pub(super) disk_ratio: AtomicU64,
     /// The overhead that a defragmentation does not free. It is the minimum since the last one, and 0 after a start.
-    pub(super) lasting_bytes: AtomicU64,
+    pub(super) overhead_bytes: AtomicU64,
     /// True while a compaction removes records that still count as live.
     pub(super) is_compacting: AtomicBool,
     pub(super) options: MvccOptions,
-    pub(super) dump: Dump,
+    pub(super) checkpoint: IndexCheckpoint,
     /// The hashes taken at physical compactions, by revision.
     pub(super) compaction_hashes: RwLock<Vec<KvHash>>,
-    pub(super) pins: Pins,
+    pub(super) pins: RevisionPins,
 }
 
-pub(super) struct Published {
+pub(super) struct PublishedState {
     pub(super) index: KeyIndex,
     pub(super) revision: Revision,
-    pub(super) limits: Arc<Limits>,
+    pub(super) limits: Arc<PrefixLimits>,
     /// Must be reset whenever the index or the limits change.
-    pub(super) counted: Counted,
+    pub(super) usage_cache: UsageCache,
 }
 
 /// The usage as of the last commit.
-impl limits::Now for Published {
+impl limits::UsageSource for PublishedState {
     fn pair_bytes(&self, key: &[u8]) -> Option<u64> {
-        self.index.get(key).map(|state| state.pair_bytes(row::escapes(key)))
+        self.index.get(key).map(|state| state.pair_bytes(record::escapes(key)))
     }
 
-    fn below(&self, place: usize, range: KeyRange<'_>) -> Usage {
-        self.counted.below(place, || self.index.usage(range))
+    fn prefix_usage(&self, slot: usize, range: KeyRange<'_>) -> Usage {
+        self.usage_cache.prefix_usage(slot, || self.index.usage(range))
     }
 
-    fn in_settled(&self, range: KeyRange<'_>) -> Usage {
+    fn usage_in(&self, range: KeyRange<'_>) -> Usage {
         self.index.usage(range)
     }
 }
 
 /// The compression ratio of uncompressed records.
-pub(super) const WHOLE: u64 = 1024;
+pub(super) const RATIO_ONE: u64 = 1024;
 /// The smallest store whose compression ratio is measured. Below it, the engine's overhead and unflushed records distort it.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 30;
 
 /// Sizes in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Sizes {
+pub struct StoreSizes {
     /// Bytes of all records, live or obsolete.
     pub allocated_bytes: u64,
-    /// An estimate of the bytes of live records. [`Sizes::and`] adds those of plugins.
+    /// An estimate of the bytes of live records. [`StoreSizes::plus_in_use`] adds those of plugins.
     pub in_use_bytes: u64,
 }
 
-impl Sizes {
+impl StoreSizes {
     /// Adds bytes that are in use outside the keys, and that the caller counts.
-    pub fn and(self, in_use_bytes: u64) -> Sizes {
-        Sizes { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
+    pub fn plus_in_use(self, in_use_bytes: u64) -> StoreSizes {
+        StoreSizes { in_use_bytes: self.in_use_bytes + in_use_bytes, ..self }
     }
 
     /// The bytes in use, capped at the allocated bytes as clients expect.
@@ -159,7 +159,7 @@ impl Store {
     }
 
     /// Whether this is the only handle to the store.
-    pub fn is_last(&self) -> bool {
+    pub fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.0) == 1
     }
 
@@ -175,28 +175,28 @@ impl Store {
     /// Refuses a put that would exceed a prefix limit, by this member's committed state.
     pub fn check_limits(&self, key: &[u8], value_bytes: usize) -> Result<(), Box<OverLimit>> {
         let published = self.0.published.read();
-        let outline = Outline { puts: vec![(key, value_bytes)], ..Outline::default() };
-        published.limits.check(&outline, &*published)
+        let write_set = WriteSet { puts: vec![(key, value_bytes)], ..WriteSet::default() };
+        published.limits.check(&write_set, &*published)
     }
 
-    pub fn sizes(&self) -> Sizes {
+    pub fn sizes(&self) -> StoreSizes {
         let (allocated_bytes, bytes) = (self.0.storage.allocated_bytes(), self.in_use_bytes());
         if bytes >= COMPRESSED_BYTES_MIN && !self.0.is_compacting.load(Ordering::Acquire) {
-            self.0.taken.fetch_min(allocated_bytes.saturating_mul(WHOLE) / bytes, Ordering::AcqRel);
+            self.0.disk_ratio.fetch_min(allocated_bytes.saturating_mul(RATIO_ONE) / bytes, Ordering::AcqRel);
         }
-        Sizes { allocated_bytes, in_use_bytes: self.taken_bytes() }
+        StoreSizes { allocated_bytes, in_use_bytes: self.in_use_disk_bytes() }
     }
 
-    /// Returns [`Sizes::in_use_bytes`] without a call to the engine.
-    pub fn taken_bytes(&self) -> u64 {
-        let (bytes, taken) = (self.in_use_bytes(), self.0.taken.load(Ordering::Acquire));
-        bytes / WHOLE * taken + bytes % WHOLE * taken / WHOLE
+    /// Returns [`StoreSizes::in_use_bytes`] without a call to the engine.
+    pub fn in_use_disk_bytes(&self) -> u64 {
+        let (bytes, disk_ratio) = (self.in_use_bytes(), self.0.disk_ratio.load(Ordering::Acquire));
+        bytes / RATIO_ONE * disk_ratio + bytes % RATIO_ONE * disk_ratio / RATIO_ONE
     }
 
     /// The bytes of live records, before compression.
     pub fn in_use_bytes(&self) -> u64 {
         let freed = self.0.freed_bytes.load(Ordering::Acquire);
-        self.0.written_bytes.load(Ordering::Acquire).saturating_sub(freed) + FIXED_ROWS_BYTES
+        self.0.written_bytes.load(Ordering::Acquire).saturating_sub(freed) + SYS_RECORDS_BYTES
     }
 
     /// Total bytes of records that compactions made obsolete.
@@ -209,23 +209,23 @@ impl Store {
         self.0.storage.free_memtables();
     }
 
-    pub fn commit_under_way(&self) -> Option<u64> {
-        self.0.storage.commit_under_way()
+    pub fn running_commit(&self) -> Option<u64> {
+        self.0.storage.running_commit()
     }
 
-    pub fn range(&self, query: &RangeQuery) -> Result<RangeAnswer, ReadError> {
-        self.range_within(query, &mut Meter::UNBOUNDED.clone())
+    pub fn range(&self, query: &RangeQuery) -> Result<RangeResult, ReadError> {
+        self.range_within(query, &mut ReadBudget::UNBOUNDED.clone())
     }
 
     /// Like [`Store::range`], within a budget.
     ///
     /// # Errors
-    /// `Large` when the read may have to scan more than the budget allows, `TooLarge` when its result exceeds the budget.
-    pub fn range_within(&self, query: &RangeQuery, meter: &mut Meter) -> Result<RangeAnswer, ReadError> {
-        let mut selection = Selection::new(query, meter);
-        let reach = Reach { at: None, limit: query.fetch_limit(), is_pinned: false, is_counted: true };
-        let read = self.read(query, reach, meter, &mut selection)?;
-        selection.finish(read.count, read.current, meter)
+    /// `OverBudget` when the read may have to scan more than the budget allows, `ResultTooLarge` when its result exceeds the budget.
+    pub fn range_within(&self, query: &RangeQuery, budget: &mut ReadBudget) -> Result<RangeResult, ReadError> {
+        let mut selection = Selection::new(query, budget);
+        let params = ReadParams { at: None, limit: query.fetch_limit(), is_pinned: false, is_counted: true };
+        let read = self.read(query, params, budget, &mut selection)?;
+        selection.finish(read.count, read.current, budget)
     }
 
     /// Passes the keys that [`Store::range_within`] would return to `sink`, without a copy.
@@ -233,34 +233,34 @@ impl Store {
     pub fn visit_within(
         &self,
         query: &RangeQuery,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
-    ) -> Result<RangeEnd, ReadError> {
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
+    ) -> Result<RangeSummary, ReadError> {
         let limit = plain_limit(query);
-        let read = self.read(query, Reach { at: None, limit, is_pinned: false, is_counted: true }, meter, sink)?;
-        Ok(plain_end(query, &read, read.current))
+        let read = self.read(query, ReadParams { at: None, limit, is_pinned: false, is_counted: true }, budget, sink)?;
+        Ok(plain_summary(query, &read, read.current))
     }
 
     /// Like [`Store::visit_within`], but does not count the keys past the limit. `sink` may get one key more than the limit.
-    pub fn visit_on(&self, query: &RangeQuery, meter: &mut Meter, sink: &mut dyn Sink) -> Result<RangeEnd, ReadError> {
+    pub fn visit_uncounted(&self, query: &RangeQuery, budget: &mut ReadBudget, sink: &mut dyn RangeSink) -> Result<RangeSummary, ReadError> {
         let limit = plain_limit(query).map(|limit| limit.saturating_add(1));
-        let reach = Reach { at: None, limit, is_pinned: false, is_counted: false };
-        let read = self.read(query, reach, meter, sink)?;
-        Ok(plain_end(query, &read, read.current))
+        let params = ReadParams { at: None, limit, is_pinned: false, is_counted: false };
+        let read = self.read(query, params, budget, sink)?;
+        Ok(plain_summary(query, &read, read.current))
     }
 
     /// Like [`Store::visit_within`], without a budget. The pin keeps the keys readable until it is dropped.
-    pub fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn Sink) -> Result<(Pin, RangeEnd), ReadError> {
+    pub fn visit_and_pin(&self, query: &RangeQuery, sink: &mut dyn RangeSink) -> Result<(RevisionPin, RangeSummary), ReadError> {
         let (pin, current) = self.pin(query.revision)?;
-        let reach = Reach {
+        let params = ReadParams {
             at: Some(ChangeId::end_of(pin.at())),
             limit: plain_limit(query),
             is_pinned: true,
             is_counted: true,
         };
-        let read = self.read(query, reach, &mut Meter::UNBOUNDED.clone(), sink)?;
+        let read = self.read(query, params, &mut ReadBudget::UNBOUNDED.clone(), sink)?;
         pin.check()?;
-        Ok((pin, plain_end(query, &read, current)))
+        Ok((pin, plain_summary(query, &read, current)))
     }
 
     /// Passes a range as of one change to `sink`, whatever revision the query names. Returns the count, ignoring the limit.
@@ -268,22 +268,22 @@ impl Store {
         &self,
         query: &RangeQuery,
         at: ChangeId,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
     ) -> Result<usize, ReadError> {
-        let reach = Reach { at: Some(at), limit: query.fetch_limit(), is_pinned: false, is_counted: true };
-        Ok(self.read(query, reach, meter, sink)?.count)
+        let params = ReadParams { at: Some(at), limit: query.fetch_limit(), is_pinned: false, is_counted: true };
+        Ok(self.read(query, params, budget, sink)?.count)
     }
 
     fn read(
         &self,
         query: &RangeQuery,
-        reach: Reach,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
-    ) -> Result<Read, ReadError> {
+        params: ReadParams,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
+    ) -> Result<ReadOutcome, ReadError> {
         for _ in 0..READ_ATTEMPTS_MAX {
-            match self.try_read(query, reach, meter, sink)? {
+            match self.try_read(query, params, budget, sink)? {
                 Some(read) => return Ok(read),
                 None => sink.restart(),
             }
@@ -296,58 +296,58 @@ impl Store {
     fn try_read(
         &self,
         query: &RangeQuery,
-        reach: Reach,
-        meter: &mut Meter,
-        sink: &mut dyn Sink,
-    ) -> Result<Option<Read>, ReadError> {
+        params: ReadParams,
+        budget: &mut ReadBudget,
+        sink: &mut dyn RangeSink,
+    ) -> Result<Option<ReadOutcome>, ReadError> {
         let keys = KeyRange::from_wire(&query.key, &query.range_end);
         let published = self.0.published.read();
         let current = published.revision;
         let named = if query.revision > 0 { Some(ChangeId::end_of(Revision(query.revision))) } else { None };
-        let named = reach.at.or(named);
+        let named = params.at.or(named);
         let at = named.unwrap_or(ChangeId::end_of(current));
         if at.main > current {
             return Err(ReadError::Refused(BadRevision::Future { current }));
         }
-        if self.is_compacted(at) && !reach.is_pinned {
+        if self.is_compacted(at) && !params.is_pinned {
             return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
         }
         let values = query.wants_values();
         let count = if at == ChangeId::end_of(current) {
             let count = published.index.count(keys);
-            let wanted = if query.count_only { 0 } else { reach.limit.unwrap_or(count).min(count) };
-            if wanted > meter.keys {
-                return Err(ReadError::Large);
+            let wanted = if query.count_only { 0 } else { params.limit.unwrap_or(count).min(count) };
+            if wanted > budget.keys {
+                return Err(ReadError::OverBudget);
             }
             if wanted <= INDEX_KEYS_MAX {
-                let states = States::collect(&published.index, keys, wanted);
+                let states = KeyStates::collect(&published.index, keys, wanted);
                 drop(published);
-                if !self.load(&states, values, meter, sink)? {
+                if !self.load(&states, values, budget, sink)? {
                     return Ok(None);
                 }
             } else {
                 drop(published);
-                scan(&self.0.storage.view(), keys, at, Extent::First(wanted), values, meter, sink)?;
+                scan(&self.0.storage.view(), keys, at, ScanExtent::First(wanted), values, budget, sink)?;
             }
             count
         } else {
-            if !meter.scans && !matches!(keys, KeyRange::One(_)) {
-                return Err(ReadError::Large);
+            if !budget.allows_scans && !matches!(keys, KeyRange::One(_)) {
+                return Err(ReadError::OverBudget);
             }
-            let limit = if query.count_only { Some(0) } else { reach.limit };
-            let older = Older { keys, at, limit, values, is_counted: reach.is_counted };
-            let now = older.look_at(&published);
+            let limit = if query.count_only { Some(0) } else { params.limit };
+            let historical = HistoricalRead { keys, at, limit, values, is_counted: params.is_counted };
+            let now = historical.capture(&published);
             drop(published);
-            older.read(&self.0, &now, meter, sink)?
+            historical.read(&self.0, &now, budget, sink)?
         };
         // Checked again after the read, since a compaction may have removed records meanwhile.
-        if self.is_compacted(at) && !reach.is_pinned {
+        if self.is_compacted(at) && !params.is_pinned {
             if named.is_some() {
                 return Err(ReadError::Refused(BadRevision::Compacted { compacted: self.compacted() }));
             }
             return Ok(None);
         }
-        Ok(Some(Read { count, current }))
+        Ok(Some(ReadOutcome { count, current }))
     }
 
     /// Whether a compaction may remove versions that are current at this change. That includes a change of the compacted
@@ -357,22 +357,22 @@ impl Store {
     }
 
     /// Passes index keys to `sink`. Returns false when a record is gone, which only a compaction past a newer write causes.
-    fn load(&self, states: &States, values: bool, meter: &mut Meter, sink: &mut dyn Sink) -> Result<bool, ReadError> {
-        let mut loader = Loader::new(&self.0);
+    fn load(&self, states: &KeyStates, values: bool, budget: &mut ReadBudget, sink: &mut dyn RangeSink) -> Result<bool, ReadError> {
+        let mut loader = ValueLoader::new(&self.0);
         for (key, state) in states.iter() {
             let (mut flow, mut bytes) = (ControlFlow::Continue(()), key.len());
-            if sink.wants(Found::new(key, state, &[])) {
-                let mut show = |value: &[u8]| {
+            if sink.wants(KeyValueRef::new(key, state, &[])) {
+                let mut emit = |value: &[u8]| {
                     bytes += value.len();
-                    flow = sink.push(Found::new(key, state, value));
+                    flow = sink.push(KeyValueRef::new(key, state, value));
                 };
                 if !values {
-                    flow = sink.push(Found::key_only(key, state));
-                } else if !loader.load(key, state, &mut show)? {
+                    flow = sink.push(KeyValueRef::key_only(key, state));
+                } else if !loader.load(key, state, &mut emit)? {
                     return Ok(false);
                 }
             }
-            meter.look(bytes)?;
+            budget.charge(bytes)?;
             if flow.is_break() {
                 break;
             }
@@ -422,14 +422,14 @@ impl Store {
         }
         // For a negative revision, etcd hashes an empty history.
         let at = if at == 0 { current } else { Revision(at) };
-        let hash = hash::hash(&self.0, compacted, at, hash::Purpose::Read)?;
+        let hash = hash::hash(&self.0, compacted, at, hash::HashPurpose::Read)?;
         let hash = KvHash { hash, compact_revision: compacted.0, hash_revision: at.0, revision: current };
         Ok((self.compacted() == compacted).then_some(hash))
     }
 
     /// A hash over everything but the named `sys` records, which differ between members.
-    pub fn hash_all(&self, own_rows: &[&[u8]]) -> Result<u32, StorageError> {
-        hash::hash_all(&self.0, self.compacted(), self.revision(), own_rows)
+    pub fn hash_all(&self, local_records: &[&[u8]]) -> Result<u32, StorageError> {
+        hash::hash_all(&self.0, self.compacted(), self.revision(), local_records)
     }
 
     /// The hashes taken at physical compactions, by revision.
@@ -443,12 +443,12 @@ impl Store {
     }
 
     /// Whether a read met corruption since the last call.
-    pub fn take_suspicion(&self) -> bool {
-        self.0.storage.take_suspicion()
+    pub fn take_corruption_flag(&self) -> bool {
+        self.0.storage.take_corruption_flag()
     }
 
     /// Stores the hash taken at a physical compaction.
-    pub(super) fn keep_compaction_hash(&self, hash: KvHash) {
+    pub(super) fn store_compaction_hash(&self, hash: KvHash) {
         let mut hashes = self.0.compaction_hashes.write();
         hashes.push(hash);
         hashes.sort_by_key(|hash| hash.hash_revision);
@@ -463,18 +463,18 @@ impl Store {
     }
 
     pub fn sys_get(&self, name: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.0.storage.get(Space::Sys, name)
+        self.0.storage.get(Keyspace::Sys, name)
     }
 
     /// The records of the `sys` keyspace whose names have this prefix.
     pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
-        let rows = self.0.storage.view().scan(Space::Sys, (Bound::Included(prefix), Bound::Unbounded));
-        rows.take_while(|row| row.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
+        let records = self.0.storage.view().scan(Keyspace::Sys, (Bound::Included(prefix), Bound::Unbounded));
+        records.take_while(|record| record.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
     }
 
     /// Fails if the disk has less free space than this.
-    pub fn check_room(&self, needed_bytes: u64) -> Result<(), StorageError> {
-        self.0.storage.check_room(needed_bytes)
+    pub fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+        self.0.storage.check_free_space(needed_bytes)
     }
 
     pub fn persist(&self) -> Result<(), StorageError> {
@@ -482,12 +482,12 @@ impl Store {
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Loads the value of one version from the engine, and caches it.
-    pub(super) fn load_row(&self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
-        let Some(row) = self.storage.get(Space::Kv, &row::kv_key(key, id))? else { return Ok(None) };
+    pub(super) fn load_value(&self, key: &[u8], id: ChangeId) -> Result<Option<Bytes>, StorageError> {
+        let Some(record) = self.storage.get(Keyspace::Kv, &record::kv_key(key, id))? else { return Ok(None) };
         // A copy, since the record is a slice of a block that would stay in memory with it.
-        let value = Bytes::copy_from_slice(row::value_row(&row).ok_or(NO_VALUE)?.value);
+        let value = Bytes::copy_from_slice(record::value_record(&record).ok_or(NO_VALUE)?.value);
         self.values.insert(Bytes::copy_from_slice(key), id, value.clone());
         Ok(Some(value))
     }
@@ -495,7 +495,7 @@ impl Inner {
 
 /// The parameters of a read that do not come from its query.
 #[derive(Clone, Copy)]
-struct Reach {
+struct ReadParams {
     /// The change to read at. Overrides the query's revision.
     at: Option<ChangeId>,
     /// The number of keys wanted. `None` for all.
@@ -512,14 +512,14 @@ fn plain_limit(query: &RangeQuery) -> Option<usize> {
     usize::try_from(query.limit).ok().filter(|limit| *limit > 0)
 }
 
-fn plain_end(query: &RangeQuery, read: &Read, revision: Revision) -> RangeEnd {
+fn plain_summary(query: &RangeQuery, read: &ReadOutcome, revision: Revision) -> RangeSummary {
     let more = !query.count_only && plain_limit(query).is_some_and(|limit| read.count > limit);
     let count = i64::try_from(read.count).expect("fewer keys than bytes of memory");
-    RangeEnd { more, count, revision }
+    RangeSummary { more, count, revision }
 }
 
 /// The outcome of a read.
-struct Read {
+struct ReadOutcome {
     /// Live keys in the range, including those past the limit.
     count: usize,
     /// The store's revision when it was read.
@@ -527,15 +527,15 @@ struct Read {
 }
 
 /// Keys and their states, copied from the index. One buffer holds all the keys.
-pub(super) struct States {
+pub(super) struct KeyStates {
     keys: Vec<u8>,
     /// Where each key ends in the buffer.
     states: Vec<(usize, KeyState)>,
 }
 
-impl States {
-    pub(super) fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> States {
-        let mut found = States { keys: Vec::new(), states: Vec::with_capacity(limit) };
+impl KeyStates {
+    pub(super) fn collect(index: &KeyIndex, keys: KeyRange<'_>, limit: usize) -> KeyStates {
+        let mut found = KeyStates { keys: Vec::new(), states: Vec::with_capacity(limit) };
         if limit > 0 {
             index.visit(keys, |key, state| {
                 found.keys.extend_from_slice(key);
@@ -572,7 +572,7 @@ pub(super) fn key_value(key: Bytes, state: &KeyState, value: Bytes) -> KeyValue 
 
 /// How far a scan goes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Extent {
+pub(super) enum ScanExtent {
     All,
     /// Stops after this many keys.
     First(usize),
@@ -583,33 +583,33 @@ pub(super) enum Extent {
 /// Scans the engine and passes the keys that are live at a change to `sink`, in order. Ends early when the sink breaks.
 /// Returns the number of live keys in the scanned part of the range.
 pub(super) fn scan(
-    view: &View,
+    view: &StorageView,
     keys: KeyRange<'_>,
     at: ChangeId,
-    extent: Extent,
+    extent: ScanExtent,
     values: bool,
-    meter: &mut Meter,
-    sink: &mut dyn Sink,
+    budget: &mut ReadBudget,
+    sink: &mut dyn RangeSink,
 ) -> Result<usize, ReadError> {
-    if extent == Extent::First(0) {
+    if extent == ScanExtent::First(0) {
         return Ok(0);
     }
     if let KeyRange::One(key) = keys {
-        let Some((id, row)) = row_at(view, key, at)? else { return Ok(0) };
-        meter.look(row.len())?;
-        if extent != Extent::FirstAndCount(0) {
+        let Some((id, record)) = record_at(view, key, at)? else { return Ok(0) };
+        budget.charge(record.len())?;
+        if extent != ScanExtent::FirstAndCount(0) {
             // This is the only key, so a break changes nothing.
-            let (ControlFlow::Continue(()) | ControlFlow::Break(())) = show(found(key, id, &row, values)?, sink);
+            let (ControlFlow::Continue(()) | ControlFlow::Break(())) = emit(found(key, id, &record, values)?, sink);
         }
         return Ok(1);
     }
     let limit = match extent {
-        Extent::All => usize::MAX,
-        Extent::First(limit) | Extent::FirstAndCount(limit) => limit,
+        ScanExtent::All => usize::MAX,
+        ScanExtent::First(limit) | ScanExtent::FirstAndCount(limit) => limit,
     };
-    let from = row::kv_bound(keys.start());
+    let from = record::kv_bound(keys.start());
     let to = match keys.end() {
-        Bound::Excluded(end) => Bound::Excluded(row::kv_bound(end)),
+        Bound::Excluded(end) => Bound::Excluded(record::kv_bound(end)),
         Bound::Included(_) | Bound::Unbounded => Bound::Unbounded,
     };
     let to = to.as_ref().map(Vec::as_slice);
@@ -618,18 +618,18 @@ pub(super) fn scan(
     let mut decided: Vec<u8> = Vec::new();
     let mut key = Vec::new();
     let mut steps = 0;
-    let mut rows = view.scan(Space::Kv, (Bound::Included(&from), to));
-    while let Some(row) = rows.next() {
-        let (row_key, value) = row?;
-        meter.look(row_key.len() + value.len())?;
+    let mut records = view.scan(Keyspace::Kv, (Bound::Included(&from), to));
+    while let Some(record) = records.next() {
+        let (record_key, value) = record?;
+        budget.charge(record_key.len() + value.len())?;
         let (prefix, id) =
-            row::split_kv_key(&row_key).ok_or(StorageError::Damaged { what: "a version's record key is malformed" })?;
+            record::split_kv_key(&record_key).ok_or(StorageError::CorruptRecord { what: "a version's record key is malformed" })?;
         if id > at || decided == prefix {
             steps += 1 + value.len() / STEP_BYTES;
             if steps >= STEPS_MAX {
                 let prefix = prefix.to_vec();
-                let next = if decided == prefix { row::behind_versions(prefix) } else { row::version_of(prefix, at) };
-                rows = view.scan(Space::Kv, (Bound::Included(&next), to));
+                let next = if decided == prefix { record::after_versions(prefix) } else { record::version_key(prefix, at) };
+                records = view.scan(Keyspace::Kv, (Bound::Included(&next), to));
                 steps = 0;
             }
             continue;
@@ -637,64 +637,64 @@ pub(super) fn scan(
         steps = 0;
         decided.clear();
         decided.extend_from_slice(prefix);
-        if row::is_tombstone(&value) {
+        if record::is_tombstone(&value) {
             continue;
         }
         count += 1;
         if count <= limit {
-            row::unescape_into(prefix, &mut key);
-            if show(found(&key, id, &value, values)?, sink).is_break() {
+            record::unescape_into(prefix, &mut key);
+            if emit(found(&key, id, &value, values)?, sink).is_break() {
                 break;
             }
         }
-        if extent == Extent::First(count) {
+        if extent == ScanExtent::First(count) {
             break;
         }
     }
     Ok(count)
 }
 
-pub(super) fn show(found: Found<'_>, sink: &mut dyn Sink) -> ControlFlow<()> {
+pub(super) fn emit(found: KeyValueRef<'_>, sink: &mut dyn RangeSink) -> ControlFlow<()> {
     if sink.wants(found) { sink.push(found) } else { ControlFlow::Continue(()) }
 }
 
 /// The version of one key at a revision.
-fn version_at(view: &View, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
-    let Some((id, row)) = row_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
-    found(key, id, &row, true).map(|found| Some(found.to_owned()))
+fn version_at(view: &StorageView, key: &[u8], at: Revision) -> Result<Option<KeyValue>, StorageError> {
+    let Some((id, record)) = record_at(view, key, ChangeId::end_of(at))? else { return Ok(None) };
+    found(key, id, &record, true).map(|found| Some(found.to_owned()))
 }
 
 /// The record of one key as of a change. `None` if the key did not exist then.
-pub(super) fn row_at(view: &View, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
-    let from = row::kv_key(key, at);
-    let prefix = row::kv_prefix(key);
-    let Some(found) = view.scan(Space::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else { return Ok(None) };
-    let (row_key, value) = found?;
-    Ok(match row::split_kv_key(&row_key) {
-        Some((found, id)) if found == prefix && !row::is_tombstone(&value) => Some((id, value)),
+pub(super) fn record_at(view: &StorageView, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
+    let from = record::kv_key(key, at);
+    let prefix = record::kv_prefix(key);
+    let Some(found) = view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else { return Ok(None) };
+    let (record_key, value) = found?;
+    Ok(match record::split_kv_key(&record_key) {
+        Some((found, id)) if found == prefix && !record::is_tombstone(&value) => Some((id, value)),
         _ => None,
     })
 }
 
-pub(super) fn found<'a>(key: &'a [u8], id: ChangeId, row: &'a [u8], values: bool) -> Result<Found<'a>, StorageError> {
-    let row = row::value_row(row).ok_or(StorageError::Damaged { what: "a version record is malformed" })?;
-    let (value, lease) = if values { (row.value, row.lease) } else { (&[][..], 0) };
-    Ok(Found { key, created: row.created, modified: id.main, version: row.version, lease, value })
+pub(super) fn found<'a>(key: &'a [u8], id: ChangeId, record: &'a [u8], values: bool) -> Result<KeyValueRef<'a>, StorageError> {
+    let record = record::value_record(record).ok_or(StorageError::CorruptRecord { what: "a version record is malformed" })?;
+    let (value, lease) = if values { (record.value, record.lease) } else { (&[][..], 0) };
+    Ok(KeyValueRef { key, created: record.created, modified: id.main, version: record.version, lease, value })
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
     use crate::mvcc::query::{SortOrder, SortTarget};
-    use crate::mvcc::{AppliedMark, Writer};
+    use crate::mvcc::{LastApplied, StoreWriter};
     use crate::storage::tests::Noise;
 
     const KEYS: usize = 30;
 
     /// A store with this many keys, each written twice.
-    pub(in crate::mvcc) fn filled(keys: usize) -> (tempfile::TempDir, Store, Writer) {
+    pub(in crate::mvcc) fn filled(keys: usize) -> (tempfile::TempDir, Store, StoreWriter) {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let (store, mut writer, _) =
             crate::mvcc::open(storage, floor, MvccOptions::new(dir.path().join("index"), 100)).unwrap();
@@ -705,7 +705,7 @@ pub(super) mod tests {
                 txn.finish();
             }
         }
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
         (dir, store, writer)
     }
 
@@ -714,12 +714,12 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_read_that_may_look_at_more_than_allowed_is_told_from_a_small_one() {
+    fn only_reads_that_may_exceed_the_scan_budget_are_refused() {
         let (_dir, store, writer) = filled(KEYS);
         let now = writer.revision().0;
-        let small = Meter { keys: KEYS / 2, scans: false, ..Meter::UNBOUNDED };
+        let small = ReadBudget { keys: KEYS / 2, allows_scans: false, ..ReadBudget::UNBOUNDED };
         let large = |query: &RangeQuery| match store.range_within(query, &mut small.clone()) {
-            Err(ReadError::Large) => true,
+            Err(ReadError::OverBudget) => true,
             answer => {
                 assert_eq!(answer.unwrap().kvs, store.range(query).unwrap().kvs);
                 false
@@ -756,10 +756,10 @@ pub(super) mod tests {
             }
             txn.finish();
         }
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
         // A scan that reaches this malformed last record fails.
         let mut batch = store.0.storage.batch();
-        batch.put(Space::Kv, "~", "");
+        batch.put(Keyspace::Kv, "~", "");
         batch.commit().unwrap();
 
         let limit = i64::try_from(INDEX_KEYS_MAX).unwrap() + 2;
@@ -776,7 +776,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn compaction_and_defragmentation_free_what_was_written_over() {
+    fn compaction_and_defragmentation_free_overwritten_values() {
         const VALUE_BYTES: usize = 1 << 20;
         const VALUES: usize = 16;
         let (dir, store, mut writer) = filled(1);
@@ -786,13 +786,13 @@ pub(super) mod tests {
             let mut txn = writer.txn();
             txn.put("k".into(), noise.bytes(VALUE_BYTES), 0);
             txn.finish();
-            writer.commit(AppliedMark::default()).unwrap();
+            writer.commit(LastApplied::default()).unwrap();
         }
         // The size must grow at once, or a quota would not hold until the records are flushed.
         assert!(store.sizes().allocated_bytes >= empty + (VALUES * VALUE_BYTES) as u64);
         let current = writer.revision();
         writer.compact(current).unwrap();
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
         store.compact_physically(current, &mut || {}).unwrap();
         store.defragment().unwrap();
         let allocated = store.sizes().allocated_bytes;
@@ -803,17 +803,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn bytes_that_a_defragmentation_left_and_that_went_later_hide_nothing() {
+    fn stale_overhead_does_not_hide_reclaimable_bytes() {
         const VALUE_BYTES: usize = 1 << 20;
         let (_dir, store, mut writer) = filled(1);
-        store.0.lasting_bytes.store(100 << 20, Ordering::Release);
-        assert_eq!(store.superfluous_bytes(), 0);
+        store.0.overhead_bytes.store(100 << 20, Ordering::Release);
+        assert_eq!(store.reclaimable_bytes(), 0);
         let mut txn = writer.txn();
         txn.put("k".into(), Noise(1).bytes(VALUE_BYTES), 0);
         txn.finish();
-        writer.commit(AppliedMark::default()).unwrap();
+        writer.commit(LastApplied::default()).unwrap();
         // Simulates a compaction.
         store.0.freed_bytes.fetch_add(VALUE_BYTES as u64, Ordering::AcqRel);
-        assert!(store.superfluous_bytes() > VALUE_BYTES as u64 / 2);
+        assert!(store.reclaimable_bytes() > VALUE_BYTES as u64 / 2);
     }
 }

@@ -15,22 +15,22 @@ const ENTRY_BYTES: usize = 176;
 const ITEMS_ESTIMATED: usize = 100_000;
 
 #[derive(Clone)]
-struct Weight;
+struct EntryWeight;
 
-impl Weighter<Bytes, (ChangeId, Bytes)> for Weight {
+impl Weighter<Bytes, (ChangeId, Bytes)> for EntryWeight {
     fn weight(&self, key: &Bytes, (_, value): &(ChangeId, Bytes)) -> u64 {
         (key.len() + value.len() + ENTRY_BYTES) as u64
     }
 }
 
-pub(super) struct ValueCache(Cache<Bytes, (ChangeId, Bytes), Weight>);
+pub(super) struct ValueCache(Cache<Bytes, (ChangeId, Bytes), EntryWeight>);
 
 impl ValueCache {
     pub(super) fn new(bytes: u64) -> ValueCache {
         let cache = Cache::with(
             ITEMS_ESTIMATED,
             bytes,
-            Weight,
+            EntryWeight,
             DefaultHashBuilder::default(),
             quick_cache::sync::DefaultLifecycle::default(),
         );

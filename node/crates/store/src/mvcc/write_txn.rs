@@ -5,19 +5,19 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kuorum_proto::mvccpb::KeyValue;
 
-use crate::mvcc::found::Found;
-use crate::mvcc::key_index::{Extremes, KeyState};
+use crate::mvcc::sink::KeyValueRef;
+use crate::mvcc::key_index::{FieldBounds, KeyState};
 use crate::mvcc::key_range::KeyRange;
-use crate::mvcc::limits::{Now, Outline, OverLimit};
-use crate::mvcc::loader::Loader;
-use crate::mvcc::moment::Moment;
-use crate::mvcc::overlay::Put;
-use crate::mvcc::query::{Change, ChangeKind, Previous};
+use crate::mvcc::limits::{UsageSource, WriteSet, OverLimit};
+use crate::mvcc::loader::ValueLoader;
+use crate::mvcc::batch_view::BatchView;
+use crate::mvcc::overlay::OverlayPut;
+use crate::mvcc::query::{Change, ChangeKind, PreviousVersion};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, PutFacts, RevRow, Version};
+use crate::mvcc::record::{self, PutMetadata, ChangeRecord, VersionRecord};
 use crate::mvcc::store::key_value;
 use crate::mvcc::usage::Usage;
-use crate::mvcc::writer::Writer;
+use crate::mvcc::writer::StoreWriter;
 use crate::storage::StorageError;
 
 /// A key and value are copied out of their buffer if it is more than this many times their size.
@@ -25,13 +25,13 @@ const SLICE_SHARE: usize = 2;
 /// The most overhead in the Raft log entry of one put: tags, lengths, a lease and the request's header.
 const SLICE_SLACK_BYTES: usize = 64;
 /// A range is deleted in chunks of this many keys, to bound memory. Small in tests, so that they have many chunks.
-const PORTION_KEYS: usize = if cfg!(any(test, feature = "testing")) { 3 } else { 1_024 };
+const DELETE_CHUNK_KEYS: usize = if cfg!(any(test, feature = "testing")) { 3 } else { 1_024 };
 /// The error for an indexed key without a record. Only the apply thread supersedes versions, so the record must exist.
-const NO_ROW: StorageError = StorageError::Damaged { what: "a live key has no record" };
+const NO_RECORD: StorageError = StorageError::CorruptRecord { what: "a live key has no record" };
 
 /// A running request. Its changes get the next revision, and sub-revisions in their order.
 pub struct WriteTxn<'a> {
-    writer: &'a mut Writer,
+    writer: &'a mut StoreWriter,
     base: Revision,
     changed: u32,
     /// The size of the buffer that the keys and values of puts are slices of. 0 when they are not slices.
@@ -39,14 +39,14 @@ pub struct WriteTxn<'a> {
 }
 
 impl<'a> WriteTxn<'a> {
-    pub(super) fn new(writer: &'a mut Writer) -> WriteTxn<'a> {
+    pub(super) fn new(writer: &'a mut StoreWriter) -> WriteTxn<'a> {
         let base = writer.revision;
         WriteTxn { writer, base, changed: 0, buffer_bytes: 0 }
     }
 
     /// Declares that keys and values are slices of a Raft log entry of this size. Small slices are then copied, so that the
     /// value cache and the watchers' recent changes do not keep the whole entry alive.
-    pub fn within(self, buffer_bytes: usize) -> WriteTxn<'a> {
+    pub fn with_buffer_bytes(self, buffer_bytes: usize) -> WriteTxn<'a> {
         WriteTxn { buffer_bytes, ..self }
     }
 
@@ -81,33 +81,33 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// The view of this batch, for reads after its commit.
-    pub fn moment(&mut self) -> Moment {
-        self.writer.moment.get_or_insert_default().clone()
+    pub fn batch_view(&mut self) -> BatchView {
+        self.writer.batch_view.get_or_insert_default().clone()
     }
 
     /// A key with its value.
     pub fn get(&self, key: &Bytes) -> Result<Option<KeyValue>, StorageError> {
-        Ok(match self.known(key) {
+        Ok(match self.cached(key) {
             (None, _) => None,
             (Some(state), Some(value)) => Some(key_value(key.clone(), &state, value)),
             (Some(state), None) => {
-                let row = self.writer.store.0.load_row(key, state.modified)?;
-                Some(key_value(key.clone(), &state, row.ok_or(NO_ROW)?))
+                let record = self.writer.store.0.load_value(key, state.modified)?;
+                Some(key_value(key.clone(), &state, record.ok_or(NO_RECORD)?))
             }
         })
     }
 
     /// The current version of a key, as far as it is known without a read.
-    pub fn previous(&self, key: &Bytes) -> Previous {
-        match self.known(key) {
-            (None, _) => Previous::Absent,
-            (Some(state), Some(value)) => Previous::Known(key_value(key.clone(), &state, value)),
-            (Some(state), None) => Previous::Unread(state.row_bytes),
+    pub fn previous(&self, key: &Bytes) -> PreviousVersion {
+        match self.cached(key) {
+            (None, _) => PreviousVersion::Absent,
+            (Some(state), Some(value)) => PreviousVersion::Known(key_value(key.clone(), &state, value)),
+            (Some(state), None) => PreviousVersion::Unread(state.record_bytes),
         }
     }
 
     /// The current state of a key, and its value if that is in memory.
-    fn known(&self, key: &Bytes) -> (Option<KeyState>, Option<Bytes>) {
+    fn cached(&self, key: &Bytes) -> (Option<KeyState>, Option<Bytes>) {
         if let Some(put) = self.writer.overlay.get(key) {
             return (put.map(|put| put.state), put.map(|put| self.writer.value(put.change).clone()));
         }
@@ -120,22 +120,22 @@ impl<'a> WriteTxn<'a> {
         &self,
         keys: KeyRange<'_>,
         values: bool,
-        f: &mut dyn FnMut(Found<'_>) -> ControlFlow<()>,
+        f: &mut dyn FnMut(KeyValueRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let writer = &self.writer;
-        let mut loader = Loader::new(&writer.store.0);
+        let mut loader = ValueLoader::new(&writer.store.0);
         let mut failure = None;
         self.states(keys, &mut |key, state| {
             if !values {
-                return f(Found::new(key, state, &[]));
+                return f(KeyValueRef::new(key, state, &[]));
             }
             if let Some(Some(put)) = writer.overlay.get(key) {
-                return f(Found::new(key, state, writer.value(put.change)));
+                return f(KeyValueRef::new(key, state, writer.value(put.change)));
             }
             let mut flow = ControlFlow::Break(());
-            match loader.load(key, state, |value| flow = f(Found::new(key, state, value))) {
+            match loader.load(key, state, |value| flow = f(KeyValueRef::new(key, state, value))) {
                 Ok(true) => {}
-                Ok(false) => failure = Some(NO_ROW),
+                Ok(false) => failure = Some(NO_RECORD),
                 Err(error) => failure = Some(error),
             }
             flow
@@ -143,10 +143,10 @@ impl<'a> WriteTxn<'a> {
         failure.map_or(Ok(()), Err)
     }
 
-    /// The extremes of a range before this request. The overlay must be empty, see [`Writer::settle`].
-    pub fn extremes(&self, keys: KeyRange<'_>) -> Option<Extremes> {
+    /// The extremes of a range before this request. The overlay must be empty, see [`StoreWriter::commit_early`].
+    pub fn field_bounds(&self, keys: KeyRange<'_>) -> Option<FieldBounds> {
         assert!(self.writer.overlay.is_empty(), "the overlay has uncommitted changes");
-        self.writer.store.0.published.read().index.extremes(keys)
+        self.writer.store.0.published.read().index.field_bounds(keys)
     }
 
     /// Calls `f` with the current keys of a range and their states.
@@ -161,25 +161,25 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Refuses a request that would exceed a prefix limit. One that deletes a range must start with an empty overlay, see
-    /// [`Writer::settle`].
-    pub fn check_limits(&self, outline: &Outline<'_>) -> Result<(), Box<OverLimit>> {
-        self.writer.limits.check(outline, self)
+    /// [`StoreWriter::commit_early`].
+    pub fn check_limits(&self, write_set: &WriteSet<'_>) -> Result<(), Box<OverLimit>> {
+        self.writer.limits.check(write_set, self)
     }
 
     /// Counts a key's change against the limits of its prefixes.
-    fn count(&mut self, key: &[u8], before: Option<&KeyState>, now: Option<&KeyState>) {
-        let Writer { limits, tally, .. } = &mut *self.writer;
+    fn count_usage(&mut self, key: &[u8], before: Option<&KeyState>, now: Option<&KeyState>) {
+        let StoreWriter { limits, batch_usage, .. } = &mut *self.writer;
         if !limits.is_empty() {
-            let escapes = row::escapes(key);
+            let escapes = record::escapes(key);
             let bytes = |state: &KeyState| state.pair_bytes(escapes);
-            tally.note(limits, key, before.map(bytes), now.map(bytes));
+            batch_usage.add_key(limits, key, before.map(bytes), now.map(bytes));
         }
     }
 
     /// Stores a key. Returns its previous state.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
-        let previous = before.map_or(Previous::Absent, |before| Previous::Unread(before.row_bytes));
+        let previous = before.map_or(PreviousVersion::Absent, |before| PreviousVersion::Unread(before.record_bytes));
         self.store(key, value, lease, before, previous);
         before
     }
@@ -187,28 +187,28 @@ impl<'a> WriteTxn<'a> {
     /// Like [`WriteTxn::put`], for a caller that has just read the key.
     pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
         let before = self.state(&key);
-        self.store(key, value, lease, before, Previous::Known(previous));
+        self.store(key, value, lease, before, PreviousVersion::Known(previous));
     }
 
-    fn store(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyState>, previous: Previous) {
+    fn store(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyState>, previous: PreviousVersion) {
         let (key, value) = if SLICE_SHARE * (key.len() + value.len() + SLICE_SLACK_BYTES) < self.buffer_bytes {
             (Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value))
         } else {
             (key, value)
         };
         let previous = match previous {
-            Previous::Known(kv) => Previous::Known(KeyValue { key: key.clone(), ..kv }),
-            Previous::Absent | Previous::Unread(_) => previous,
+            PreviousVersion::Known(kv) => PreviousVersion::Known(KeyValue { key: key.clone(), ..kv }),
+            PreviousVersion::Absent | PreviousVersion::Unread(_) => previous,
         };
         let id = self.next_id();
         let (created, version) = before.map_or((id.main, 1), |state| (state.created, state.version + 1));
-        let row = Version::Value { created, version, lease, value: value.clone() }.encode();
-        let row_bytes = self.write(&key, id, row, Some(PutFacts { created, version, lease }), before);
-        let state = KeyState { modified: id, created, version, lease, row_bytes };
+        let record = VersionRecord::Value { created, version, lease, value: value.clone() }.encode();
+        let record_bytes = self.write(&key, id, record, Some(PutMetadata { created, version, lease }), before);
+        let state = KeyState { modified: id, created, version, lease, record_bytes };
         let kv = key_value(key.clone(), &state, value);
-        self.count(&key, before.as_ref(), Some(&state));
-        let change = self.writer.change(Change { id, kind: ChangeKind::Put, kv, previous });
-        self.writer.overlay.put(key, Put { state, change });
+        self.count_usage(&key, before.as_ref(), Some(&state));
+        let change = self.writer.push_change(Change { id, kind: ChangeKind::Put, kv, previous });
+        self.writer.overlay.put(key, OverlayPut { state, change });
     }
 
     /// Deletes every key of the range. Returns how many there were.
@@ -226,19 +226,19 @@ impl<'a> WriteTxn<'a> {
                 KeyRange::Span(_, end) => KeyRange::Span(&from, end),
                 KeyRange::From(_) => KeyRange::From(&from),
             };
-            let mut portion = Vec::new();
+            let mut chunk = Vec::new();
             self.states(rest, &mut |key, state| {
-                portion.push((Bytes::copy_from_slice(key), *state));
-                if portion.len() < PORTION_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                chunk.push((Bytes::copy_from_slice(key), *state));
+                if chunk.len() < DELETE_CHUNK_KEYS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
-            for (key, before) in &portion {
+            for (key, before) in &chunk {
                 self.delete(key, before);
                 f(key, before);
             }
-            count += portion.len();
-            match portion.last() {
+            count += chunk.len();
+            match chunk.last() {
                 // The smallest key after the last.
-                Some((last, _)) if portion.len() == PORTION_KEYS => from = [&last[..], &[0]].concat(),
+                Some((last, _)) if chunk.len() == DELETE_CHUNK_KEYS => from = [&last[..], &[0]].concat(),
                 Some(_) | None => break,
             }
         }
@@ -253,10 +253,10 @@ impl<'a> WriteTxn<'a> {
 
     fn delete(&mut self, key: &Bytes, before: &KeyState) {
         let id = self.next_id();
-        self.write(key, id, Version::Tombstone.encode(), None, Some(*before));
-        self.count(key, Some(before), None);
+        self.write(key, id, VersionRecord::Tombstone.encode(), None, Some(*before));
+        self.count_usage(key, Some(before), None);
         let kv = KeyValue { key: key.clone(), mod_revision: id.main.0, ..KeyValue::default() };
-        self.writer.change(Change { id, kind: ChangeKind::Delete, kv, previous: Previous::Unread(before.row_bytes) });
+        self.writer.push_change(Change { id, kind: ChangeKind::Delete, kv, previous: PreviousVersion::Unread(before.record_bytes) });
         self.writer.store.0.values.remove(key);
     }
 
@@ -271,16 +271,16 @@ impl<'a> WriteTxn<'a> {
         &mut self,
         key: &Bytes,
         id: ChangeId,
-        row: Vec<u8>,
-        put: Option<PutFacts>,
+        record: Vec<u8>,
+        put: Option<PutMetadata>,
         before: Option<KeyState>,
     ) -> u32 {
-        let row_key = row::kv_key(key, id);
-        let row_bytes = u32::try_from(row_key.len() + row.len()).expect("a request is smaller than 4 GiB");
-        let superseded_bytes = before.map_or(0, |state| state.row_bytes);
-        let rev_row = RevRow { tombstone: put.is_none(), row_bytes, superseded_bytes, put, key: key.clone() };
-        self.writer.write((row_key, row), (row::rev_key(id).to_vec(), rev_row.encode()));
-        row_bytes
+        let record_key = record::kv_key(key, id);
+        let record_bytes = u32::try_from(record_key.len() + record.len()).expect("a request is smaller than 4 GiB");
+        let superseded_bytes = before.map_or(0, |state| state.record_bytes);
+        let change_record = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
+        self.writer.write((record_key, record), (record::rev_key(id).to_vec(), change_record.encode()));
+        record_bytes
     }
 
     /// Ends the request. Advances the writer's revision if anything changed.
@@ -290,16 +290,16 @@ impl<'a> WriteTxn<'a> {
     }
 }
 
-impl Now for WriteTxn<'_> {
+impl UsageSource for WriteTxn<'_> {
     fn pair_bytes(&self, key: &[u8]) -> Option<u64> {
-        self.state(key).map(|state| state.pair_bytes(row::escapes(key)))
+        self.state(key).map(|state| state.pair_bytes(record::escapes(key)))
     }
 
-    fn below(&self, place: usize, range: KeyRange<'_>) -> Usage {
-        self.writer.tally.add_to(place, self.writer.store.0.published.read().below(place, range))
+    fn prefix_usage(&self, slot: usize, range: KeyRange<'_>) -> Usage {
+        self.writer.batch_usage.add_to(slot, self.writer.store.0.published.read().prefix_usage(slot, range))
     }
 
-    fn in_settled(&self, range: KeyRange<'_>) -> Usage {
+    fn usage_in(&self, range: KeyRange<'_>) -> Usage {
         assert!(self.writer.overlay.is_empty(), "the overlay has uncommitted changes");
         self.writer.store.0.published.read().index.usage(range)
     }
@@ -311,9 +311,9 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
-    use crate::mvcc::filter::Floor;
+    use crate::mvcc::filter::CompactionFloor;
     use crate::mvcc::query::RangeQuery;
-    use crate::mvcc::{AppliedMark, MvccOptions, Store};
+    use crate::mvcc::{LastApplied, MvccOptions, Store};
     use crate::storage::Storage;
 
     /// A buffer that sets a flag when its last slice is dropped.
@@ -336,17 +336,17 @@ mod tests {
         (Bytes::from_owner(Buffer(vec![b'x'; bytes], Arc::clone(&freed))), freed)
     }
 
-    fn opened() -> (tempfile::TempDir, Store, Writer) {
+    fn opened() -> (tempfile::TempDir, Store, StoreWriter) {
         let dir = tempfile::tempdir().unwrap();
-        let floor = Floor::new();
+        let floor = CompactionFloor::new();
         let storage = Storage::open(&dir.path().join("store"), floor.filters()).unwrap();
         let options = MvccOptions::new(dir.path().join("index"), 100);
         let (store, writer, _) = crate::mvcc::open(storage, floor, options).unwrap();
         (dir, store, writer)
     }
 
-    fn put(writer: &mut Writer, entry: &Bytes, value_bytes: usize) {
-        let mut txn = writer.txn().within(entry.len());
+    fn put(writer: &mut StoreWriter, entry: &Bytes, value_bytes: usize) {
+        let mut txn = writer.txn().with_buffer_bytes(entry.len());
         let (key, value) = (entry.slice(0..3), entry.slice(3..3 + value_bytes));
         match txn.get(&key).unwrap() {
             Some(previous) => txn.put_over(key, value, 0, previous),
@@ -360,10 +360,10 @@ mod tests {
         let (_dir, store, mut writer) = opened();
         let ((large, large_freed), (small, small_freed)) = (buffer(100_000), buffer(40));
         put(&mut writer, &large, 20);
-        let first = writer.commit(AppliedMark::default()).unwrap();
+        let first = writer.commit(LastApplied::default()).unwrap();
         put(&mut writer, &small, 20);
         put(&mut writer, &large, 10);
-        let second = writer.commit(AppliedMark::default()).unwrap();
+        let second = writer.commit(LastApplied::default()).unwrap();
         drop((large, small));
         assert!(large_freed.load(Ordering::Acquire));
         assert!(!small_freed.load(Ordering::Acquire), "the change keeps it");
@@ -372,7 +372,7 @@ mod tests {
 
         let (whole, whole_freed) = buffer(1_000);
         put(&mut writer, &whole, 990);
-        let (at, change) = (whole.as_ptr(), writer.commit(AppliedMark::default()).unwrap());
+        let (at, change) = (whole.as_ptr(), writer.commit(LastApplied::default()).unwrap());
         assert_eq!(change.changes[0].kv.key.as_ptr(), at);
         drop((whole, change));
         assert!(!whole_freed.load(Ordering::Acquire), "the cached value is a slice of it");

@@ -10,21 +10,21 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kuorum_base::position::{Index, Term};
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 
-use crate::mvcc::AppliedMark;
-use crate::mvcc::limits::{Counted, Limits, Tally};
-use crate::mvcc::moment::Moment;
+use crate::mvcc::LastApplied;
+use crate::mvcc::limits::{UsageCache, PrefixLimits, BatchUsage};
+use crate::mvcc::batch_view::BatchView;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind};
 use crate::mvcc::revision::Revision;
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
-use crate::storage::{Batch, Space, StorageError};
+use crate::storage::{WriteBatch, Keyspace, StorageError};
 
 /// Names of records in the `sys` keyspace.
-pub(super) const STATE_ROW: &[u8] = b"state";
-pub(super) const COMPACTED_ROW: &[u8] = b"compacted";
+pub(super) const STATE_RECORD: &[u8] = b"state";
+pub(super) const COMPACTED_RECORD: &[u8] = b"compacted";
 
 /// The deleted keys at which a batch is full. They stay in the key index until the commit, so each range in the batch must skip
 /// them. A crafted request could do that tens of thousands of times.
@@ -33,47 +33,47 @@ const DELETIONS_MAX: usize = 64;
 const BATCH_BYTES_MAX: u64 = 8 << 20;
 /// The most bytes buffered until the commit. A request that writes more, such as a delete of a million keys, hands its records
 /// to the engine early. Small in tests, so that they reach it.
-const HELD_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
+const BUFFERED_BYTES_MAX: u64 = if cfg!(any(test, feature = "testing")) { 1 << 10 } else { 8 << 20 };
 /// The memory overhead of a buffered record.
-const ROW_BYTES: u64 = 128;
+const RECORD_BYTES: u64 = 128;
 /// A batch that deletes keys past this many changes returns no changes at all. Watchers then read them from the store.
 const CHANGES_MAX: usize = if cfg!(any(test, feature = "testing")) { 24 } else { 1 << 16 };
 
 /// The only writer of the store.
-pub struct Writer {
+pub struct StoreWriter {
     pub(super) store: Store,
     /// The revision including this batch's changes so far.
     pub(super) revision: Revision,
     pub(super) compacted: Revision,
     /// Total bytes of records written.
     pub(super) written_bytes: u64,
-    pub(super) batch: Batch,
+    pub(super) batch: WriteBatch,
     /// The memory of the records in `batch`.
-    held_bytes: u64,
+    buffered_bytes: u64,
     /// The engine's first error for records that were written before the commit.
     failure: Option<StorageError>,
     pub(super) overlay: Overlay,
     changes: Vec<Change>,
     /// Whether `changes` is incomplete.
-    is_cut: bool,
+    is_truncated: bool,
     /// The `sys` records of this batch: the last write of each name.
     sys: HashMap<Vec<u8>, Option<Vec<u8>>>,
     /// The number of changes in this batch, including those left out of `changes`.
     written_changes: u64,
     /// Keys that this batch deleted.
     pub(super) deletions: usize,
-    /// Whether a part of this batch is committed already, see [`Writer::settle`].
-    is_settled: bool,
+    /// Whether a part of this batch is committed already, see [`StoreWriter::commit_early`].
+    is_partly_committed: bool,
     /// Created when a deferred read needs a view of this batch.
-    pub(super) moment: Option<Moment>,
-    pub(super) limits: Arc<Limits>,
+    pub(super) batch_view: Option<BatchView>,
+    pub(super) limits: Arc<PrefixLimits>,
     /// This batch's change in the usage of each limited prefix.
-    pub(super) tally: Tally,
+    pub(super) batch_usage: BatchUsage,
 }
 
 /// The changes that a commit made visible.
 #[derive(Debug)]
-pub struct Committed {
+pub struct CommittedBatch {
     pub revision: Revision,
     pub compacted: Revision,
     /// The changes in order. Empty when there are too many, although the revision has advanced.
@@ -82,16 +82,16 @@ pub struct Committed {
 
 /// The state record, which every batch rewrites.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct State {
-    pub(super) applied: AppliedMark,
+pub(super) struct StoreState {
+    pub(super) applied: LastApplied,
     pub(super) revision: Revision,
     /// Total bytes of records written. Compactions count the freed bytes in their own record.
     pub(super) written_bytes: u64,
 }
 
-impl State {
-    pub(super) const EMPTY: State = State {
-        applied: AppliedMark { index: Index::new(0), term: Term::new(0) },
+impl StoreState {
+    pub(super) const EMPTY: StoreState = StoreState {
+        applied: LastApplied { index: Index::new(0), term: Term::new(0) },
         revision: Revision::INITIAL,
         written_bytes: 0,
     };
@@ -102,11 +102,11 @@ impl State {
         numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
     }
 
-    pub(super) fn decode(row: &[u8]) -> Option<State> {
-        let (numbers, rest) = row.as_chunks::<8>();
+    pub(super) fn decode(record: &[u8]) -> Option<StoreState> {
+        let (numbers, rest) = record.as_chunks::<8>();
         let [index, term, revision, written] = numbers else { return None };
-        rest.is_empty().then(|| State {
-            applied: AppliedMark {
+        rest.is_empty().then(|| StoreState {
+            applied: LastApplied {
                 index: Index::new(u64::from_be_bytes(*index)),
                 term: Term::new(u64::from_be_bytes(*term)),
             },
@@ -116,27 +116,27 @@ impl State {
     }
 }
 
-impl Writer {
-    pub(super) fn new(store: Store, state: State, compacted: Revision) -> Writer {
+impl StoreWriter {
+    pub(super) fn new(store: Store, state: StoreState, compacted: Revision) -> StoreWriter {
         let batch = store.0.storage.batch();
-        Writer {
+        StoreWriter {
             store,
             revision: state.revision,
             compacted,
             written_bytes: state.written_bytes,
             batch,
-            held_bytes: 0,
+            buffered_bytes: 0,
             failure: None,
             overlay: Overlay::default(),
             changes: Vec::new(),
-            is_cut: false,
+            is_truncated: false,
             sys: HashMap::new(),
             written_changes: 0,
             deletions: 0,
-            is_settled: false,
-            moment: None,
+            is_partly_committed: false,
+            batch_view: None,
             limits: Arc::default(),
-            tally: Tally::default(),
+            batch_usage: BatchUsage::default(),
         }
     }
 
@@ -153,7 +153,7 @@ impl Writer {
     /// Whether the batch must be committed before the next request.
     pub fn is_batch_full(&self) -> bool {
         let batch_bytes = self.written_bytes - self.store.0.written_bytes.load(Ordering::Acquire);
-        self.is_settled || self.deletions >= DELETIONS_MAX || batch_bytes >= BATCH_BYTES_MAX
+        self.is_partly_committed || self.deletions >= DELETIONS_MAX || batch_bytes >= BATCH_BYTES_MAX
     }
 
     /// Begins one request.
@@ -172,29 +172,29 @@ impl Writer {
         if to > self.revision {
             return Err(BadRevision::Future { current: self.revision });
         }
-        self.forget_before(to);
+        self.set_compacted(to);
         Ok(())
     }
 
     /// Bumps the revision, and marks everything before it as compacted.
-    pub fn raise(&mut self, to: Revision) {
+    pub fn bump_revision(&mut self, to: Revision) {
         assert!(to > self.revision, "revision {} is raised to {}", self.revision.0, to.0);
         self.revision = to;
-        self.forget_before(to);
+        self.set_compacted(to);
     }
 
-    fn forget_before(&mut self, to: Revision) {
+    fn set_compacted(&mut self, to: Revision) {
         self.compacted = to;
-        self.sys_put(COMPACTED_ROW, to.0.to_be_bytes().to_vec());
+        self.sys_put(COMPACTED_RECORD, to.0.to_be_bytes().to_vec());
     }
 
-    /// Replaces the limits. The overlay must be empty, see [`Writer::settle`].
-    pub fn set_limits(&mut self, limits: Limits) {
+    /// Replaces the limits. The overlay must be empty, see [`StoreWriter::commit_early`].
+    pub fn set_limits(&mut self, limits: PrefixLimits) {
         assert!(self.overlay.is_empty(), "the overlay has uncommitted changes");
-        self.tally = Tally::new(&limits);
+        self.batch_usage = BatchUsage::new(&limits);
         self.limits = Arc::new(limits);
         let mut published = self.store.0.published.write();
-        published.counted = Counted::new(&self.limits);
+        published.usage_cache = UsageCache::new(&self.limits);
         published.limits = Arc::clone(&self.limits);
     }
 
@@ -218,21 +218,21 @@ impl Writer {
         let bytes = (version.0.len() + version.1.len()) as u64;
         self.written_bytes += bytes;
         self.written_changes += 1;
-        self.batch.put(Space::Kv, version.0, version.1);
-        self.batch.put(Space::Rev, change.0, change.1);
-        self.held_bytes += bytes + 2 * ROW_BYTES;
-        if self.held_bytes >= HELD_BYTES_MAX {
+        self.batch.put(Keyspace::Kv, version.0, version.1);
+        self.batch.put(Keyspace::Rev, change.0, change.1);
+        self.buffered_bytes += bytes + 2 * RECORD_BYTES;
+        if self.buffered_bytes >= BUFFERED_BYTES_MAX {
             // Nobody reads records above the revision. If a crash leaves them uncommitted, WAL replay writes the same ones again.
             let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
             self.failure = self.failure.take().or(batch.commit().err());
-            self.held_bytes = 0;
+            self.buffered_bytes = 0;
         }
     }
 
     /// Collects a change for watchers. Returns its index, which finds its value until the commit.
-    pub(super) fn change(&mut self, change: Change) -> usize {
+    pub(super) fn push_change(&mut self, change: Change) -> usize {
         if change.kind == ChangeKind::Delete && self.changes.len() >= CHANGES_MAX {
-            self.is_cut = true;
+            self.is_truncated = true;
         } else {
             self.changes.push(change);
         }
@@ -248,10 +248,10 @@ impl Writer {
     ///
     /// # Errors
     /// Fatal: memory and store may disagree from here on.
-    pub fn commit(&mut self, applied: AppliedMark) -> Result<Committed, StorageError> {
-        self.write_out(applied)?;
-        self.is_settled = false;
-        self.store.0.dump.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
+    pub fn commit(&mut self, applied: LastApplied) -> Result<CommittedBatch, StorageError> {
+        self.write_and_publish(applied)?;
+        self.is_partly_committed = false;
+        self.store.0.checkpoint.changes.fetch_add(std::mem::take(&mut self.written_changes), Ordering::Relaxed);
         let mut changes = std::mem::take(&mut self.changes);
         if let Some(last) = changes.last() {
             assert!(
@@ -261,26 +261,26 @@ impl Writer {
                 self.revision.0
             );
         }
-        if std::mem::take(&mut self.is_cut) {
+        if std::mem::take(&mut self.is_truncated) {
             changes.clear();
         }
-        Ok(Committed { revision: self.revision, compacted: self.compacted, changes })
+        Ok(CommittedBatch { revision: self.revision, compacted: self.compacted, changes })
     }
 
     /// Commits the batch so far, so that the key index has all keys and the overlay is empty. The batch then counts as full,
     /// and its final commit returns all its changes.
     ///
     /// # Errors
-    /// Fatal, like those of [`Writer::commit`].
-    pub fn settle(&mut self, applied: AppliedMark) -> Result<(), StorageError> {
+    /// Fatal, like those of [`StoreWriter::commit`].
+    pub fn commit_early(&mut self, applied: LastApplied) -> Result<(), StorageError> {
         if !self.overlay.is_empty() {
-            self.write_out(applied)?;
-            self.is_settled = true;
+            self.write_and_publish(applied)?;
+            self.is_partly_committed = true;
         }
         Ok(())
     }
 
-    fn write_out(&mut self, applied: AppliedMark) -> Result<(), StorageError> {
+    fn write_and_publish(&mut self, applied: LastApplied) -> Result<(), StorageError> {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
@@ -288,22 +288,22 @@ impl Writer {
         let mut batch = std::mem::replace(&mut self.batch, inner.storage.batch());
         for (name, value) in self.sys.drain() {
             match value {
-                Some(value) => batch.put(Space::Sys, name, value),
-                None => batch.remove(Space::Sys, name),
+                Some(value) => batch.put(Keyspace::Sys, name, value),
+                None => batch.remove(Keyspace::Sys, name),
             }
         }
-        let state = State { applied, revision: self.revision, written_bytes: self.written_bytes };
-        if is_on(Sabotage::AppliedIndexOutsideBatch) {
+        let state = StoreState { applied, revision: self.revision, written_bytes: self.written_bytes };
+        if is_enabled(Failpoint::AppliedIndexOutsideBatch) {
             let mut apart = inner.storage.batch();
-            apart.put(Space::Sys, Bytes::from_static(STATE_ROW), state.encode());
+            apart.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
             apart.commit()?;
         }
-        batch.put(Space::Sys, Bytes::from_static(STATE_ROW), state.encode());
+        batch.put(Keyspace::Sys, Bytes::from_static(STATE_RECORD), state.encode());
         batch.commit()?;
-        if let Some(moment) = self.moment.take() {
-            moment.set(&self.store);
+        if let Some(batch_view) = self.batch_view.take() {
+            batch_view.set(&self.store);
         }
-        (self.deletions, self.held_bytes) = (0, 0);
+        (self.deletions, self.buffered_bytes) = (0, 0);
         let written_before = inner.written_bytes.swap(self.written_bytes, Ordering::AcqRel);
         assert!(
             written_before <= self.written_bytes,
@@ -318,7 +318,7 @@ impl Writer {
             self.revision.0
         );
         let overlay = std::mem::take(&mut self.overlay);
-        self.tally.clear();
+        self.batch_usage.clear();
         for put in overlay.puts() {
             // Uses the key from the value's buffer. The overlay's key may be a slice of an earlier request.
             let kv = &self.changes[put.change].kv;
@@ -331,8 +331,8 @@ impl Writer {
             self.revision.0,
             published.revision.0
         );
-        overlay.fold_into(&mut published.index);
-        published.counted = Counted::new(&self.limits);
+        overlay.merge_into(&mut published.index);
+        published.usage_cache = UsageCache::new(&self.limits);
         published.revision = self.revision;
         // Stored under the same lock as the revision, so a reader that sees one sees the other.
         inner.compacted.store(self.compacted.0, Ordering::Release);

@@ -10,17 +10,17 @@ use lsm_tree::AbstractTree as _;
 use super::fjall_engine::FjallEngine;
 
 /// Seals the memtable, unless it is empty. Returns whether it did.
-pub(super) fn close_state(database: &Database, sys: &Keyspace) -> fjall::Result<bool> {
+pub(super) fn seal_sys(database: &Database, sys: &Keyspace) -> fjall::Result<bool> {
     let _lock = sys.tree.get_flush_lock();
-    let is_closed = sys.rotate_memtable()?;
+    let is_sealed = sys.rotate_memtable()?;
     database.persist(PersistMode::SyncAll)?;
-    Ok(is_closed)
+    Ok(is_sealed)
 }
 
 impl FjallEngine {
     /// Seals the memtable of a keyspace. Returns whether it did.
-    pub(super) fn close(&self, space: &Keyspace) -> fjall::Result<bool> {
-        if *space == self.sys { close_state(&self.database, space) } else { space.rotate_memtable() }
+    pub(super) fn seal(&self, keyspace: &Keyspace) -> fjall::Result<bool> {
+        if *keyspace == self.sys { seal_sys(&self.database, keyspace) } else { keyspace.rotate_memtable() }
     }
 }
 
@@ -32,8 +32,8 @@ mod tests {
 
     use lsm_tree::AbstractTree as _;
 
-    use crate::mvcc::filter::Floor;
-    use crate::storage::{Engine, Space, Storage};
+    use crate::mvcc::filter::CompactionFloor;
+    use crate::storage::{Engine, Keyspace, Storage};
 
     fn copy(from: &Path, to: &Path) {
         fs::create_dir(to).unwrap();
@@ -48,23 +48,23 @@ mod tests {
     }
 
     #[test]
-    fn no_table_names_an_entry_whose_rows_a_power_cut_takes() {
+    fn no_table_has_an_applied_index_whose_records_a_power_cut_loses() {
         let dir = tempfile::tempdir().unwrap();
         let (path, after_power_cut) = (dir.path().join("store"), dir.path().join("copy"));
-        let storage = Storage::open(&path, Floor::new().filters()).unwrap();
+        let storage = Storage::open(&path, CompactionFloor::new().filters()).unwrap();
         let Engine::Fjall(inner) = &storage.0 else { unreachable!("the test has made it") };
         let commit = |entry: &'static str| {
             let mut batch = storage.batch();
-            batch.put(Space::Kv, entry, "row");
-            batch.put(Space::Sys, "applied", entry);
+            batch.put(Keyspace::Kv, entry, "row");
+            batch.put(Keyspace::Sys, "applied", entry);
             batch.commit().unwrap();
         };
         // The worker syncs the journal for the first entry, and then waits for this lock.
         let tree = &inner.sys.tree;
         let lock = tree.get_flush_lock();
         commit("1");
-        for space in [&inner.kv, &inner.sys] {
-            space.rotate_memtable().unwrap();
+        for keyspace in [&inner.kv, &inner.sys] {
+            keyspace.rotate_memtable().unwrap();
         }
         while inner.kv.tree.sealed_memtable_count() > 0 {
             std::thread::yield_now();
@@ -78,8 +78,8 @@ mod tests {
             copy(&path, &after_power_cut);
             drop(lock);
         });
-        let restarted = Storage::open(&after_power_cut, Floor::new().filters()).unwrap();
-        let applied = restarted.get(Space::Sys, b"applied").unwrap().expect("the first entry is in a table");
-        assert_eq!(restarted.get(Space::Kv, &applied).unwrap().expect("the entry's records are there"), "row");
+        let restarted = Storage::open(&after_power_cut, CompactionFloor::new().filters()).unwrap();
+        let applied = restarted.get(Keyspace::Sys, b"applied").unwrap().expect("the first entry is in a table");
+        assert_eq!(restarted.get(Keyspace::Kv, &applied).unwrap().expect("the entry's records are there"), "row");
     }
 }

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use kuorum_base::files;
 
-use super::rewriting;
+use super::major_compaction;
 
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
@@ -23,24 +23,24 @@ pub enum StorageError {
         source: Box<fjall::Error>,
     },
     /// A foreign entry in the store's directory, which fjall would panic on or treat as its own.
-    Foreign {
+    ForeignFile {
         path: PathBuf,
     },
     /// The disk has too little free space for a compaction, a defragmentation or a checkpoint.
-    NoRoom {
+    NoSpace {
         needed_bytes: u64,
         free_bytes: u64,
     },
     /// A file of the store is corrupt.
-    Rotten {
+    CorruptFile {
         path: PathBuf,
         offset: u64,
         what: &'static str,
     },
     /// A flush of the memtables timed out.
-    FlushHangs,
+    FlushTimeout,
     /// A record is malformed, missing or out of order.
-    Damaged {
+    CorruptRecord {
         what: &'static str,
     },
 }
@@ -56,7 +56,7 @@ impl fmt::Display for StorageError {
                 error => write!(f, "{}: the store is corrupt ({error:?})", path.display()),
             },
             StorageError::Io { path, source } => write!(f, "{}: {source}", path.display()),
-            StorageError::Foreign { path } => {
+            StorageError::ForeignFile { path } => {
                 write!(f, "{}: not a part of the store; move it elsewhere", path.display())
             }
             StorageError::Engine { what, source } => match source.as_ref() {
@@ -65,21 +65,21 @@ impl fmt::Display for StorageError {
                 }
                 error => write!(f, "{what}: {error:?}"),
             },
-            StorageError::NoRoom { needed_bytes, free_bytes } => write!(
+            StorageError::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
                 "this takes up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
                 needed_bytes >> 20,
                 free_bytes >> 20
             ),
-            StorageError::Rotten { path, offset, what } => {
+            StorageError::CorruptFile { path, offset, what } => {
                 write!(f, "{}: the store is corrupt at offset {offset}: {what}", path.display())
             }
-            StorageError::FlushHangs => write!(
+            StorageError::FlushTimeout => write!(
                 f,
                 "memtables have not been flushed for {} s; check the disk, or restart this member",
-                rewriting::FLUSH_WAIT_MAX.as_secs()
+                major_compaction::FLUSH_TIMEOUT.as_secs()
             ),
-            StorageError::Damaged { what } => write!(f, "the store is corrupt: {what}"),
+            StorageError::CorruptRecord { what } => write!(f, "the store is corrupt: {what}"),
         }
     }
 }
@@ -102,7 +102,7 @@ impl StorageError {
     }
 
     /// Whether the store is corrupt, so that a retry does not help.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             StorageError::Open { source, .. } | StorageError::Engine { source, .. } => match source.as_ref() {
                 fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::KeyspaceDeleted => false,
@@ -111,11 +111,11 @@ impl StorageError {
                 }
                 _ => true,
             },
-            StorageError::Rotten { .. } | StorageError::Damaged { .. } => true,
+            StorageError::CorruptFile { .. } | StorageError::CorruptRecord { .. } => true,
             StorageError::Io { .. }
-            | StorageError::Foreign { .. }
-            | StorageError::NoRoom { .. }
-            | StorageError::FlushHangs => false,
+            | StorageError::ForeignFile { .. }
+            | StorageError::NoSpace { .. }
+            | StorageError::FlushTimeout => false,
         }
     }
 }

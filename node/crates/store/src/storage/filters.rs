@@ -1,4 +1,4 @@
-//! The hook into fjall's LSM compactions. It sees each record, lets a [`RowFilter`] drop it, paces the compaction to the disk,
+//! The hook into fjall's LSM compactions. It sees each record, lets a [`RecordFilter`] drop it, paces the compaction to the disk,
 //! and reports the progress of a major compaction.
 
 use std::panic::AssertUnwindSafe;
@@ -6,61 +6,61 @@ use std::sync::Arc;
 
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
-use super::rewriting::Rewriting;
-use super::write_back::Pace;
-use super::{MakeRowFilter, RowFilter};
+use super::major_compaction::RewriteThrottle;
+use super::write_back::WritePacer;
+use super::{FilterFactory, RecordFilter};
 
 /// Bytes of records between two progress reports.
 const REPORT_BYTES: usize = 64 << 10;
 
 /// Returns fjall's callback that picks the filter factory for a keyspace name.
-pub(super) fn by_space(
-    make_filter: MakeRowFilter,
-    pace: Pace,
-    rewriting: Arc<Rewriting>,
+pub(super) fn by_keyspace(
+    make_filter: FilterFactory,
+    pace: WritePacer,
+    rewriting: Arc<RewriteThrottle>,
 ) -> impl Fn(&str) -> Option<Arc<dyn Factory>> {
-    move |space| {
-        let make_filter = (space == "kv").then(|| Arc::clone(&make_filter));
-        Some(Arc::new(Filters { make_filter, pace: pace.clone(), rewriting: AssertUnwindSafe(Arc::clone(&rewriting)) }))
+    move |keyspace| {
+        let make_filter = (keyspace == "kv").then(|| Arc::clone(&make_filter));
+        Some(Arc::new(HookFactory { make_filter, pace: pace.clone(), rewriting: AssertUnwindSafe(Arc::clone(&rewriting)) }))
     }
 }
 
-struct Filters {
-    make_filter: Option<MakeRowFilter>,
-    pace: Pace,
+struct HookFactory {
+    make_filter: Option<FilterFactory>,
+    pace: WritePacer,
     // A panic ends the process.
-    rewriting: AssertUnwindSafe<Arc<Rewriting>>,
+    rewriting: AssertUnwindSafe<Arc<RewriteThrottle>>,
 }
 
-impl Factory for Filters {
+impl Factory for HookFactory {
     fn name(&self) -> &'static str {
         "kuorum-versions"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let rule = self.make_filter.as_ref().map(|make| make());
-        Box::new(Filter { rule, pace: self.pace.clone(), rewriting: Arc::clone(&self.rewriting), rows: 0, bytes: 0 })
+        Box::new(CompactionHook { rule, pace: self.pace.clone(), rewriting: Arc::clone(&self.rewriting), records: 0, bytes: 0 })
     }
 }
 
-struct Filter {
-    rule: Option<Box<dyn RowFilter>>,
-    pace: Pace,
-    rewriting: Arc<Rewriting>,
+struct CompactionHook {
+    rule: Option<Box<dyn RecordFilter>>,
+    pace: WritePacer,
+    rewriting: Arc<RewriteThrottle>,
     /// Records since the last report, and their bytes.
-    rows: u64,
+    records: u64,
     bytes: usize,
 }
 
-impl CompactionFilter for Filter {
+impl CompactionFilter for CompactionHook {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
         let (key, value) = (item.key(), item.value()?);
         let bytes = key.len() + value.len();
-        (self.rows, self.bytes) = (self.rows + 1, self.bytes + bytes);
+        (self.records, self.bytes) = (self.records + 1, self.bytes + bytes);
         if self.bytes >= REPORT_BYTES {
-            self.rewriting.advance(std::mem::take(&mut self.rows), std::mem::take(&mut self.bytes) as u64);
+            self.rewriting.advance(std::mem::take(&mut self.records), std::mem::take(&mut self.bytes) as u64);
         }
-        if self.rule.as_mut().is_some_and(|rule| rule.drops(key, &value)) {
+        if self.rule.as_mut().is_some_and(|rule| rule.should_drop(key, &value)) {
             // Each record key is written only once, so dropping it uncovers no older value.
             return Ok(Verdict::Destroy);
         }

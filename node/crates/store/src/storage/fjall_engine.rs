@@ -14,17 +14,17 @@ use bytes::Bytes;
 use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PartitioningPolicy};
 use fjall::{CompressionType, Database, KeyspaceCreateOptions, PersistMode, Readable as _, Slice, Snapshot};
 use kuorum_base::clock::Stopwatch;
-use kuorum_base::files::{Shares, room};
+use kuorum_base::files::{FileLimits, disk_reserve};
 use lsm_tree::{AbstractTree as _, AnyTree, Guard as _, Table};
 
 use super::error::{StorageError, engine_error};
-use super::helper::{self, Helper};
+use super::engine_thread::{self, EngineThread};
 use super::memtables::Memtables;
-use super::merging::{self, Merging};
-use super::rewriting::Rewriting;
+use super::merging::{self, MergeThread};
+use super::major_compaction::RewriteThrottle;
 use super::tables::{self, Tables};
 use super::write_back::WriteBack;
-use super::{BLOCK_CACHE_BYTES, KeyBounds, MakeRowFilter, Row, Space, damage, filters, flusher, foreign, has_entries};
+use super::{BLOCK_CACHE_BYTES, KeyBounds, FilterFactory, Record, Keyspace, corruption, filters, flusher, foreign, has_entries};
 
 /// The journal size at which fjall forces a flush. This is the least that it allows, since a start reads all journals.
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
@@ -32,7 +32,7 @@ const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// costs a tenth of a put's CPU. [`flusher`] and [`merging`] do most of the work.
 const WORKER_THREADS: usize = 1;
 
-/// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Space::ALL`].
+/// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Keyspace::ALL`].
 pub(super) const KEYSPACES_DIR: &str = "keyspaces";
 pub(super) const KEYSPACE_DIRS: [&str; 4] = ["0", "1", "2", "3"];
 pub(super) const TABLES_DIR: &str = "tables";
@@ -43,8 +43,8 @@ const GAP_POLL: Duration = Duration::from_micros(50);
 
 pub(super) struct FjallEngine {
     // The threads come first, since they must stop before the database is dropped.
-    _flusher: Helper,
-    pub(super) merging: Merging,
+    _flush_thread: EngineThread,
+    pub(super) merging: MergeThread,
     pub(super) path: PathBuf,
     pub(super) database: Database,
     pub(super) kv: fjall::Keyspace,
@@ -58,23 +58,23 @@ pub(super) struct FjallEngine {
     _write_back: WriteBack,
     /// Set when a read meets corruption.
     pub(super) saw_corruption: AtomicBool,
-    pub(super) rewriting: Arc<Rewriting>,
+    pub(super) rewriting: Arc<RewriteThrottle>,
 }
 
 impl FjallEngine {
-    pub(super) fn open(path: &Path, make_filter: MakeRowFilter) -> Result<Arc<Self>, StorageError> {
+    pub(super) fn open(path: &Path, make_filter: FilterFactory) -> Result<Arc<Self>, StorageError> {
         if !has_entries(path).map_err(|source| StorageError::Io { path: path.to_owned(), source })? {
             Self::create(path, &make_filter)?;
         }
         foreign::refuse(path)?;
-        tables::free_later(path, || {
-            damage::check_before_open(path)?;
+        tables::with_deferred_deletes(path, || {
+            corruption::check_before_open(path)?;
             Self::start(path, make_filter, BLOCK_CACHE_BYTES)
         })
     }
 
     /// Creates the store under a temporary name, since fjall can't reopen a store that a crash left half created.
-    fn create(path: &Path, make_filter: &MakeRowFilter) -> Result<(), StorageError> {
+    fn create(path: &Path, make_filter: &FilterFactory) -> Result<(), StorageError> {
         let failed = |source| StorageError::Io { path: path.to_owned(), source };
         let temporary = path.with_extension("new");
         if has_entries(&temporary).map_err(failed)? {
@@ -86,13 +86,13 @@ impl FjallEngine {
     }
 
     /// Opens fjall's database without any check of its files, and starts the background threads.
-    pub(super) fn start(path: &Path, make_filter: MakeRowFilter, cache_bytes: u64) -> Result<Arc<Self>, StorageError> {
+    pub(super) fn start(path: &Path, make_filter: FilterFactory, cache_bytes: u64) -> Result<Arc<Self>, StorageError> {
         let failed = |source| StorageError::Open { path: path.to_owned(), source: Box::new(source) };
-        let (_write_back, rewriting) = (WriteBack::start(path), Arc::<Rewriting>::default());
-        let filters = filters::by_space(make_filter, _write_back.pace(), Arc::clone(&rewriting));
+        let (_write_back, rewriting) = (WriteBack::start(path), Arc::<RewriteThrottle>::default());
+        let filters = filters::by_keyspace(make_filter, _write_back.pace(), Arc::clone(&rewriting));
         let database = Database::builder(path)
             .cache_size(cache_bytes)
-            .max_cached_files(Some(Shares::of_this_process().tables))
+            .max_cached_files(Some(FileLimits::of_this_process().tables))
             .max_journaling_size(JOURNAL_BYTES_MAX)
             .journal_compression(CompressionType::None)
             .manual_journal_persist(true)
@@ -100,28 +100,28 @@ impl FjallEngine {
             .with_compaction_filter_factories(Arc::new(filters))
             .open()
             .map_err(failed)?;
-        helper::yield_to_requests();
+        engine_thread::lower_worker_priority();
         // `rev` has no point lookups, so it needs no Bloom filter.
         let unfiltered = || {
             options()
                 .filter_policy(FilterPolicy::all(FilterPolicyEntry::Bloom(BloomConstructionPolicy::BitsPerKey(0.0))))
         };
-        let kv = database.keyspace("kv", || options().compaction_strategy(merging::late())).map_err(failed)?;
+        let kv = database.keyspace("kv", || options().compaction_strategy(merging::worker_strategy())).map_err(failed)?;
         let rev = database.keyspace("rev", unfiltered).map_err(failed)?;
         let sys = database.keyspace("sys", options).map_err(failed)?;
         let memtables = Arc::<Memtables>::default();
         let no_thread = |source| StorageError::Io { path: path.to_owned(), source };
-        let merging = Merging::start(database.clone(), kv.clone()).map_err(no_thread)?;
-        let flusher = flusher::start(flusher::Parts {
+        let merging = MergeThread::start(database.clone(), kv.clone()).map_err(no_thread)?;
+        let flusher = flusher::start(flusher::Flusher {
             database: database.clone(),
-            spaces: [&kv, &rev, &sys].map(fjall::Keyspace::clone),
+            keyspaces: [&kv, &rev, &sys].map(fjall::Keyspace::clone),
             memtables: Arc::clone(&memtables),
             rewriting: Arc::clone(&rewriting),
             pace: _write_back.pace(),
-            worker_merges: merging.is_left_to_worker(),
+            worker_merges: merging.worker_merges(),
         });
         Ok(Arc::new(FjallEngine {
-            _flusher: flusher.map_err(no_thread)?,
+            _flush_thread: flusher.map_err(no_thread)?,
             merging,
             path: path.to_owned(),
             database,
@@ -141,13 +141,13 @@ impl FjallEngine {
     /// Writes sorted records straight into tables, and syncs. See [`super::Storage::fill`].
     pub(super) fn ingest(
         &self,
-        next: &mut dyn FnMut() -> Result<Option<(Space, Row)>, StorageError>,
+        next: &mut dyn FnMut() -> Result<Option<(Keyspace, Record)>, StorageError>,
     ) -> Result<(), StorageError> {
-        const UNSORTED: StorageError = StorageError::Damaged { what: "records are out of order" };
+        const UNSORTED: StorageError = StorageError::CorruptRecord { what: "records are out of order" };
         let failed = || engine_error("records can't be ingested");
         let mut record = next()?;
-        for keyspace in Space::ALL {
-            let mut ingestion = self.space(keyspace).start_ingestion().map_err(failed())?;
+        for keyspace in Keyspace::ALL {
+            let mut ingestion = self.keyspace(keyspace).start_ingestion().map_err(failed())?;
             let mut last: Option<Bytes> = None;
             while let Some((_, (key, value))) = record.take_if(|(of, _)| *of == keyspace) {
                 if last.as_ref().is_some_and(|last| *last >= key) {
@@ -190,8 +190,8 @@ impl FjallEngine {
         }
     }
 
-    pub(super) fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.space(keyspace).get(key).map_err(|error| self.read_error(error))?.map(Bytes::from))
+    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.keyspace(keyspace).get(key).map_err(|error| self.read_error(error))?.map(Bytes::from))
     }
 
     pub(super) fn commit(&self, batch: fjall::OwnedWriteBatch) -> Result<(), StorageError> {
@@ -199,7 +199,7 @@ impl FjallEngine {
         self.wait_for_rewrite();
         self.begun.fetch_add(1, Ordering::AcqRel);
         let result = batch.commit();
-        self.memtables.note(self.trees());
+        self.memtables.track(self.trees());
         self.ended.fetch_add(1, Ordering::AcqRel);
         result.map_err(engine_error("a batch can't be written"))
     }
@@ -216,8 +216,8 @@ impl FjallEngine {
 
     pub(super) fn start_flush(&self) -> Result<(), StorageError> {
         // One more sealed memtable can stall writers. A keyspace that has many is about to be flushed anyway.
-        for keyspace in self.spaces().into_iter().filter(|keyspace| flusher::may_close(keyspace)) {
-            self.close(keyspace).map_err(engine_error("memtables can't be flushed"))?;
+        for keyspace in self.keyspaces().into_iter().filter(|keyspace| flusher::may_seal(keyspace)) {
+            self.seal(keyspace).map_err(engine_error("memtables can't be flushed"))?;
         }
         Ok(())
     }
@@ -229,41 +229,41 @@ impl FjallEngine {
 
     pub(super) fn allocated_bytes(&self) -> u64 {
         // Tables first: records that are flushed meanwhile are then missed until the next call, and not counted twice.
-        let tables: u64 = self.spaces().into_iter().map(fjall::Keyspace::disk_space).sum();
+        let tables: u64 = self.keyspaces().into_iter().map(fjall::Keyspace::disk_space).sum();
         tables + self.memtables.unflushed_bytes(self.trees())
     }
 
     pub(super) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
-        let mut check = |table: &Table| damage::check_table(&table.path, table.checksum().into_u128(), pause);
+        let mut check = |table: &Table| corruption::check_table(&table.path, table.checksum().into_u128(), pause);
         self.trees().try_for_each(|tree| tables::read_each(tree, &mut check))
     }
 
     pub(super) fn free_memtables(&self) -> usize {
         // Writes are refused before the disk is full, and obsolete tables must not be the cause.
-        let is_low_on_space = room::left_bytes(&self.path) < room::kept_bytes();
-        self.tables.look(self.trees(), is_low_on_space);
+        let is_low_on_space = disk_reserve::available_bytes(&self.path) < disk_reserve::reserved_bytes();
+        self.tables.poll(self.trees(), is_low_on_space);
         self.memtables.free()
     }
 
     /// Wraps the error of a read, and flags corruption.
     fn read_error(&self, error: fjall::Error) -> StorageError {
         let error = engine_error("a record can't be read")(error);
-        if error.is_damage() {
+        if error.is_corruption() {
             self.saw_corruption.store(true, Ordering::Relaxed);
         }
         error
     }
 
-    pub(super) fn spaces(&self) -> [&fjall::Keyspace; 3] {
+    pub(super) fn keyspaces(&self) -> [&fjall::Keyspace; 3] {
         [&self.kv, &self.rev, &self.sys]
     }
 
     pub(super) fn trees(&self) -> impl Iterator<Item = &AnyTree> + Clone {
-        self.spaces().into_iter().map(|keyspace| &keyspace.tree)
+        self.keyspaces().into_iter().map(|keyspace| &keyspace.tree)
     }
 
-    pub(super) fn space(&self, keyspace: Space) -> &fjall::Keyspace {
-        self.spaces()[keyspace as usize]
+    pub(super) fn keyspace(&self, keyspace: Keyspace) -> &fjall::Keyspace {
+        self.keyspaces()[keyspace as usize]
     }
 }
 
@@ -287,12 +287,12 @@ pub(super) struct FjallBatch {
 }
 
 impl FjallBatch {
-    pub(super) fn put(&mut self, keyspace: Space, key: Bytes, value: Bytes) {
-        self.batch.insert(self.engine.space(keyspace), Slice::from(key), Slice::from(value));
+    pub(super) fn put(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
+        self.batch.insert(self.engine.keyspace(keyspace), Slice::from(key), Slice::from(value));
     }
 
-    pub(super) fn remove(&mut self, keyspace: Space, key: Bytes) {
-        self.batch.remove(self.engine.space(keyspace), Slice::from(key));
+    pub(super) fn remove(&mut self, keyspace: Keyspace, key: Bytes) {
+        self.batch.remove(self.engine.keyspace(keyspace), Slice::from(key));
     }
 
     pub(super) fn commit(self) -> Result<(), StorageError> {
@@ -306,13 +306,13 @@ pub(super) struct FjallView {
 }
 
 impl FjallView {
-    pub(super) fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let value = self.snapshot.get(self.engine.space(keyspace), key);
+    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let value = self.snapshot.get(self.engine.keyspace(keyspace), key);
         Ok(value.map_err(|error| self.engine.read_error(error))?.map(Bytes::from))
     }
 
-    pub(super) fn all(&self, keyspace: Space) -> impl Iterator<Item = Result<Row, StorageError>> + Send + use<> {
-        let (engine, tree) = (Arc::clone(&self.engine), &self.engine.space(keyspace).tree);
+    pub(super) fn all(&self, keyspace: Keyspace) -> impl Iterator<Item = Result<Record, StorageError>> + Send + use<> {
+        let (engine, tree) = (Arc::clone(&self.engine), &self.engine.keyspace(keyspace).tree);
         tree.range::<&[u8], _>(.., self.snapshot.seqno(), None).map(move |guard| {
             let (key, value) = guard.into_inner().map_err(|error| engine.read_error(fjall::Error::Storage(error)))?;
             Ok((Bytes::from(key), Bytes::from(value)))
@@ -321,11 +321,11 @@ impl FjallView {
 
     pub(super) fn scan(
         &self,
-        keyspace: Space,
+        keyspace: Keyspace,
         bounds: KeyBounds<'_>,
-    ) -> impl DoubleEndedIterator<Item = Result<Row, StorageError>> + use<> {
+    ) -> impl DoubleEndedIterator<Item = Result<Record, StorageError>> + use<> {
         let engine = Arc::clone(&self.engine);
-        self.snapshot.range::<&[u8], _>(self.engine.space(keyspace), bounds).map(move |guard| {
+        self.snapshot.range::<&[u8], _>(self.engine.keyspace(keyspace), bounds).map(move |guard| {
             let (key, value) = guard.into_inner().map_err(|error| engine.read_error(error))?;
             Ok((Bytes::from(key), Bytes::from(value)))
         })

@@ -35,7 +35,7 @@ fn refuse_unless(dir: &Path, belongs: impl Fn(&str, fs::FileType) -> bool) -> Re
         let entry = entry.map_err(failed)?;
         let kind = entry.file_type().map_err(failed)?;
         if !entry.file_name().to_str().is_some_and(|name| belongs(name, kind)) {
-            return Err(StorageError::Foreign { path: entry.path() });
+            return Err(StorageError::ForeignFile { path: entry.path() });
         }
     }
     Ok(())

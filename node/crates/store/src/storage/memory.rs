@@ -11,54 +11,54 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Engine, KeyBounds, MakeRowFilter, Row, Space, Storage, StorageError};
+use super::{Engine, KeyBounds, FilterFactory, Record, Keyspace, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
-const TABLE_ROWS: usize = 16;
+const TABLE_RECORDS: usize = 16;
 /// One in this many flushes compacts all records. The others compact about half of them.
 const FULL_COMPACTION_EVERY: u64 = 3;
 
 type Map = BTreeMap<Bytes, Bytes>;
 /// The writes of one batch. A value of `None` removes the record.
-type Writes = Vec<(Space, Bytes, Option<Bytes>)>;
+type Writes = Vec<(Keyspace, Bytes, Option<Bytes>)>;
 
 /// The records of one member's store. They outlive the simulated process. Cheap to clone.
 // A lock, since the store and the simulation that cuts its power both hold the state.
 #[derive(Clone, Default)]
-pub struct Memory(Arc<Mutex<State>>);
+pub struct MemoryEngine(Arc<Mutex<MemoryState>>);
 
 #[derive(Default)]
-struct State {
+struct MemoryState {
     /// Shared with views, and copied when one is alive at a commit.
     live: [Arc<Map>; 3],
     durable: [Map; 3],
     /// Batches since the last persist.
     journal: Vec<Writes>,
-    make_filter: Option<MakeRowFilter>,
+    make_filter: Option<FilterFactory>,
     flushes: u64,
 }
 
-pub(super) struct MemoryBatch(Memory, Writes);
+pub(super) struct MemoryBatch(MemoryEngine, Writes);
 
 /// All keyspaces as of one commit.
 pub(super) struct MemoryView([Arc<Map>; 3]);
 
 /// An iterator over a view. Each step is a lookup.
 pub(super) struct MemoryScan {
-    rows: Arc<Map>,
+    records: Arc<Map>,
     low: Bound<Bytes>,
     high: Bound<Bytes>,
 }
 
 impl Storage {
     /// Opens the store of a simulated member. Each simulated process brings its own filter.
-    pub fn in_memory(memory: &Memory, make_filter: MakeRowFilter) -> Storage {
+    pub fn in_memory(memory: &MemoryEngine, make_filter: FilterFactory) -> Storage {
         memory.0.lock().make_filter = Some(make_filter);
         Storage(Engine::Memory(memory.clone()))
     }
 }
 
-impl Memory {
+impl MemoryEngine {
     /// Simulates a power cut. Of the batches since the last persist, only the first `batches_kept` survive.
     pub fn crash(&self, batches_kept: usize) {
         let state = &mut *self.0.lock();
@@ -82,7 +82,7 @@ impl Memory {
     }
 
     // This engine never fails. The results only match fjall's signatures.
-    pub(super) fn get(&self, keyspace: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.view().get(keyspace, key)
     }
 
@@ -108,60 +108,60 @@ impl Memory {
 
     pub(super) fn drop_rev_tables(&self, below: &[u8]) -> Result<(), StorageError> {
         let state = &mut *self.0.lock();
-        let rev = Space::Rev as usize;
+        let rev = Keyspace::Rev as usize;
         let old: Vec<Bytes> = state.live[rev]
             .range::<[u8], _>((Bound::Unbounded, Bound::Excluded(below)))
-            .map(|row| row.0.clone())
+            .map(|record| record.0.clone())
             .collect();
-        for key in &old[..old.len() / TABLE_ROWS * TABLE_ROWS] {
-            state.remove(Space::Rev, key);
+        for key in &old[..old.len() / TABLE_RECORDS * TABLE_RECORDS] {
+            state.remove(Keyspace::Rev, key);
         }
         Ok(())
     }
 
     pub(super) fn allocated_bytes(&self) -> u64 {
         let state = self.0.lock();
-        let rows = state.live.iter().flat_map(|space| space.iter());
-        rows.map(|(key, value)| (key.len() + value.len()) as u64).sum()
+        let records = state.live.iter().flat_map(|keyspace| keyspace.iter());
+        records.map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 }
 
-impl State {
+impl MemoryState {
     fn persist(&mut self) {
         for (keyspace, key, value) in self.journal.drain(..).flatten() {
             set(&mut self.durable[keyspace as usize], key, value);
         }
     }
 
-    /// Persists everything, and runs the filter over the versions that `is_shown` selects for this compaction.
-    fn compact(&mut self, is_shown: &dyn Fn(&[u8]) -> bool) {
+    /// Persists everything, and runs the filter over the versions that `is_selected` selects for this compaction.
+    fn compact(&mut self, is_selected: &dyn Fn(&[u8]) -> bool) {
         self.persist();
         let Some(make_filter) = &self.make_filter else { return };
         let mut filter = make_filter();
-        let shown = self.live[Space::Kv as usize].iter().filter(|(key, _)| is_shown(key));
+        let selected = self.live[Keyspace::Kv as usize].iter().filter(|(key, _)| is_selected(key));
         let dropped: Vec<Bytes> =
-            shown.filter(|(key, value)| filter.drops(key, value)).map(|(key, _)| key.clone()).collect();
+            selected.filter(|(key, value)| filter.should_drop(key, value)).map(|(key, _)| key.clone()).collect();
         for key in dropped {
-            self.remove(Space::Kv, &key);
+            self.remove(Keyspace::Kv, &key);
         }
     }
 
     /// Removes a record durably.
-    fn remove(&mut self, space: Space, key: &Bytes) {
-        Arc::make_mut(&mut self.live[space as usize]).remove(key);
-        self.durable[space as usize].remove(key);
+    fn remove(&mut self, keyspace: Keyspace, key: &Bytes) {
+        Arc::make_mut(&mut self.live[keyspace as usize]).remove(key);
+        self.durable[keyspace as usize].remove(key);
         for batch in &mut self.journal {
-            batch.retain(|(in_space, written, _)| *in_space != space || written != key);
+            batch.retain(|(written_to, written, _)| *written_to != keyspace || written != key);
         }
     }
 }
 
 impl MemoryBatch {
-    pub(super) fn put(&mut self, keyspace: Space, key: Bytes, value: Bytes) {
+    pub(super) fn put(&mut self, keyspace: Keyspace, key: Bytes, value: Bytes) {
         self.1.push((keyspace, key, Some(value)));
     }
 
-    pub(super) fn remove(&mut self, keyspace: Space, key: Bytes) {
+    pub(super) fn remove(&mut self, keyspace: Keyspace, key: Bytes) {
         self.1.push((keyspace, key, None));
     }
 
@@ -176,25 +176,25 @@ impl MemoryBatch {
     }
 }
 
-fn set(space: &mut Map, key: Bytes, value: Option<Bytes>) {
+fn set(keyspace: &mut Map, key: Bytes, value: Option<Bytes>) {
     match value {
-        Some(value) => drop(space.insert(key, value)),
-        None => drop(space.remove(&key)),
+        Some(value) => drop(keyspace.insert(key, value)),
+        None => drop(keyspace.remove(&key)),
     }
 }
 
 impl MemoryView {
-    pub(super) fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.0[space as usize].get(key).cloned())
+    pub(super) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.0[keyspace as usize].get(key).cloned())
     }
 
-    pub(super) fn all(&self, keyspace: Space) -> MemoryScan {
+    pub(super) fn all(&self, keyspace: Keyspace) -> MemoryScan {
         self.scan(keyspace, (Bound::Unbounded, Bound::Unbounded))
     }
 
-    pub(super) fn scan(&self, space: Space, (low, high): KeyBounds<'_>) -> MemoryScan {
-        let rows = Arc::clone(&self.0[space as usize]);
-        MemoryScan { rows, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice) }
+    pub(super) fn scan(&self, keyspace: Keyspace, (low, high): KeyBounds<'_>) -> MemoryScan {
+        let records = Arc::clone(&self.0[keyspace as usize]);
+        MemoryScan { records, low: low.map(Bytes::copy_from_slice), high: high.map(Bytes::copy_from_slice) }
     }
 }
 
@@ -211,12 +211,12 @@ impl MemoryScan {
         {
             return None;
         }
-        Some(self.rows.range::<[u8], _>((self.low.as_ref().map(AsRef::as_ref), self.high.as_ref().map(AsRef::as_ref))))
+        Some(self.records.range::<[u8], _>((self.low.as_ref().map(AsRef::as_ref), self.high.as_ref().map(AsRef::as_ref))))
     }
 }
 
 impl Iterator for MemoryScan {
-    type Item = Result<Row, StorageError>;
+    type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let (key, value) = self.rest()?.next().map(|(key, value)| (key.clone(), value.clone()))?;
@@ -236,22 +236,22 @@ impl DoubleEndedIterator for MemoryScan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::filter::Floor;
+    use crate::mvcc::filter::CompactionFloor;
 
     fn put(storage: &Storage, key: &'static str) {
         let mut batch = storage.batch();
-        batch.put(Space::Sys, key, "1");
+        batch.put(Keyspace::Sys, key, "1");
         batch.commit().unwrap();
     }
 
     fn keys(storage: &Storage) -> Vec<Bytes> {
-        storage.view().scan(Space::Sys, (Bound::Unbounded, Bound::Unbounded)).map(|row| row.unwrap().0).collect()
+        storage.view().scan(Keyspace::Sys, (Bound::Unbounded, Bound::Unbounded)).map(|record| record.unwrap().0).collect()
     }
 
     #[test]
     fn a_crash_keeps_what_was_persisted_and_a_prefix_of_what_was_not() {
-        let memory = Memory::default();
-        let storage = Storage::in_memory(&memory, Floor::new().filters());
+        let memory = MemoryEngine::default();
+        let storage = Storage::in_memory(&memory, CompactionFloor::new().filters());
         put(&storage, "a");
         storage.persist().unwrap();
         for key in ["b", "c", "d"] {
@@ -259,7 +259,7 @@ mod tests {
         }
         assert_eq!(memory.unsynced_batches(), 3);
         memory.crash(1);
-        let storage = Storage::in_memory(&memory, Floor::new().filters());
+        let storage = Storage::in_memory(&memory, CompactionFloor::new().filters());
         assert_eq!(keys(&storage), ["a", "b"]);
         put(&storage, "e");
         memory.crash(0);
@@ -268,21 +268,21 @@ mod tests {
 
     #[test]
     fn a_view_stays_as_it_was_and_is_scanned_from_both_ends() {
-        let storage = Storage::in_memory(&Memory::default(), Floor::new().filters());
+        let storage = Storage::in_memory(&MemoryEngine::default(), CompactionFloor::new().filters());
         for key in ["a", "b", "c", "d"] {
             put(&storage, key);
         }
         let view = storage.view();
         let mut batch = storage.batch();
-        batch.remove(Space::Sys, "b");
+        batch.remove(Keyspace::Sys, "b");
         batch.commit().unwrap();
         assert_eq!(keys(&storage), ["a", "c", "d"]);
-        assert!(view.get(Space::Sys, b"b").unwrap().is_some());
+        assert!(view.get(Keyspace::Sys, b"b").unwrap().is_some());
         let bounds = (Bound::Excluded(&b"a"[..]), Bound::Included(&b"d"[..]));
-        let mut scan = view.scan(Space::Sys, bounds).map(|row| row.unwrap().0);
+        let mut scan = view.scan(Keyspace::Sys, bounds).map(|record| record.unwrap().0);
         assert_eq!(scan.next().unwrap(), "b");
         assert_eq!(scan.next_back().unwrap(), "d");
         assert_eq!((scan.next().unwrap(), scan.next(), scan.next_back()), ("c".into(), None, None));
-        assert_eq!(view.scan(Space::Sys, (Bound::Excluded(b"b"), Bound::Included(b"a"))).count(), 0);
+        assert_eq!(view.scan(Keyspace::Sys, (Bound::Excluded(b"b"), Bound::Included(b"a"))).count(), 0);
     }
 }

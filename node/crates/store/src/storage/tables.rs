@@ -10,26 +10,26 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kuorum_base::files::{Shares, removal, room};
+use kuorum_base::files::{FileLimits, removal, disk_reserve};
 use lsm_tree::{AbstractTree as _, AnyTree, Table};
 use parking_lot::Mutex;
 
 use super::fjall_engine::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 
 /// The approximate size of a table's trailer, which locates its blocks. Its Bloom filter adds under two bytes for each record.
-const END_BYTES: u64 = 32 << 10;
-const END_BYTES_MAX: u64 = 8 << 20;
+const TRAILER_BYTES: u64 = 32 << 10;
+const TRAILER_BYTES_MAX: u64 = 8 << 20;
 /// With less free disk space, startup waits until old tables are deleted.
-const START_ROOM_BYTES: u64 = 2 << 30;
+const START_FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// The tables of one or more trees, by tree index.
 // A lock, since a background job polls and the disk thread frees all. It is held while a few files are unlinked.
 #[derive(Default)]
-pub(super) struct Tables(Mutex<Vec<Seen>>);
+pub(super) struct Tables(Mutex<Vec<TreeTables>>);
 
 /// The tables of one tree. fjall numbers the versions of its manifest, and keeps the last few.
 #[derive(Default)]
-struct Seen {
+struct TreeTables {
     /// The version at the last poll, and its tables.
     version: Option<u64>,
     in_use: Vec<Table>,
@@ -38,16 +38,16 @@ struct Seen {
 }
 
 impl Tables {
-    /// Tracks the tables in use, and deletes some that fjall has dropped, or all of them if the disk `is_short` of space.
+    /// Tracks the tables in use, and deletes some that fjall has dropped, or all of them if the disk `is_low_on_space` of space.
     /// Returns whether any are left. Every call must pass the same trees.
-    pub(super) fn look<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, is_short: bool) -> bool {
+    pub(super) fn poll<'a>(&self, trees: impl Iterator<Item = &'a AnyTree> + Clone, is_low_on_space: bool) -> bool {
         let mut all = self.0.lock();
-        all.resize_with(trees.clone().count(), Seen::default);
+        all.resize_with(trees.clone().count(), TreeTables::default);
         let mut are_left = false;
         for (seen, tree) in all.iter_mut().zip(trees) {
-            let oldest = seen.note(tree).saturating_sub(tree.version_free_list_len() as u64);
-            let goes = |(version, _): &mut (u64, Table)| *version < oldest && (is_short || !removal::is_busy());
-            seen.replaced.extract_if(.., goes).for_each(|(_, table)| let_go(table));
+            let oldest = seen.track(tree).saturating_sub(tree.version_free_list_len() as u64);
+            let is_deletable = |(version, _): &mut (u64, Table)| *version < oldest && (is_low_on_space || !removal::is_busy());
+            seen.replaced.extract_if(.., is_deletable).for_each(|(_, table)| release(table));
             are_left |= seen.replaced.iter().any(|(version, _)| *version < oldest);
         }
         are_left
@@ -55,15 +55,15 @@ impl Tables {
 
     /// Deletes all tables that fjall has dropped. Blocks until most of their disk space is free.
     pub(super) fn free<'a>(&self, trees: &(impl Iterator<Item = &'a AnyTree> + Clone)) {
-        while self.look(trees.clone(), false) {
-            removal::wait_for_turn();
+        while self.poll(trees.clone(), false) {
+            removal::wait_while_busy();
         }
     }
 }
 
-impl Seen {
+impl TreeTables {
     /// Tracks the tree's current version, and returns it.
-    fn note(&mut self, tree: &AnyTree) -> u64 {
+    fn track(&mut self, tree: &AnyTree) -> u64 {
         let now = tree.current_version();
         let before = self.version.replace(now.id());
         if before != self.version {
@@ -77,11 +77,11 @@ impl Seen {
 }
 
 /// Drops a table. That deletes its file, if it was replaced and this is the last reference.
-fn let_go(table: Table) {
+fn release(table: Table) {
     let file = File::options().write(true).open(&*table.path);
     drop(table);
     if let Ok(file) = file {
-        removal::let_go(Arc::new(file));
+        removal::free_in_background(Arc::new(file));
     }
 }
 
@@ -93,24 +93,24 @@ pub(super) fn read_each<E>(tree: &AnyTree, mut read: impl FnMut(&Table) -> Resul
             continue;
         };
         read(&table)?;
-        let_go(table);
+        release(table);
     }
     Ok(())
 }
 
-/// Prefetches the trailers of a tree's new tables into the page cache. `rows` estimates the records in all of them.
+/// Prefetches the trailers of a tree's new tables into the page cache. `records` estimates the records in all of them.
 ///
 /// At the end of a major compaction, fjall reads all these trailers under the lock that every read and write takes. The first of
 /// hundreds were written minutes earlier.
-pub(super) fn read_new_ends(tree: &AnyTree, rows: u64) {
+pub(super) fn prefetch_trailers(tree: &AnyTree, records: u64) {
     let old: HashSet<_> = tree.current_version().iter_tables().map(|table| Arc::clone(&table.path)).collect();
     let entries = fs::read_dir(tree.tree_config().path.join(TABLES_DIR)).into_iter().flatten().flatten();
     let new: Vec<_> = entries.map(|entry| entry.path()).filter(|path| !old.contains(path)).collect();
-    let bytes = END_BYTES_MAX.min(END_BYTES + 2 * rows / new.len().max(1) as u64);
+    let bytes = TRAILER_BYTES_MAX.min(TRAILER_BYTES + 2 * records / new.len().max(1) as u64);
     let mut end = vec![0; usize::try_from(bytes).expect("a few MiB")];
     for file in new.iter().flat_map(File::open) {
         // fjall reports any error in these files.
-        file.metadata().and_then(|facts| file.read_at(&mut end, facts.len().saturating_sub(bytes))).ok();
+        file.metadata().and_then(|metadata| file.read_at(&mut end, metadata.len().saturating_sub(bytes))).ok();
     }
 }
 
@@ -121,22 +121,22 @@ pub(super) fn dirs(store: &Path) -> [PathBuf; KEYSPACE_DIRS.len()] {
 
 /// Opens a store, and frees the space of the tables that fjall deletes on opening in the background. A killed process may leave
 /// gigabytes of them.
-pub(super) fn free_later<T>(store: &Path, open: impl FnOnce() -> T) -> T {
-    if room::left_bytes(store) < START_ROOM_BYTES {
+pub(super) fn with_deferred_deletes<T>(store: &Path, open: impl FnOnce() -> T) -> T {
+    if disk_reserve::available_bytes(store) < START_FREE_BYTES_MIN {
         return open();
     }
     let entries = dirs(store).into_iter().flat_map(fs::read_dir).flatten().flatten();
     // No client is connected yet, so the file descriptors reserved for clients are free.
     let files = entries
-        .take(Shares::of_this_process().clients)
+        .take(FileLimits::of_this_process().clients)
         .flat_map(|entry| File::options().write(true).open(entry.path()));
     let mut files: Vec<File> = files.collect();
     let opened = open();
-    files.retain(|file| file.metadata().is_ok_and(|facts| facts.nlink() == 0));
+    files.retain(|file| file.metadata().is_ok_and(|metadata| metadata.nlink() == 0));
     let free = move || {
         for file in files {
-            removal::wait_for_turn();
-            removal::let_go(Arc::new(file));
+            removal::wait_while_busy();
+            removal::free_in_background(Arc::new(file));
         }
     };
     // If the thread can't be spawned, the files are freed here.
@@ -167,13 +167,13 @@ mod tests {
     fn the_engine_never_deletes_a_replaced_table_however_long_it_keeps_it() {
         let dir = tempfile::tempdir().unwrap();
         let (tree, tables) = (tree(dir.path()), Tables::default());
-        let look = || tables.look([&tree].into_iter(), true);
-        look();
+        let poll = || tables.poll([&tree].into_iter(), true);
+        poll();
         tree.major_compact(u64::MAX, 0).unwrap();
-        assert!((0..1_000).all(|_| !look()));
+        assert!((0..1_000).all(|_| !poll()));
         tree.get_version_history_lock().maintenance(dir.path(), u64::MAX).unwrap();
         assert_eq!(files(dir.path()), 3);
-        look();
+        poll();
         assert_eq!(files(dir.path()), 1);
     }
 

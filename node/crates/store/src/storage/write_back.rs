@@ -5,7 +5,7 @@
 //! these files continuously, so that little is left to sync under a lock.
 //!
 //! An LSM compaction may write faster than the disk. Each sync would then be larger than the last, and delay WAL syncs. So
-//! compactions and flushes wait for this thread, see [`Pace`].
+//! compactions and flushes wait for this thread, see [`WritePacer`].
 //!
 //! The thread keeps the journals open, so that their space is freed gradually once fjall has unlinked them.
 
@@ -39,39 +39,39 @@ const JOURNALS_MAX: usize = 32;
 const BLOCK_BYTES: u64 = 512;
 
 /// The thread runs until this is dropped.
-pub(super) struct WriteBack(Arc<Shared>);
+pub(super) struct WriteBack(Arc<WriteBackState>);
 
-struct Shared {
-    call: Sender<()>,
+struct WriteBackState {
+    wake: Sender<()>,
     /// True while writers of tables are behind. They are not paced then.
-    is_in_hurry: AtomicBool,
+    is_unpaced: AtomicBool,
 }
 
 impl WriteBack {
     /// Starts the thread for the store in this directory. If it can't be spawned, only tail latency suffers.
     pub(super) fn start(store: &Path) -> WriteBack {
-        let mut folders = Vec::from(tables::dirs(store).map(|dir| Folder::new(dir, TABLES_MAX)));
-        folders.push(Folder::new(store.to_owned(), JOURNALS_MAX));
+        let mut dirs = Vec::from(tables::dirs(store).map(|dir| SyncedDir::new(dir, TABLES_MAX)));
+        dirs.push(SyncedDir::new(store.to_owned(), JOURNALS_MAX));
         // A rendezvous channel, so a send succeeds only between two rounds.
-        let (call, calls) = bounded(0);
-        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut folders, &calls)).ok();
-        WriteBack(Arc::new(Shared { call, is_in_hurry: AtomicBool::new(false) }))
+        let (wake, wakes) = bounded(0);
+        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut dirs, &wakes)).ok();
+        WriteBack(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }))
     }
 
-    pub(super) fn pace(&self) -> Pace {
-        Pace { shared: Arc::downgrade(&self.0), bytes: 0 }
+    pub(super) fn pace(&self) -> WritePacer {
+        WritePacer { shared: Arc::downgrade(&self.0), bytes: 0 }
     }
 }
 
 /// Keeps a writer of tables from getting far ahead of the disk.
 #[derive(Clone)]
-pub(super) struct Pace {
-    shared: Weak<Shared>,
+pub(super) struct WritePacer {
+    shared: Weak<WriteBackState>,
     /// Bytes since the last wait.
     bytes: usize,
 }
 
-impl Pace {
+impl WritePacer {
     /// Counts written bytes. May wait for the disk.
     pub(super) fn add(&mut self, bytes: usize) {
         self.bytes += bytes;
@@ -88,51 +88,51 @@ impl Pace {
     }
 
     /// Turns pacing off for all writers, or back on.
-    pub(super) fn set_hurry(&self, is_in_hurry: bool) {
+    pub(super) fn set_unpaced(&self, is_unpaced: bool) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.is_in_hurry.store(is_in_hurry, Ordering::Relaxed);
+            shared.is_unpaced.store(is_unpaced, Ordering::Relaxed);
         }
     }
 
     /// Waits for the thread's current round of syncs, and starts the next.
     fn next_round(&self) {
-        if let Some(shared) = self.shared.upgrade().filter(|shared| !shared.is_in_hurry.load(Ordering::Relaxed)) {
+        if let Some(shared) = self.shared.upgrade().filter(|shared| !shared.is_unpaced.load(Ordering::Relaxed)) {
             // A timeout is harmless, since fjall's own sync covers the file.
-            shared.call.send_timeout((), WAIT_MAX).ok();
+            shared.wake.send_timeout((), WAIT_MAX).ok();
         }
     }
 }
 
-fn run(folders: &mut [Folder], calls: &Receiver<()>) {
+fn run(dirs: &mut [SyncedDir], wakes: &Receiver<()>) {
     let mut pause = PAUSE_MAX;
-    while calls.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
+    while wakes.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
         let mut synced = false;
-        for folder in &mut *folders {
+        for synced_dir in &mut *dirs {
             // fjall syncs the same files, and reports their errors.
-            synced |= folder.sync().unwrap_or(false);
+            synced |= synced_dir.sync().unwrap_or(false);
         }
         pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
     }
 }
 
 /// A directory with numbered files, the newest of which grow.
-struct Folder {
+struct SyncedDir {
     path: PathBuf,
     files_max: usize,
     /// The directory's mtime when it was last listed.
     changed: Option<SystemTime>,
-    newest: Vec<Growing>,
+    newest: Vec<GrowingFile>,
 }
 
-struct Growing {
+struct GrowingFile {
     number: u64,
     file: File,
     synced_bytes: u64,
 }
 
-impl Folder {
-    fn new(path: PathBuf, files_max: usize) -> Folder {
-        Folder { path, files_max, changed: None, newest: Vec::new() }
+impl SyncedDir {
+    fn new(path: PathBuf, files_max: usize) -> SyncedDir {
+        SyncedDir { path, files_max, changed: None, newest: Vec::new() }
     }
 
     /// Syncs the files that have grown. Returns whether there were any.
@@ -165,13 +165,13 @@ impl Folder {
         numbers.sort_unstable_by(|one, other| other.cmp(one));
         numbers.truncate(self.files_max);
         for old in self.newest.extract_if(.., |growing| numbers.iter().all(|(number, _)| *number != growing.number)) {
-            removal::let_go(Arc::new(old.file));
+            removal::free_in_background(Arc::new(old.file));
         }
         for (number, name) in numbers {
             if self.newest.iter().all(|growing| growing.number != number) {
                 // A file that was deleted meanwhile needs no sync.
                 let Ok(file) = File::options().write(true).open(self.path.join(name)) else { continue };
-                self.newest.push(Growing { number, file, synced_bytes: 0 });
+                self.newest.push(GrowingFile { number, file, synced_bytes: 0 });
             }
         }
         Ok(())
@@ -187,7 +187,7 @@ mod tests {
     #[test]
     fn the_newest_files_are_synced_once_they_have_grown() {
         let dir = tempfile::tempdir().unwrap();
-        let mut folder = Folder::new(dir.path().to_owned(), 4);
+        let mut synced_dir = SyncedDir::new(dir.path().to_owned(), 4);
         for name in ["8", "9", "10.jnl", "11", "12", "notes"] {
             // fjall preallocates a journal.
             File::create(dir.path().join(name)).unwrap().set_len(64 * GROWN_BYTES).unwrap();
@@ -197,8 +197,8 @@ mod tests {
             file.write_all(&vec![1; usize::try_from(bytes).unwrap()]).unwrap();
         };
         let mut synced = || {
-            let any = folder.sync().unwrap();
-            let synced = folder.newest.iter().filter(|growing| growing.synced_bytes > 0);
+            let any = synced_dir.sync().unwrap();
+            let synced = synced_dir.newest.iter().filter(|growing| growing.synced_bytes > 0);
             let mut numbers: Vec<u64> = synced.map(|growing| growing.number).collect();
             numbers.sort_unstable();
             (any, numbers)
@@ -215,15 +215,15 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_calls_for_a_round_after_each_part_and_for_two_at_its_end() {
-        let (call, calls) = bounded(100);
-        let write_back = WriteBack(Arc::new(Shared { call, is_in_hurry: AtomicBool::new(false) }));
+    fn a_writer_waits_for_one_round_per_chunk_and_two_at_its_end() {
+        let (wake, wakes) = bounded(100);
+        let write_back = WriteBack(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }));
         let mut pace = write_back.pace();
         (0..7).for_each(|_| pace.add(AHEAD_BYTES / 2));
         pace.finish();
-        write_back.pace().set_hurry(true);
+        write_back.pace().set_unpaced(true);
         pace.add(AHEAD_BYTES);
         drop(write_back);
-        assert_eq!(calls.iter().count(), 3 + 2);
+        assert_eq!(wakes.iter().count(), 3 + 2);
     }
 }

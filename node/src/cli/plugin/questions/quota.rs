@@ -1,7 +1,7 @@
 //! Test cases for quota plugins.
 
 use kuorum_plugin_host::quota::{Alarm, Input, MemberUsage, PrefixUsage};
-use kuorum_plugin_host::{Key, Manifest};
+use kuorum_plugin_host::{ManifestKey, Manifest};
 use serde::{Deserialize, Deserializer};
 
 use super::{CtxCase, QUOTA_BYTES};
@@ -47,7 +47,7 @@ struct UsageCase {
 #[serde(deny_unknown_fields)]
 struct PrefixCase {
     #[serde(deserialize_with = "prefix")]
-    prefix: Key,
+    prefix: ManifestKey,
     keys: u64,
     bytes: u64,
 }
@@ -65,16 +65,16 @@ enum AlarmCase {
 }
 
 /// Reads a prefix as authors write it, or as the list of bytes in a recording.
-fn prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+fn prefix<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ManifestKey, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Prefix {
-        Written(Key),
+        Written(ManifestKey),
         Recorded(Vec<u8>),
     }
     Prefix::deserialize(deserializer).map(|prefix| match prefix {
         Prefix::Written(key) => key,
-        Prefix::Recorded(bytes) => Key(bytes),
+        Prefix::Recorded(bytes) => ManifestKey(bytes),
     })
 }
 
@@ -87,8 +87,8 @@ impl QuotaCase {
         self.name.clone()
     }
 
-    /// Calls `ask` with the plugin's input, which borrows from the case.
-    pub(in crate::cli::plugin) fn with<R>(&self, ask: impl FnOnce(&Input<'_>) -> R) -> R {
+    /// Calls `call` with the plugin's input, which borrows from the case.
+    pub(in crate::cli::plugin) fn with<R>(&self, call: impl FnOnce(&Input<'_>) -> R) -> R {
         let members = self.members.iter().map(|case| MemberUsage {
             member: case.member,
             db_bytes: case.db_bytes,
@@ -102,7 +102,7 @@ impl QuotaCase {
             bytes: *bytes,
         });
         let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
-        ask(&Input {
+        call(&Input {
             ctx: self.ctx.ctx(),
             quota_bytes: self.quota_bytes,
             members: &members,
@@ -126,7 +126,7 @@ impl QuotaCase {
                 in_use_bytes: db_bytes / 2,
                 disk_free_bytes: 4 * QUOTA_BYTES,
             };
-            let prefix = |prefix: &Key| PrefixCase { prefix: prefix.clone(), keys: 1_000, bytes: db_bytes / 4 };
+            let prefix = |prefix: &ManifestKey| PrefixCase { prefix: prefix.clone(), keys: 1_000, bytes: db_bytes / 4 };
             QuotaCase {
                 name: name.to_owned(),
                 members: (1..=3).map(usage).collect(),

@@ -19,13 +19,13 @@ use super::http;
 
 const NOT_SUPPORTED: &str = "which is not supported: log in with a name and a password";
 /// The key of Docker Hub in `config.json`.
-const DOCKER: &str = "https://index.docker.io/v1/";
+const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
 /// The credential settings of Docker's `config.json`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Logins {
-    auths: Option<HashMap<String, Kept>>,
+struct DockerConfig {
+    auths: Option<HashMap<String, AuthEntry>>,
     /// The credential helper for all other registries.
     creds_store: Option<String>,
     /// The credential helpers for single registries.
@@ -34,8 +34,8 @@ struct Logins {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Kept {
-    /// `NAME:PASSWORD` in base64. Empty if a credential helper stores it.
+struct AuthEntry {
+    /// `MAGIC:PASSWORD` in base64. Empty if a credential helper stores it.
     auth: String,
     /// Some tools write these two instead of `auth`.
     username: String,
@@ -47,7 +47,7 @@ struct Kept {
 /// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Told {
+struct HelperOutput {
     username: String,
     secret: String,
 }
@@ -55,8 +55,8 @@ struct Told {
 /// Answers a registry's authentication challenge. Returns the `Authorization` header for the next calls.
 pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> anyhow::Result<HeaderValue> {
     let login = find(registry)?.map(|login| format!("Basic {}", STANDARD.encode(login)));
-    for wanted in refused.get_all(WWW_AUTHENTICATE).iter().filter_map(|wanted| wanted.to_str().ok()) {
-        let (scheme, fields) = wanted.split_once(' ').unwrap_or((wanted, ""));
+    for challenge in refused.get_all(WWW_AUTHENTICATE).iter().filter_map(|challenge| challenge.to_str().ok()) {
+        let (scheme, fields) = challenge.split_once(' ').unwrap_or((challenge, ""));
         let header = match scheme.to_ascii_lowercase().as_str() {
             "bearer" => format!("Bearer {}", token(fields, login.as_deref()).await?),
             "basic" => login.with_context(|| format!("{registry} wants a login: docker login {registry}"))?,
@@ -78,25 +78,25 @@ async fn token(fields: &str, login: Option<&str>) -> anyhow::Result<String> {
     let mut url = field("realm").context("the registry does not say where its tokens are")?.to_owned();
     for name in ["service", "scope"] {
         if let Some(value) = field(name) {
-            let joint = if url.contains('?') { '&' } else { '?' };
-            url = format!("{url}{joint}{name}={}", escaped(value));
+            let separator = if url.contains('?') { '&' } else { '?' };
+            url = format!("{url}{separator}{name}={}", percent_encode(value));
         }
     }
     let mut request = Request::get(&url);
     if let Some(login) = login {
         request = request.header(AUTHORIZATION, login);
     }
-    let answer = http::send(request.body(Full::new(Bytes::new()))?).await?;
-    if !answer.status.is_success() {
-        bail!("{url} gives no token: {}", answer.status);
+    let response = http::send(request.body(Full::new(Bytes::new()))?).await?;
+    if !response.status.is_success() {
+        bail!("{url} gives no token: {}", response.status);
     }
-    let told: serde_json::Value = serde_json::from_slice(&answer.body).with_context(|| url.clone())?;
-    let token = told["token"].as_str().or_else(|| told["access_token"].as_str());
+    let body: serde_json::Value = serde_json::from_slice(&response.body).with_context(|| url.clone())?;
+    let token = body["token"].as_str().or_else(|| body["access_token"].as_str());
     token.map(str::to_owned).with_context(|| format!("{url} gives no token"))
 }
 
 /// Percent-encodes a query value.
-fn escaped(value: &str) -> String {
+fn percent_encode(value: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
@@ -104,7 +104,7 @@ fn escaped(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
-/// The credentials for a registry, as `NAME:PASSWORD`. `None` if there are none.
+/// The credentials for a registry, as `MAGIC:PASSWORD`. `None` if there are none.
 fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let directory = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
@@ -115,43 +115,43 @@ fn find(registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| file.display().to_string()),
     };
-    let logins: Logins = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
+    let logins: DockerConfig = serde_json::from_str(&text).with_context(|| file.display().to_string())?;
     logins.of(registry).with_context(|| file.display().to_string())
 }
 
-impl Logins {
+impl DockerConfig {
     fn of(&self, registry: &str) -> anyhow::Result<Option<Vec<u8>>> {
-        let key = if registry == "docker.io" { DOCKER } else { registry };
+        let key = if registry == "docker.io" { DOCKER_HUB } else { registry };
         let helper = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
         // An empty helper name means that this file has the credentials.
         if let Some(program) = helper.or(self.creds_store.as_ref()).filter(|program| !program.is_empty()) {
-            return ask(program, key);
+            return run_helper(program, key);
         }
         // Old versions of Docker use whole URLs as keys.
-        let is_meant = |(place, _): &(&String, &Kept)| {
-            let host = place.split_once("://").map_or(place.as_str(), |(_, rest)| rest).split('/').next();
-            *place == key || host == Some(registry)
+        let is_meant = |(address, _): &(&String, &AuthEntry)| {
+            let host = address.split_once("://").map_or(address.as_str(), |(_, rest)| rest).split('/').next();
+            *address == key || host == Some(registry)
         };
-        let kept = self.auths.iter().flatten().filter(is_meant).filter(|(_, kept)| !kept.is_empty());
-        let Some((_, kept)) = kept.min_by_key(|(place, _)| (*place != key, *place)) else { return Ok(None) };
-        if !kept.identitytoken.is_empty() {
+        let entry = self.auths.iter().flatten().filter(is_meant).filter(|(_, entry)| !entry.is_empty());
+        let Some((_, entry)) = entry.min_by_key(|(address, _)| (*address != key, *address)) else { return Ok(None) };
+        if !entry.identitytoken.is_empty() {
             bail!("there is an identity token for {key}, {NOT_SUPPORTED}");
         }
-        match kept.auth.as_str() {
-            "" => Ok(Some(format!("{}:{}", kept.username, kept.password).into_bytes())),
+        match entry.auth.as_str() {
+            "" => Ok(Some(format!("{}:{}", entry.username, entry.password).into_bytes())),
             auth => STANDARD.decode(auth).map(Some).context("an auth entry is not base64"),
         }
     }
 }
 
-impl Kept {
+impl AuthEntry {
     fn is_empty(&self) -> bool {
         self.auth.is_empty() && self.username.is_empty()
     }
 }
 
 /// Gets credentials from a credential helper. The helper exits with an error if it has none.
-fn ask(program: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
+fn run_helper(program: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let program = format!("docker-credential-{program}");
     let mut command = Command::new(&program);
     command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -161,7 +161,7 @@ fn ask(program: &str, key: &str) -> anyhow::Result<Option<Vec<u8>>> {
     if !output.status.success() {
         return Ok(None);
     }
-    let Told { username, secret } = serde_json::from_slice(&output.stdout).with_context(|| program.clone())?;
+    let HelperOutput { username, secret } = serde_json::from_slice(&output.stdout).with_context(|| program.clone())?;
     if username == "<token>" {
         bail!("{program} has an identity token for {key}, {NOT_SUPPORTED}");
     }
@@ -179,7 +179,7 @@ mod tests {
             "https://index.docker.io/v1/": { "auth": "ZTpm" }, "empty.example": {}, "broken.example": { "auth": "?" },
             "http://localhost:5000": { "username": "g", "password": "h" }
         }, "HttpHeaders": {}, "credsStore": "", "credHelpers": { "ghcr.io": "" } }"#;
-        let logins: Logins = serde_json::from_str(text).unwrap();
+        let logins: DockerConfig = serde_json::from_str(text).unwrap();
         let login = |registry: &str| logins.of(registry).unwrap().map(|login| String::from_utf8(login).unwrap());
         assert_eq!(login("ghcr.io").as_deref(), Some("a:b"));
         assert_eq!(login("old.example").as_deref(), Some("c:d"));
@@ -187,6 +187,6 @@ mod tests {
         assert_eq!(login("localhost:5000").as_deref(), Some("g:h"));
         assert_eq!((login("empty.example"), login("other.example")), (None, None));
         assert!(logins.of("broken.example").is_err());
-        assert_eq!(escaped("repository:a/b:pull,push"), "repository%3Aa%2Fb%3Apull%2Cpush");
+        assert_eq!(percent_encode("repository:a/b:pull,push"), "repository%3Aa%2Fb%3Apull%2Cpush");
     }
 }

@@ -5,8 +5,8 @@ use kuorum_proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, T
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 
-use super::write::Writer;
-use super::{ROUTES, messages_of, read};
+use super::to_json::JsonWriter;
+use super::{ROUTES, messages_of, from_json};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let put =
@@ -38,20 +38,20 @@ pub fn check(input: &[u8]) -> bool {
     let (request, response) = messages_of(ROUTES[usize::from(*route) % ROUTES.len()].1);
     // Taken as an encoded response, the body must not make the writer panic.
     written(&response, body, 3);
-    let Ok(encoded) = read::encode(&request, body) else { return false };
+    let Ok(encoded) = from_json::encode(&request, body) else { return false };
     if let Err(error) = DynamicMessage::decode(request.clone(), &encoded[..]) {
         assert!(error.to_string().contains("recursion limit"), "{error}");
         return true;
     }
     let json = written(&request, &encoded, usize::MAX).expect("a valid message can be written");
     assert_eq!(written(&request, &encoded, 1).as_ref(), Some(&json), "the size of the pieces matters");
-    read::encode(&request, &json).unwrap_or_else(|error| panic!("{}: {error}", json.escape_ascii()));
+    from_json::encode(&request, &json).unwrap_or_else(|error| panic!("{}: {error}", json.escape_ascii()));
     true
 }
 
 fn written(message: &MessageDescriptor, encoded: &[u8], step: usize) -> Option<Vec<u8>> {
     let mut json = Vec::new();
-    let mut writer = Writer::new(message.clone(), encoded.len(), &mut json);
+    let mut writer = JsonWriter::new(message.clone(), encoded.len(), &mut json);
     encoded
         .chunks(step)
         .chain(encoded.is_empty().then_some(encoded))

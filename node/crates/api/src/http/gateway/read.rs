@@ -51,35 +51,35 @@ pub fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, Strin
         Some(Err(error)) if error.is_eof() => return Err("unexpected EOF".to_owned()),
         Some(Err(error)) => return Err(error.to_string()),
     };
-    let text = Text { all: text, at: Cell::new(0), refusal: RefCell::default() };
+    let text = JsonInput { all: text, at: Cell::new(0), error_text: RefCell::default() };
     let mut out = Vec::new();
-    let object = Object { text: &text, message, out: &mut out };
+    let object = ObjectSeed { text: &text, message, out: &mut out };
     let read = object.deserialize(&mut serde_json::Deserializer::from_str(text.all));
     match read {
         Ok(()) => Ok(out),
-        Err(error) => Err(text.refusal.take().unwrap_or_else(|| error.to_string())),
+        Err(error) => Err(text.error_text.take().unwrap_or_else(|| error.to_string())),
     }
 }
 
 /// The JSON input and the position in it.
-struct Text<'a> {
+struct JsonInput<'a> {
     all: &'a str,
     /// The end offset of the last token.
     at: Cell<usize>,
     /// The error text. A serde error would append its own position to it.
-    refusal: RefCell<Option<String>>,
+    error_text: RefCell<Option<String>>,
 }
 
-impl<'a> Text<'a> {
+impl<'a> JsonInput<'a> {
     /// The input from the next value on. Skips whitespace, separators and closing brackets.
     fn rest(&self) -> &'a str {
         self.all[self.at.get()..].trim_start_matches([' ', '\t', '\r', '\n', ',', ':', '}', ']'])
     }
 
     /// Consumes this opening bracket if the next value begins with it.
-    fn enters(&self, letter: char) -> bool {
+    fn enters(&self, character: char) -> bool {
         let rest = self.rest();
-        let enters = rest.starts_with(letter);
+        let enters = rest.starts_with(character);
         if enters {
             self.at.set(self.all.len() - rest.len() + 1);
         }
@@ -87,18 +87,18 @@ impl<'a> Text<'a> {
     }
 
     /// Takes the next value as raw text.
-    fn take<'de, D: Deserializer<'de>>(&self, json: D) -> Result<Token<'de>, D::Error> {
+    fn take<'de, D: Deserializer<'de>>(&self, json: D) -> Result<JsonToken<'de>, D::Error> {
         let start = self.all.len() - self.rest().len();
         let text = <&RawValue>::deserialize(json)?.get();
         self.at.set(start + text.len());
-        Ok(Token { text, start })
+        Ok(JsonToken { text, start })
     }
 
-    fn refuse<T, E: Error>(&self, kind: &str, token: &Token, problem: &str) -> Result<T, E> {
+    fn refuse<T, E: Error>(&self, kind: &str, token: &JsonToken, problem: &str) -> Result<T, E> {
         let before = &self.all[..token.start];
         let line = before.matches('\n').count() + 1;
         let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-        *self.refusal.borrow_mut() = Some(format!("proto: {kind}(line {line}:{column}): {problem}"));
+        *self.error_text.borrow_mut() = Some(format!("proto: {kind}(line {line}:{column}): {problem}"));
         Err(E::custom("refused"))
     }
 
@@ -109,12 +109,12 @@ impl<'a> Text<'a> {
     }
 }
 
-struct Token<'a> {
+struct JsonToken<'a> {
     text: &'a str,
     start: usize,
 }
 
-impl Token<'_> {
+impl JsonToken<'_> {
     /// The token as an error shows it. For an object or an array, that is the opening bracket.
     fn shown(&self) -> &str {
         if self.text.starts_with(['{', '[']) { &self.text[..1] } else { self.text }
@@ -122,13 +122,13 @@ impl Token<'_> {
 }
 
 /// Reads an object into the fields of a message.
-struct Object<'a, 'o> {
-    text: &'a Text<'a>,
+struct ObjectSeed<'a, 'o> {
+    text: &'a JsonInput<'a>,
     message: &'a MessageDescriptor,
     out: &'o mut Vec<u8>,
 }
 
-impl<'de> DeserializeSeed<'de> for Object<'_, '_> {
+impl<'de> DeserializeSeed<'de> for ObjectSeed<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
@@ -136,7 +136,7 @@ impl<'de> DeserializeSeed<'de> for Object<'_, '_> {
     }
 }
 
-impl<'de> Visitor<'de> for Object<'_, '_> {
+impl<'de> Visitor<'de> for ObjectSeed<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
@@ -144,13 +144,13 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Object { text, message, out } = self;
+        let ObjectSeed { text, message, out } = self;
         let (mut seen, mut chosen) = (Vec::new(), Vec::new());
-        while let Some(name) = map.next_key_seed(Taken(text))? {
-            let spelled: String = serde_json::from_str(name.text).map_err(A::Error::custom)?;
-            let field = message.get_field_by_json_name(&spelled).or_else(|| message.get_field_by_name(&spelled));
+        while let Some(name) = map.next_key_seed(RawSeed(text))? {
+            let field_name: String = serde_json::from_str(name.text).map_err(A::Error::custom)?;
+            let field = message.get_field_by_json_name(&field_name).or_else(|| message.get_field_by_name(&field_name));
             let Some(field) = field else {
-                map.next_value_seed(Taken(text))?;
+                map.next_value_seed(RawSeed(text))?;
                 continue;
             };
             if seen.contains(&field.number()) {
@@ -158,7 +158,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
             }
             seen.push(field.number());
             if text.rest().starts_with('n') {
-                map.next_value_seed(Taken(text))?;
+                map.next_value_seed(RawSeed(text))?;
                 continue;
             }
             if let Some(oneof) = field.containing_oneof() {
@@ -168,43 +168,43 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
                 }
                 chosen.push(oneof);
             }
-            map.next_value_seed(Values { text, field: &field, out })?;
+            map.next_value_seed(FieldSeed { text, field: &field, out })?;
         }
         Ok(())
     }
 }
 
 /// Takes a name or a value as raw text.
-struct Taken<'a>(&'a Text<'a>);
+struct RawSeed<'a>(&'a JsonInput<'a>);
 
-impl<'de> DeserializeSeed<'de> for Taken<'_> {
-    type Value = Token<'de>;
+impl<'de> DeserializeSeed<'de> for RawSeed<'_> {
+    type Value = JsonToken<'de>;
 
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Token<'de>, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<JsonToken<'de>, D::Error> {
         self.0.take(json)
     }
 }
 
 /// Reads the value of a field, or the list of its values.
-struct Values<'a, 'o> {
-    text: &'a Text<'a>,
+struct FieldSeed<'a, 'o> {
+    text: &'a JsonInput<'a>,
     field: &'a FieldDescriptor,
     out: &'o mut Vec<u8>,
 }
 
-impl<'de> DeserializeSeed<'de> for Values<'_, '_> {
+impl<'de> DeserializeSeed<'de> for FieldSeed<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        let Values { text, field, out } = self;
+        let FieldSeed { text, field, out } = self;
         if !field.is_list() {
-            return One { text, field, out }.deserialize(json);
+            return ValueSeed { text, field, out }.deserialize(json);
         }
-        if text.enters('[') { json.deserialize_seq(Values { text, field, out }) } else { text.refuse_next(json) }
+        if text.enters('[') { json.deserialize_seq(FieldSeed { text, field, out }) } else { text.refuse_next(json) }
     }
 }
 
-impl<'de> Visitor<'de> for Values<'_, '_> {
+impl<'de> Visitor<'de> for FieldSeed<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter) -> fmt::Result {
@@ -212,27 +212,27 @@ impl<'de> Visitor<'de> for Values<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        let Values { text, field, out } = self;
-        while list.next_element_seed(One { text, field, out: &mut *out })?.is_some() {}
+        let FieldSeed { text, field, out } = self;
+        while list.next_element_seed(ValueSeed { text, field, out: &mut *out })?.is_some() {}
         Ok(())
     }
 }
 
 /// Reads one value of a field.
-struct One<'a, 'o> {
-    text: &'a Text<'a>,
+struct ValueSeed<'a, 'o> {
+    text: &'a JsonInput<'a>,
     field: &'a FieldDescriptor,
     out: &'o mut Vec<u8>,
 }
 
-impl<'de> DeserializeSeed<'de> for One<'_, '_> {
+impl<'de> DeserializeSeed<'de> for ValueSeed<'_, '_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        let One { text, field, out } = self;
+        let ValueSeed { text, field, out } = self;
         if let Kind::Message(message) = field.kind() {
             let mut inner = Vec::new();
-            Object { text, message: &message, out: &mut inner }.deserialize(json)?;
+            ObjectSeed { text, message: &message, out: &mut inner }.deserialize(json)?;
             put_delimited(field, &inner, out);
             return Ok(());
         }
@@ -298,7 +298,7 @@ fn number(text: &str) -> Option<i128> {
 fn whole(text: &str) -> Option<i128> {
     let digits = text.strip_prefix('-').unwrap_or(text);
     // Quoted text is not validated yet.
-    if !digits.starts_with(|letter: char| letter.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
+    if !digits.starts_with(|character: char| character.is_ascii_digit()) || serde_json::from_str::<&RawValue>(text).is_err() {
         return None;
     }
     let (digits, exponent) = digits.split_once(['e', 'E']).unwrap_or((digits, "0"));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_and_lists_are_read_into_each_other() {
+    fn nested_messages_and_lists_are_read() {
         let range = RangeRequest { key: "a".into(), ..RangeRequest::default() };
         let op = |request| RequestOp { request: Some(request) };
         let success = vec![op(request_op::Request::RequestRange(range))];
@@ -386,9 +386,9 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_the_place_as_etcd_does() {
+    fn errors_give_line_and_column_as_in_etcd() {
         // Seen on etcd 3.7.3.
-        for (json, refusal) in [
+        for (json, error_text) in [
             (r#"{"key":5}"#, "proto: (line 1:8): invalid value for bytes field key: 5"),
             (r#"{"key":"YQ==","limit":"x"}"#, r#"proto: (line 1:23): invalid value for int64 field limit: "x""#),
             (r#"{"key":"YQ","key":"Yg"}"#, r#"proto: (line 1:13): duplicate field "key""#),
@@ -397,12 +397,12 @@ mod tests {
             ("null", "proto: syntax error (line 1:1): unexpected token null"),
             ("{", "unexpected EOF"),
         ] {
-            assert_eq!(encode(&messages_of(Method::Range).0, json.as_bytes()), Err(refusal.to_owned()));
+            assert_eq!(encode(&messages_of(Method::Range).0, json.as_bytes()), Err(error_text.to_owned()));
         }
     }
 
     #[test]
-    fn whole_numbers_are_read_however_they_are_written() {
+    fn integers_are_read_in_any_notation() {
         for (text, number) in [("0", 0), ("-0.0", 0), ("10", 10), ("1e2", 100), ("1200e-2", 12), ("-1.5E1", -15)] {
             assert_eq!(whole(text), Some(number), "{text}");
         }
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_stand_in_each_other_only_so_deep() {
+    fn nesting_depth_is_limited() {
         let nested = |depth| format!("{}{{}}{}", r#"{"success":[{"request_txn":"#.repeat(depth), "}]}".repeat(depth));
         let read = |depth| encode(&messages_of(Method::Txn).0, nested(depth).as_bytes());
         assert!(read(42).is_ok());

@@ -16,19 +16,19 @@ const VARINT_BYTES_MAX: usize = 10;
 
 /// The bytes do not match the descriptor. This is a bug in the node.
 #[derive(Debug)]
-pub struct Unreadable;
+pub struct MalformedMessage;
 
 /// Writes one message.
-pub struct Writer {
+pub struct JsonWriter {
     /// The stack of open messages.
-    levels: Vec<Level>,
+    levels: Vec<OpenMessage>,
     /// How many bytes of the message were read.
     at: usize,
     /// Input that is buffered but not parsed yet.
     left: Vec<u8>,
 }
 
-struct Level {
+struct OpenMessage {
     message: MessageDescriptor,
     /// Its end offset in the outermost message.
     end: usize,
@@ -37,37 +37,37 @@ struct Level {
     is_empty: bool,
 }
 
-impl Level {
-    fn new(message: MessageDescriptor, end: usize) -> Level {
-        Level { message, end, list: None, is_empty: true }
+impl OpenMessage {
+    fn new(message: MessageDescriptor, end: usize) -> OpenMessage {
+        OpenMessage { message, end, list: None, is_empty: true }
     }
 }
 
 /// A field whose value comes next.
-struct Next {
+struct NextField {
     field: FieldDescriptor,
     wire_type: u64,
 }
 
-impl Writer {
+impl JsonWriter {
     /// `bytes`: the length of the message.
-    pub fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> Writer {
+    pub fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> JsonWriter {
         out.push(b'{');
-        Writer { levels: vec![Level::new(message, bytes)], at: 0, left: Vec::new() }
+        JsonWriter { levels: vec![OpenMessage::new(message, bytes)], at: 0, left: Vec::new() }
     }
 
     /// How many bytes of the message are still to come.
-    pub fn missing(&self) -> usize {
+    pub fn missing_bytes(&self) -> usize {
         self.levels.first().map_or(0, |outermost| outermost.end - self.at - self.left.len())
     }
 
     /// The buffered bytes of an incomplete value.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.left.len()
     }
 
     /// Accepts more of the message, and writes the values that are complete.
-    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         let mut left = std::mem::take(&mut self.left);
         left.extend_from_slice(bytes);
         let mut rest = &left[..];
@@ -82,21 +82,21 @@ impl Writer {
         let read = left.len() - rest.len();
         left.drain(..read);
         self.left = left;
-        if self.is_over() == (self.missing() == 0) { Ok(()) } else { Err(Unreadable) }
+        if self.is_done() == (self.missing_bytes() == 0) { Ok(()) } else { Err(MalformedMessage) }
     }
 
     /// Whether all of the message is written.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.levels.is_empty()
     }
 
     /// Closes the messages that end here.
-    fn close_ended(&mut self, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    fn close_ended(&mut self, out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         while let Some(level) = self.levels.last()
             && level.end <= self.at
         {
             if level.end < self.at {
-                return Err(Unreadable);
+                return Err(MalformedMessage);
             }
             out.extend_from_slice(if level.list.is_some() { b"]}" } else { b"}" });
             self.levels.pop();
@@ -105,23 +105,23 @@ impl Writer {
     }
 
     /// Writes the next field, or opens its nested message. Returns false if more input is needed.
-    fn write_field(&mut self, rest: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, Unreadable> {
-        let (mut ahead, level) = (*rest, self.levels.last_mut().ok_or(Unreadable)?);
+    fn write_field(&mut self, rest: &mut &[u8], out: &mut Vec<u8>) -> Result<bool, MalformedMessage> {
+        let (mut ahead, level) = (*rest, self.levels.last_mut().ok_or(MalformedMessage)?);
         let Some(key) = varint(&mut ahead)? else { return Ok(false) };
-        let number = u32::try_from(key >> 3).map_err(|_| Unreadable)?;
-        let field = level.message.get_field(number).ok_or(Unreadable)?;
-        let next = Next { field, wire_type: key & 7 };
+        let number = u32::try_from(key >> 3).map_err(|_| MalformedMessage)?;
+        let field = level.message.get_field(number).ok_or(MalformedMessage)?;
+        let next = NextField { field, wire_type: key & 7 };
         let Some(value) = varint(&mut ahead)? else { return Ok(false) };
         if next.wire_type == WireType::Varint as u64 {
             level.begin(&next.field, out);
             put_number(&next.field.kind(), value, out);
         } else if next.wire_type == WireType::LengthDelimited as u64 {
-            let length = usize::try_from(value).map_err(|_| Unreadable)?;
+            let length = usize::try_from(value).map_err(|_| MalformedMessage)?;
             if let Kind::Message(message) = next.field.kind() {
                 level.begin(&next.field, out);
                 out.push(b'{');
                 let start = self.at + rest.len() - ahead.len();
-                self.levels.push(Level::new(message, start.checked_add(length).ok_or(Unreadable)?));
+                self.levels.push(OpenMessage::new(message, start.checked_add(length).ok_or(MalformedMessage)?));
             } else {
                 let Some((value, after)) = ahead.split_at_checked(length) else { return Ok(false) };
                 level.begin(&next.field, out);
@@ -129,14 +129,14 @@ impl Writer {
                 ahead = after;
             }
         } else {
-            return Err(Unreadable);
+            return Err(MalformedMessage);
         }
         *rest = ahead;
         Ok(true)
     }
 }
 
-impl Level {
+impl OpenMessage {
     /// Writes what precedes a value: its name, or a comma within an array.
     fn begin(&mut self, field: &FieldDescriptor, out: &mut Vec<u8>) {
         if self.list == Some(field.number()) {
@@ -159,12 +159,12 @@ impl Level {
 }
 
 /// `None` if more input is needed.
-fn varint(bytes: &mut &[u8]) -> Result<Option<u64>, Unreadable> {
+fn varint(bytes: &mut &[u8]) -> Result<Option<u64>, MalformedMessage> {
     let is_whole = bytes.iter().take(VARINT_BYTES_MAX).any(|byte| byte & 0x80 == 0);
     if !is_whole {
-        return if bytes.len() < VARINT_BYTES_MAX { Ok(None) } else { Err(Unreadable) };
+        return if bytes.len() < VARINT_BYTES_MAX { Ok(None) } else { Err(MalformedMessage) };
     }
-    decode_varint(bytes).map(Some).map_err(|_| Unreadable)
+    decode_varint(bytes).map(Some).map_err(|_| MalformedMessage)
 }
 
 /// 64-bit integers are quoted, since many JSON parsers read numbers as floats.
@@ -184,21 +184,21 @@ fn put_number(kind: &Kind, value: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(text.as_bytes());
 }
 
-fn put_bytes(kind: &Kind, value: &[u8], out: &mut Vec<u8>) -> Result<(), Unreadable> {
+fn put_bytes(kind: &Kind, value: &[u8], out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
     match kind {
         Kind::Bytes => {
             out.push(b'"');
             let start = out.len();
             out.resize(start + value.len().div_ceil(3) * 4, 0);
-            STANDARD.encode_slice(value, &mut out[start..]).map_err(|_| Unreadable)?;
+            STANDARD.encode_slice(value, &mut out[start..]).map_err(|_| MalformedMessage)?;
             out.push(b'"');
             Ok(())
         }
         Kind::String => {
-            let text = std::str::from_utf8(value).map_err(|_| Unreadable)?;
-            serde_json::to_writer(out, text).map_err(|_| Unreadable)
+            let text = std::str::from_utf8(value).map_err(|_| MalformedMessage)?;
+            serde_json::to_writer(out, text).map_err(|_| MalformedMessage)
         }
-        _ => Err(Unreadable),
+        _ => Err(MalformedMessage),
     }
 }
 
@@ -219,18 +219,18 @@ mod tests {
         let bytes = message.encode_to_vec();
         for step in 1..=bytes.len() + 1 {
             let mut out = Vec::new();
-            let mut writer = Writer::new(messages_of(method).1, bytes.len(), &mut out);
+            let mut writer = JsonWriter::new(messages_of(method).1, bytes.len(), &mut out);
             writer.push(&[], &mut out).unwrap();
             for piece in bytes.chunks(step) {
                 writer.push(piece, &mut out).unwrap();
             }
-            assert!(writer.is_over());
+            assert!(writer.is_done());
             assert_eq!(String::from_utf8(out).unwrap(), expected, "in pieces of {step}");
         }
     }
 
     #[test]
-    fn answers_look_as_etcds_do() {
+    fn responses_match_etcds_json() {
         check(Method::Range, &RangeResponse::default(), "{}");
         let header = ResponseHeader { cluster_id: u64::MAX, revision: -2, ..ResponseHeader::default() };
         let kv = |key: &'static str| KeyValue { key: key.into(), mod_revision: 2, ..KeyValue::default() };
@@ -254,12 +254,12 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_message_are_refused() {
+    fn malformed_bytes_are_refused() {
         for bytes in
             [&b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"[..], b"\x7a\x01a", b"\x0a\x05a", b"\x12\x02\x0a\x05"]
         {
             let mut out = Vec::new();
-            let mut writer = Writer::new(messages_of(Method::Range).1, bytes.len(), &mut out);
+            let mut writer = JsonWriter::new(messages_of(Method::Range).1, bytes.len(), &mut out);
             assert!(writer.push(bytes, &mut out).is_err(), "{bytes:x?}");
         }
     }

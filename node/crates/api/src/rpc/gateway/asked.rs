@@ -11,60 +11,60 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
-use crate::http::gateway::read;
+use crate::http::gateway::from_json;
 use crate::rpc::call::Call;
-use crate::rpc::fault::Fault;
+use crate::rpc::error::RpcError;
 use crate::rpc::reply;
-use crate::rpc::unfinished::{Part, Unfinished};
+use crate::rpc::partial::{PartialRequest, PartialRequests};
 use crate::service::caller::Caller;
-use crate::service::lanes::Lane;
+use crate::service::thread_pool::ThreadPool;
 
 /// JSON may be this many times the message size limit. Base64 adds a third, and field names add more.
-pub(super) const TEXT_PER_MESSAGE: usize = 2;
+pub(super) const JSON_SIZE_FACTOR: usize = 2;
 /// JSON up to this size is parsed on the I/O worker, which takes a tenth of a millisecond.
-const READ_HERE_BYTES_MAX: usize = 32 << 10;
+const INLINE_PARSE_BYTES_MAX: usize = 32 << 10;
 
 /// The size and time limits for draining the unused rest of a request body.
-const REST_BYTES_MAX: usize = 64 << 20;
-const REST_WITHIN: Duration = Duration::from_secs(5);
+const DRAIN_BYTES_MAX: usize = 64 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Splits a request body into JSON objects, one per message.
-pub(super) struct Texts {
+pub(super) struct JsonObjects {
     data: BodyDataStream,
     message: MessageDescriptor,
     bytes_max: usize,
-    unfinished: Unfinished,
-    lane: Lane,
+    partials: PartialRequests,
+    pool: ThreadPool,
     caller: Arc<Caller>,
     /// Input that is buffered but not parsed yet.
     received: BytesMut,
     /// Set while an object is incomplete.
-    part: Option<Part>,
+    partial: Option<PartialRequest>,
 }
 
-impl Texts {
-    pub(super) fn new(body: Body, message: MessageDescriptor, call: &Call) -> Texts {
-        let node = &call.front.node;
-        Texts {
+impl JsonObjects {
+    pub(super) fn new(body: Body, message: MessageDescriptor, call: &Call) -> JsonObjects {
+        let node = &call.api.node;
+        JsonObjects {
             data: body.into_data_stream(),
             message,
-            bytes_max: call.front.options.message_bytes_max * TEXT_PER_MESSAGE,
-            unfinished: call.front.unfinished.clone(),
-            lane: node.lanes.medium.clone(),
+            bytes_max: call.api.options.message_bytes_max * JSON_SIZE_FACTOR,
+            partials: call.api.partials.clone(),
+            pool: node.pools.medium.clone(),
             caller: Arc::clone(&call.caller),
             received: BytesMut::new(),
-            part: None,
+            partial: None,
         }
     }
 
     /// The single message of a request. As in etcd, anything after its JSON is ignored.
-    pub(super) async fn only(mut self, has_end: bool) -> Result<Bytes, Status> {
+    pub(super) async fn single(mut self, has_end: bool) -> Result<Bytes, Status> {
         let text = self.next().await;
         if has_end {
-            (self.received, self.part) = (BytesMut::new(), None);
-            let mut part = self.unfinished.begin();
-            part.grow(text.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len));
-            self.pass_over_rest().await;
+            (self.received, self.partial) = (BytesMut::new(), None);
+            let mut partial = self.partials.begin();
+            partial.grow(text.as_ref().ok().and_then(Option::as_ref).map_or(0, Bytes::len));
+            self.drain_body().await;
         }
         let text = text.map_err(|fault| fault.status())?;
         // An empty body means an empty object.
@@ -73,9 +73,9 @@ impl Texts {
 
     /// Drains the request body. Some clients read the response only after sending everything, and hyper closes the connection if
     /// it responds before the body has ended.
-    async fn pass_over_rest(&mut self) {
-        let mut left = REST_BYTES_MAX;
-        let pass_over = async {
+    async fn drain_body(&mut self) {
+        let mut left = DRAIN_BYTES_MAX;
+        let drain = async {
             while let Some(Ok(data)) = self.data.next().await
                 && left > data.len()
             {
@@ -83,37 +83,37 @@ impl Texts {
             }
         };
         // A slower client finds its connection closed.
-        tokio::time::timeout(REST_WITHIN, pass_over).await.ok();
+        tokio::time::timeout(DRAIN_TIMEOUT, drain).await.ok();
     }
 
     /// Streams the messages of a request. As in etcd, the first invalid object ends the stream.
     pub(super) fn messages(self) -> BoxStream<'static, Bytes> {
-        let next = |mut texts: Texts| async move {
-            let text = texts.next().await.ok().flatten()?;
-            let message = texts.framed(text).await.ok()?;
-            Some((message, texts))
+        let next = |mut objects: JsonObjects| async move {
+            let text = objects.next().await.ok().flatten()?;
+            let message = objects.framed(text).await.ok()?;
+            Some((message, objects))
         };
         stream::unfold(self, next).boxed()
     }
 
     /// The next JSON object, or the remaining input if that is no complete object. `None` at the end.
-    async fn next(&mut self) -> Result<Option<Bytes>, Fault> {
-        let (mut end, mut looked_at) = (End::default(), 0);
+    async fn next(&mut self) -> Result<Option<Bytes>, RpcError> {
+        let (mut end, mut scanned) = (ObjectScanner::default(), 0);
         loop {
-            while looked_at < self.received.len() {
-                looked_at += 1;
-                if end.is_after(self.received[looked_at - 1]) {
-                    let text = self.received.split_to(looked_at).freeze();
+            while scanned < self.received.len() {
+                scanned += 1;
+                if end.ends_with(self.received[scanned - 1]) {
+                    let text = self.received.split_to(scanned).freeze();
                     let spaces = self.received.len() - self.received.trim_ascii_start().len();
                     self.received.advance(spaces);
-                    self.part = None;
+                    self.partial = None;
                     return Ok(Some(text));
                 }
             }
-            if end == End::default() {
+            if end == ObjectScanner::default() {
                 // Whitespace does not start an object.
                 self.received.clear();
-                looked_at = 0;
+                scanned = 0;
             }
             if !self.receive().await? {
                 let rest = self.received.split().freeze();
@@ -123,20 +123,20 @@ impl Texts {
     }
 
     /// Receives more. False at the end of the request.
-    async fn receive(&mut self) -> Result<bool, Fault> {
+    async fn receive(&mut self) -> Result<bool, RpcError> {
         let bytes = self.received.len();
         let data = if bytes == 0 {
             self.data.next().await
         } else {
-            let part = self.part.get_or_insert_with(|| self.unfinished.begin());
-            part.grow(bytes);
-            part.patience(Some(bytes)).wait(self.data.next()).await?
+            let partial = self.partial.get_or_insert_with(|| self.partials.begin());
+            partial.grow(bytes);
+            partial.timeout(Some(bytes)).wait(self.data.next()).await?
         };
         let Some(data) = data else { return Ok(false) };
-        let data = data.map_err(|_| Fault::Canceled)?;
+        let data = data.map_err(|_| RpcError::Canceled)?;
         let bytes = bytes + data.len();
         if bytes > self.bytes_max {
-            return Err(Fault::MessageTooLarge { bytes, bytes_max: self.bytes_max });
+            return Err(RpcError::MessageTooLarge { bytes, bytes_max: self.bytes_max });
         }
         self.received.extend_from_slice(&data);
         Ok(true)
@@ -145,11 +145,11 @@ impl Texts {
     /// Converts a JSON object to a framed message. A large one is converted in a thread pool.
     async fn framed(&mut self, text: Bytes) -> Result<Bytes, Status> {
         let message = self.message.clone();
-        let read = if text.len() <= READ_HERE_BYTES_MAX {
-            read::encode(&message, &text)
+        let read = if text.len() <= INLINE_PARSE_BYTES_MAX {
+            from_json::encode(&message, &text)
         } else {
-            let read = self.lane.run(self.caller.peer, move || read::encode(&message, &text)).await;
-            read.map_err(|refusal| Fault::from(refusal).status())?
+            let read = self.pool.run(self.caller.peer, move || from_json::encode(&message, &text)).await;
+            read.map_err(|refusal| RpcError::from(refusal).status())?
         };
         let message = read.map_err(Status::invalid_argument)?;
         Ok([&reply::header(message.len())[..], &message].concat().into())
@@ -158,7 +158,7 @@ impl Texts {
 
 /// Scans for the end of a JSON object, without validating it.
 #[derive(PartialEq, Default)]
-struct End {
+struct ObjectScanner {
     depth: usize,
     in_string: bool,
     is_escaped: bool,
@@ -166,9 +166,9 @@ struct End {
     is_other: bool,
 }
 
-impl End {
+impl ObjectScanner {
     /// Whether the object ends with this byte.
-    fn is_after(&mut self, byte: u8) -> bool {
+    fn ends_with(&mut self, byte: u8) -> bool {
         match byte {
             _ if self.is_other => {}
             _ if self.is_escaped => self.is_escaped = false,

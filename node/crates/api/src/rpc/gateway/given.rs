@@ -10,27 +10,27 @@ use futures::stream::{self, StreamExt as _};
 use hyper::body::Body as _;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
-use kuorum_base::budget::{Budget, Held};
+use kuorum_base::budget::{Budget, Reservation};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status};
 
-use super::problem;
+use super::error_body;
 use crate::http::gateway;
-use crate::http::gateway::write::{Unreadable, Writer};
-use crate::rpc::reply::{Chunk, HEADER_BYTES, Reply};
+use crate::http::gateway::to_json::{MalformedMessage, JsonWriter};
+use crate::rpc::reply::{BodyChunk, HEADER_BYTES, ReplyBody};
 use crate::service::encoded::counted;
 
 /// A response up to this size is sent with a Content-Length. A larger one is streamed.
-const WHOLE_BYTES_MAX: usize = 64 << 10;
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// An incomplete value below this size does not count against the budget.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 const METADATA_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
 /// The messages of one response.
-pub(super) struct Given {
-    reply: Reply,
+pub(super) struct JsonResponse {
+    reply: ReplyBody,
     message: MessageDescriptor,
     budget: Budget,
     /// Whether each message is a separate line.
@@ -38,32 +38,32 @@ pub(super) struct Given {
     /// Bytes of the next message's header.
     header: Vec<u8>,
     /// Converts the current, incomplete message.
-    writer: Option<Writer>,
+    writer: Option<JsonWriter>,
     /// The reservation for the incomplete value.
-    room: Option<Held>,
+    reservation: Option<Reservation>,
     /// Held until the client has read the response.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Given {
-    pub(super) fn new(reply: Reply, message: MessageDescriptor, budget: Budget, place: OwnedSemaphorePermit) -> Given {
+impl JsonResponse {
+    pub(super) fn new(reply: ReplyBody, message: MessageDescriptor, budget: Budget, permit: OwnedSemaphorePermit) -> JsonResponse {
         let header = Vec::new();
-        Given { reply, message, budget, in_lines: false, header, writer: None, room: None, _place: place }
+        JsonResponse { reply, message, budget, in_lines: false, header, writer: None, reservation: None, _permit: permit }
     }
 
     /// Responds with a single message.
-    pub(super) async fn whole(mut self) -> Result<Response<Body>, Status> {
+    pub(super) async fn unary(mut self) -> Result<Response<Body>, Status> {
         let mut begun = Vec::new();
-        while begun.len() < WHOLE_BYTES_MAX {
+        while begun.len() < BUFFERED_BYTES_MAX {
             match self.next().await? {
                 Some(piece) => begun.extend_from_slice(&piece),
                 None => return Ok(succeeded(begun)),
             }
         }
-        let rest = stream::unfold(self, |mut given| async move {
+        let rest = stream::unfold(self, |mut this| async move {
             // Once the body has begun, HTTP/1.1 can signal an error only by closing the connection.
-            let next = given.next().await.map_err(|status| io::Error::other(status.to_string()));
-            Some((next.transpose()?, given))
+            let next = this.next().await.map_err(|status| io::Error::other(status.to_string()));
+            Some((next.transpose()?, this))
         });
         Ok(succeeded(Body::from_stream(stream::iter([Ok(begun.into())]).chain(rest))))
     }
@@ -76,14 +76,14 @@ impl Given {
             Ok(None) => return Response::new(Body::empty()),
             Err(status) => return refused(&status),
         };
-        let rest = stream::unfold(Some(self), |given| async move {
-            let mut given = given?;
-            match given.next().await {
-                Ok(next) => Some((next?, Some(given))),
-                Err(status) => Some((problem(&status).line().into(), None)),
+        let rest = stream::unfold(Some(self), |this| async move {
+            let mut this = this?;
+            match this.next().await {
+                Ok(next) => Some((next?, Some(this))),
+                Err(status) => Some((error_body(&status).line().into(), None)),
             }
         });
-        let pieces = stream::iter([first]).chain(rest).flat_map(|piece| stream::iter(cut_behind_lines(piece)));
+        let pieces = stream::iter([first]).chain(rest).flat_map(|piece| stream::iter(split_after_newlines(piece)));
         succeeded(Body::from_stream(pieces.map(Ok::<_, io::Error>)))
     }
 
@@ -99,7 +99,7 @@ impl Given {
             match frame.into_data() {
                 Ok(chunk) => {
                     let written = self.write(chunk, &mut out);
-                    written.map_err(|Unreadable| Status::internal("a response cannot be converted to JSON"))?;
+                    written.map_err(|MalformedMessage| Status::internal("a response cannot be converted to JSON"))?;
                 }
                 Err(trailers) => {
                     let status = trailers.trailers_ref().and_then(Status::from_header_map);
@@ -110,12 +110,12 @@ impl Given {
         Ok(Some(counted(out.into(), &self.budget)))
     }
 
-    fn write(&mut self, mut chunk: Chunk, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    fn write(&mut self, mut chunk: BodyChunk, out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         while chunk.has_remaining() {
             let piece = chunk.chunk();
             let taken = match &mut self.writer {
                 Some(writer) => {
-                    let taken = piece.len().min(writer.missing());
+                    let taken = piece.len().min(writer.missing_bytes());
                     writer.push(&piece[..taken], out)?;
                     taken
                 }
@@ -127,23 +127,23 @@ impl Given {
                 }
             };
             chunk.advance(taken);
-            if self.writer.as_ref().is_some_and(Writer::is_over) {
+            if self.writer.as_ref().is_some_and(JsonWriter::is_done) {
                 self.writer = None;
                 out.extend_from_slice(if self.in_lines { b"}\n" } else { b"" });
             }
         }
-        let held_bytes = self.writer.as_ref().map_or(0, Writer::held_bytes);
-        self.room = (held_bytes >= COUNTED_BYTES_MIN).then(|| self.budget.hold(held_bytes));
+        let held_bytes = self.writer.as_ref().map_or(0, JsonWriter::buffered_bytes);
+        self.reservation = (held_bytes >= COUNTED_BYTES_MIN).then(|| self.budget.reserve(held_bytes));
         Ok(())
     }
 
     /// Starts a message once its header is complete.
-    fn begin_message(&mut self, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+    fn begin_message(&mut self, out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         let Some([_, length @ ..]) = self.header.first_chunk::<HEADER_BYTES>() else { return Ok(()) };
         let length = u32::from_be_bytes(*length) as usize;
         self.header.clear();
         out.extend_from_slice(if self.in_lines { b"{\"result\":" } else { b"" });
-        let mut writer = Writer::new(self.message.clone(), length, out);
+        let mut writer = JsonWriter::new(self.message.clone(), length, out);
         // An empty message ends here.
         writer.push(&[], out)?;
         self.writer = Some(writer);
@@ -152,21 +152,21 @@ impl Given {
 }
 
 fn succeeded(body: impl Into<Body>) -> Response<Body> {
-    let mut response = gateway::answer(StatusCode::OK, body);
+    let mut response = gateway::json_response(StatusCode::OK, body);
     response.headers_mut().insert(METADATA_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }
 
 /// Refuses a stream before its first message.
 pub(super) fn refused(status: &Status) -> Response<Body> {
-    let problem = problem(status);
-    gateway::answer(problem.status(), problem.line())
+    let problem = error_body(status);
+    gateway::json_response(problem.status(), problem.line())
 }
 
 /// Splits text after each newline. Some clients parse each HTTP chunk as one message.
-fn cut_behind_lines(mut text: Bytes) -> Vec<Bytes> {
+fn split_after_newlines(mut text: Bytes) -> Vec<Bytes> {
     let mut pieces = Vec::new();
-    while let Some(end) = text.iter().position(|letter| *letter == b'\n') {
+    while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
         pieces.push(text.split_to(end + 1));
     }
     pieces.extend((!text.is_empty()).then_some(text));
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_chunk_has_one_line_at_most() {
-        assert_eq!(cut_behind_lines("{1}\n{2}\n{".into()), ["{1}\n", "{2}\n", "{"]);
-        assert_eq!(cut_behind_lines("{1}\n".into()), ["{1}\n"]);
+        assert_eq!(split_after_newlines("{1}\n{2}\n{".into()), ["{1}\n", "{2}\n", "{"]);
+        assert_eq!(split_after_newlines("{1}\n".into()), ["{1}\n"]);
     }
 }

@@ -10,63 +10,63 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::rpc::unfinished::{Part, Unfinished};
+use crate::rpc::partial::{PartialRequest, PartialRequests};
 
 /// The connection underneath a WebSocket.
-pub(super) struct Incoming {
+pub(super) struct CountedSocket {
     connection: TokioIo<Upgraded>,
-    message: Message,
+    message: PartialMessage,
 }
 
 /// The message that is being received. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Message {
-    unfinished: Unfinished,
+pub(super) struct PartialMessage {
+    partials: PartialRequests,
     // A lock, since the WebSocket owns the connection. It is uncontended: both are on one I/O worker.
-    come: Arc<Mutex<Option<(Part, usize)>>>,
+    received: Arc<Mutex<Option<(PartialRequest, usize)>>>,
 }
 
-impl Incoming {
-    pub(super) fn new(connection: TokioIo<Upgraded>, unfinished: &Unfinished) -> Incoming {
-        Incoming { connection, message: Message { unfinished: unfinished.clone(), come: Arc::default() } }
+impl CountedSocket {
+    pub(super) fn new(connection: TokioIo<Upgraded>, partials: &PartialRequests) -> CountedSocket {
+        CountedSocket { connection, message: PartialMessage { partials: partials.clone(), received: Arc::default() } }
     }
 
-    pub(super) fn message(&self) -> Message {
+    pub(super) fn message(&self) -> PartialMessage {
         self.message.clone()
     }
 }
 
-impl Message {
+impl PartialMessage {
     /// Stops counting, because the message is complete.
-    pub(super) fn is_here(&self) {
-        *self.come.lock() = None;
+    pub(super) fn complete(&self) {
+        *self.received.lock() = None;
     }
 
     /// Subtracts the bytes of a control frame, which may arrive between the frames of a message.
-    pub(super) fn is_passed_by(&self, bytes: usize) {
-        let mut come = self.come.lock();
-        if let Some((_, held)) = &mut *come {
+    pub(super) fn subtract(&self, bytes: usize) {
+        let mut received = self.received.lock();
+        if let Some((_, held)) = &mut *received {
             *held = held.saturating_sub(bytes);
         }
-        if come.as_ref().is_some_and(|(_, held)| *held == 0) {
-            *come = None;
+        if received.as_ref().is_some_and(|(_, held)| *held == 0) {
+            *received = None;
         }
     }
 
     /// Whether the partial message has timed out or was evicted.
-    pub(super) fn has_to_end(&self) -> bool {
-        self.come.lock().as_ref().is_some_and(|(part, bytes)| part.has_to_end(*bytes))
+    pub(super) fn must_abort(&self) -> bool {
+        self.received.lock().as_ref().is_some_and(|(partial, bytes)| partial.must_abort(*bytes))
     }
 
     fn grow(&self, more: usize) {
-        let mut come = self.come.lock();
-        let (part, bytes) = come.get_or_insert_with(|| (self.unfinished.begin(), 0));
+        let mut received = self.received.lock();
+        let (partial, bytes) = received.get_or_insert_with(|| (self.partials.begin(), 0));
         *bytes += more;
-        part.grow(*bytes);
+        partial.grow(*bytes);
     }
 }
 
-impl AsyncRead for Incoming {
+impl AsyncRead for CountedSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -82,7 +82,7 @@ impl AsyncRead for Incoming {
     }
 }
 
-impl AsyncWrite for Incoming {
+impl AsyncWrite for CountedSocket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.connection).poll_write(context, bytes)
     }

@@ -31,11 +31,11 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::asked::TEXT_PER_MESSAGE;
-use super::incoming::Incoming;
-use crate::rpc::client::Client;
+use super::request::JSON_SIZE_FACTOR;
+use super::incoming::CountedSocket;
+use crate::rpc::client::ClientState;
 use crate::rpc::reply;
-use crate::rpc::shards::Front;
+use crate::rpc::io_workers::ApiContext;
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -43,11 +43,11 @@ const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const BEARER: &str = "Bearer";
 
 /// How often a partial message is checked for timeout or eviction.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The read buffer of each WebSocket.
 const READ_BYTES: usize = 16 << 10;
 /// The timeout of the closing handshake.
-const CLOSED_WITHIN: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest frame that is sent. Longer lines go in several.
 const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -57,30 +57,30 @@ const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
 /// The header of a client's control frame: two bytes and the mask.
 const CONTROL_HEAD_BYTES: usize = 6;
 
-const BEGUN: OpCode = OpCode::Data(Data::Text);
-const CONTINUED: OpCode = OpCode::Data(Data::Continue);
+const FIRST_FRAME: OpCode = OpCode::Data(Data::Text);
+const CONTINUATION: OpCode = OpCode::Data(Data::Continue);
 
 /// The future that serves a connection after its HTTP upgrade. Cheap to clone.
 #[derive(Clone, Default)]
-pub(in crate::rpc) struct Later(
+pub(in crate::rpc) struct UpgradeTask(
     // A lock, since hyper requires the request handler that sets it to be `Send`.
     Arc<Mutex<Option<BoxFuture<'static, ()>>>>,
 );
 
-impl Later {
+impl UpgradeTask {
     /// Serves the upgraded connection, if a request asked for an upgrade.
-    pub(in crate::rpc) async fn go_on(self) {
-        let asked = self.0.lock().take();
-        if let Some(asked) = asked {
-            asked.await;
+    pub(in crate::rpc) async fn run(self) {
+        let task = self.0.lock().take();
+        if let Some(task) = task {
+            task.await;
         }
     }
 }
 
-type Socket = WebSocketStream<Incoming>;
+type WebSocket = WebSocketStream<CountedSocket>;
 
 /// Whether a request asks for a WebSocket upgrade.
-pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
+pub(super) fn is_upgrade(headers: &HeaderMap) -> bool {
     let names = |header, word: &str| {
         let values = headers.get_all(header).iter().filter_map(|value| value.to_str().ok());
         values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case(word))
@@ -89,24 +89,24 @@ pub(super) fn is_wanted(headers: &HeaderMap) -> bool {
 }
 
 /// Accepts a WebSocket upgrade. The call begins once hyper has released the connection.
-pub(super) fn accept(front: &Arc<Front>, mut request: Request) -> Response<Body> {
+pub(super) fn accept(api: &Arc<ApiContext>, mut request: Request) -> Response<Body> {
     let upgrade = hyper::upgrade::on(&mut request);
     let client = super::client_of(&request);
     let headers = request.headers();
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let answered = response.headers_mut();
-    answered.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answered.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    let response_headers = response.headers_mut();
+    response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     let key = headers.get(SEC_WEBSOCKET_KEY).map(HeaderValue::as_bytes).unwrap_or_default();
     let accepted = STANDARD.encode(Sha1::new().chain_update(key).chain_update(ACCEPT_SUFFIX).finalize());
-    answered.insert(SEC_WEBSOCKET_ACCEPT, accepted.try_into().expect("base64 is a header"));
+    response_headers.insert(SEC_WEBSOCKET_ACCEPT, accepted.try_into().expect("base64 is a header"));
     let protocol = bearer(headers);
     if protocol.is_some() {
-        answered.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
+        response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
-    let call = Call {
-        front: Arc::clone(front),
+    let call = WebSocketCall {
+        api: Arc::clone(api),
         client: Arc::clone(client),
         path: request.uri().clone(),
         headers: [ORIGIN, REFERER]
@@ -116,7 +116,7 @@ pub(super) fn accept(front: &Arc<Front>, mut request: Request) -> Response<Body>
             .collect(),
     };
     // Only HTTP/1.1 gets here: h2 rejects the `upgrade` header.
-    let later: &Later = request.extensions().get().expect("every HTTP/1.1 request has this extension");
+    let later: &UpgradeTask = request.extensions().get().expect("every HTTP/1.1 request has this extension");
     *later.0.lock() = Some(Box::pin(call.serve(upgrade)));
     response
 }
@@ -135,23 +135,23 @@ fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("{BEARER} {}", token.trim_matches('"'))).ok()
 }
 
-struct Call {
-    front: Arc<Front>,
-    client: Arc<Client>,
+struct WebSocketCall {
+    api: Arc<ApiContext>,
+    client: Arc<ClientState>,
     path: Uri,
     headers: HeaderMap,
 }
 
-impl Call {
+impl WebSocketCall {
     async fn serve(self, upgrade: OnUpgrade) {
         let Ok(upgraded) = upgrade.await else { return };
-        let bytes_max = self.front.options.message_bytes_max * TEXT_PER_MESSAGE;
+        let bytes_max = self.api.options.message_bytes_max * JSON_SIZE_FACTOR;
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
             .max_message_size(Some(bytes_max))
             .max_frame_size(Some(bytes_max))
             .max_write_buffer_size(WRITE_BUFFER_BYTES_MAX);
-        let incoming = Incoming::new(TokioIo::new(upgraded), &self.front.unfinished);
+        let incoming = CountedSocket::new(TokioIo::new(upgraded), &self.api.partials);
         let socket = WebSocketStream::from_raw_socket(incoming, Role::Server, Some(config)).await;
         if let Err(error) = self.exchange(socket).await {
             // A client that disconnects is no fault of this process.
@@ -159,26 +159,26 @@ impl Call {
         }
     }
 
-    async fn exchange(self, socket: Socket) -> Result<(), Error> {
+    async fn exchange(self, socket: WebSocket) -> Result<(), Error> {
         let (texts, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
         let mut request = Request::new(Body::from_stream(ReceiverStream::new(body)));
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::POST, self.path, self.headers);
         request.extensions_mut().insert(Arc::clone(&self.client));
-        request.extensions_mut().insert(super::Endless);
-        let answer = async move { super::answer(self.front, request).await.into_body().into_data_stream() };
+        request.extensions_mut().insert(super::EndlessBody);
+        let answer = async move { super::answer(self.api, request).await.into_body().into_data_stream() };
         tokio::pin!(answer);
-        let coming = socket.get_ref().message();
-        let mut looks = tokio::time::interval(LOOK_EVERY);
+        let partial = socket.get_ref().message();
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
         let (mut sink, mut stream) = socket.split();
         let (mut lines, mut waiting) = (None, None);
         loop {
             tokio::select! {
                 data = &mut answer, if lines.is_none() => {
-                    lines = Some(Lines { data, client: Arc::clone(&self.client), is_open: false });
+                    lines = Some(LineFrames { data, client: Arc::clone(&self.client), is_open: false });
                 }
-                Some(frames) = OptionFuture::from(lines.as_mut().map(Lines::next)) => {
+                Some(frames) = OptionFuture::from(lines.as_mut().map(LineFrames::next)) => {
                     let Some(frames) = frames else {
-                        tokio::time::timeout(CLOSED_WITHIN, sink.close()).await.ok();
+                        tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await.ok();
                         return Ok(());
                     };
                     for frame in frames {
@@ -187,8 +187,8 @@ impl Call {
                         loop {
                             tokio::select! {
                                 sent = &mut sent => break sent?,
-                                _ = looks.tick() => {
-                                    if coming.has_to_end() {
+                                _ = checks.tick() => {
+                                    if partial.must_abort() {
                                         return Ok(());
                                     }
                                 }
@@ -197,32 +197,32 @@ impl Call {
                     }
                 }
                 // Backpressure: nothing more is read until the call has taken the pending message.
-                place = texts.reserve(), if waiting.is_some() => {
+                permit = texts.reserve(), if waiting.is_some() => {
                     let text = waiting.take().map(Ok);
                     // A call that has all its input has closed the channel.
-                    place.ok().zip(text).into_iter().for_each(|(place, text)| place.send(text));
+                    permit.ok().zip(text).into_iter().for_each(|(permit, text)| permit.send(text));
                 }
                 message = stream.next(), if waiting.is_none() => {
                     match message.transpose()? {
                         None => return Ok(()),
                         Some(Message::Close(_)) => {
                             // This sends the reply to the Close frame. A disconnected client needs none.
-                            tokio::time::timeout(CLOSED_WITHIN, sink.close()).await.ok();
+                            tokio::time::timeout(CLOSE_TIMEOUT, sink.close()).await.ok();
                             return Ok(());
                         }
                         Some(Message::Text(text)) => waiting = Some(Bytes::from(text)),
                         Some(Message::Binary(text)) => waiting = Some(text),
-                        Some(Message::Ping(said) | Message::Pong(said)) => {
-                            coming.is_passed_by(CONTROL_HEAD_BYTES + said.len());
+                        Some(Message::Ping(payload) | Message::Pong(payload)) => {
+                            partial.subtract(CONTROL_HEAD_BYTES + payload.len());
                         }
                         Some(Message::Frame(_)) => {}
                     }
                     if waiting.is_some() {
-                        coming.is_here();
+                        partial.complete();
                     }
                 }
-                _ = looks.tick() => {
-                    if coming.has_to_end() {
+                _ = checks.tick() => {
+                    if partial.must_abort() {
                         return Ok(());
                     }
                 }
@@ -232,18 +232,18 @@ impl Call {
 }
 
 /// Turns each response line into a message. A long line is streamed as several frames.
-struct Lines {
+struct LineFrames {
     data: BodyDataStream,
-    client: Arc<Client>,
+    client: Arc<ClientState>,
     /// Whether the last frame left its message open.
     is_open: bool,
 }
 
-impl Lines {
+impl LineFrames {
     /// The next frames. `None` at the end.
     async fn next(&mut self) -> Option<Vec<Frame>> {
         let Some(Ok(piece)) = self.data.next().await else {
-            return std::mem::take(&mut self.is_open).then(|| vec![Frame::message(Bytes::new(), CONTINUED, true)]);
+            return std::mem::take(&mut self.is_open).then(|| vec![Frame::message(Bytes::new(), CONTINUATION, true)]);
         };
         let mut frames = Vec::new();
         for part in piece.split_inclusive(|byte| *byte == b'\n') {
@@ -252,9 +252,9 @@ impl Lines {
             loop {
                 let (now, later) = rest.split_at(rest.len().min(FRAME_BYTES_MAX));
                 let ends = is_last && later.is_empty();
-                let kind = if std::mem::replace(&mut self.is_open, !ends) { CONTINUED } else { BEGUN };
+                let kind = if std::mem::replace(&mut self.is_open, !ends) { CONTINUATION } else { FIRST_FRAME };
                 // Each frame is counted separately, which shows a slow client's progress.
-                frames.push(Frame::message(reply::awaited(piece.slice_ref(now), &self.client), kind, ends));
+                frames.push(Frame::message(reply::tracked(piece.slice_ref(now), &self.client), kind, ends));
                 if later.is_empty() {
                     break;
                 }

@@ -20,55 +20,55 @@ use kuorum_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kuorum_state::refusal::Refusal;
 
 use super::Body;
-use super::streams::{CutShort, Step, Steps, cut_short, decoded, refuse, respond};
-use crate::rpc::call::{Call, Tally};
-use crate::rpc::fault::Fault;
-use crate::rpc::reply::{Account, Chunk, Reply, put_framed};
+use super::streams::{AbortFuture, Step, ResponseSteps, abort, decoded, refuse, respond};
+use crate::rpc::call::{Call, CallRecorder};
+use crate::rpc::error::RpcError;
+use crate::rpc::reply::{StreamAccount, BodyChunk, ReplyBody, put_framed};
 use crate::service::Node;
 use crate::service::caller::Caller;
-use crate::service::lease::{RAN_OUT, keep_alive};
+use crate::service::lease::{TTL_EXPIRED, keep_alive};
 
 /// Renewals of one stream that wait for the leader, or for the client to read their responses. At this limit reading stops, and
 /// HTTP/2 flow control makes the client wait.
-const WAITING_MAX: usize = 32_768;
+const QUEUED_MAX: usize = 32_768;
 /// Responses per chunk, about 20 KiB.
-const ANSWERS_MAX: usize = 512;
+const BATCH_MAX: usize = 512;
 /// Pause before expired leases are retried, since their revocation takes a moment.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) async fn answer(call: Call, messages: Body) -> Response<Reply> {
-    let tally = Tally::start(&call);
+pub(super) async fn answer(call: Call, messages: Body) -> Response<ReplyBody> {
+    let recorder = CallRecorder::start(&call);
     if let Err(fault) = call.check().await {
-        return refuse(tally, &fault);
+        return refuse(recorder, &fault);
     }
     let steps = KeepAliveSteps {
-        node: Arc::clone(&call.front.node),
+        node: Arc::clone(&call.api.node),
         caller: Arc::clone(&call.caller),
-        account: Account::of(&call),
+        account: StreamAccount::of(&call),
         messages,
         end: None,
         waiting: VecDeque::new(),
         unanswered: 0,
         round: None,
-        asks_again: false,
-        cut_short: cut_short(&call),
+        is_retrying: false,
+        abort: abort(&call),
     };
-    respond(steps, tally)
+    respond(steps, recorder)
 }
 
 /// A renewal that the client asked for.
-struct Renewal {
+struct QueuedRenewal {
     id: i64,
-    /// In seconds. [`RAN_OUT`] while the renewal is unanswered.
+    /// In seconds. [`TTL_EXPIRED`] while the renewal is unanswered.
     ttl: i64,
     /// The store's revision before the lease was renewed: no client may see a renewal at a later revision than a revocation.
     revision: i64,
 }
 
-type Round = Pin<Box<dyn Future<Output = Result<Told, Refusal>> + Send>>;
+type RoundFuture = Pin<Box<dyn Future<Output = Result<RoundResult, Refusal>> + Send>>;
 
 /// The outcome of a round.
-struct Told {
+struct RoundResult {
     /// The store's revision before the round.
     revision: i64,
     /// The number of leases in the round.
@@ -80,25 +80,25 @@ struct Told {
 struct KeepAliveSteps {
     node: Arc<Node>,
     caller: Arc<Caller>,
-    account: Account,
+    account: StreamAccount,
     messages: Body,
     /// How the client's half of the stream ended. Reported after all earlier renewals are answered.
-    end: Option<Result<(), Fault>>,
-    waiting: VecDeque<Renewal>,
+    end: Option<Result<(), RpcError>>,
+    waiting: VecDeque<QueuedRenewal>,
     /// The number of unanswered renewals in `waiting`.
     unanswered: usize,
     /// The round in flight. It covers the renewals that were unanswered when it began.
-    round: Option<Round>,
+    round: Option<RoundFuture>,
     /// The last round left only expired leases, and no renewal has arrived since.
-    asks_again: bool,
-    cut_short: CutShort,
+    is_retrying: bool,
+    abort: AbortFuture,
 }
 
-impl Steps for KeepAliveSteps {
-    async fn step(&mut self, tally: &Tally) -> Step {
+impl ResponseSteps for KeepAliveSteps {
+    async fn step(&mut self, recorder: &CallRecorder) -> Step {
         loop {
-            if let Some(answers) = self.answers(tally) {
-                return Ok(Some(self.account.own(Chunk::Whole(answers))));
+            if let Some(answers) = self.answers(recorder) {
+                return Ok(Some(self.account.own(BodyChunk::Whole(answers))));
             }
             if self.waiting.is_empty()
                 && let Some(end) = self.end.take()
@@ -108,13 +108,13 @@ impl Steps for KeepAliveSteps {
             if self.round.is_none() && self.unanswered > 0 {
                 self.round = Some(self.next_round());
             }
-            let may_read = self.end.is_none() && self.waiting.len() < WAITING_MAX;
+            let may_read = self.end.is_none() && self.waiting.len() < QUEUED_MAX;
             tokio::select! {
-                fault = &mut self.cut_short => return Err(fault),
-                message = self.messages.next(), if may_read => self.read(message, tally),
-                Some(told) = OptionFuture::from(self.round.as_mut()) => {
+                fault = &mut self.abort => return Err(fault),
+                message = self.messages.next(), if may_read => self.read(message, recorder),
+                Some(result) = OptionFuture::from(self.round.as_mut()) => {
                     self.round = None;
-                    self.note(&told?);
+                    self.record(&result?);
                 }
             }
         }
@@ -123,18 +123,18 @@ impl Steps for KeepAliveSteps {
 
 impl KeepAliveSteps {
     /// Queues a message, and all that are buffered behind it.
-    fn read(&mut self, first: Result<Option<Bytes>, Fault>, tally: &Tally) {
+    fn read(&mut self, first: Result<Option<Bytes>, RpcError>, recorder: &CallRecorder) {
         let mut message = first;
         while let Ok(Some(bytes)) = message {
-            match decoded::<LeaseKeepAliveRequest>(bytes, tally) {
+            match decoded::<LeaseKeepAliveRequest>(bytes, recorder) {
                 Ok(LeaseKeepAliveRequest { id }) => {
-                    self.waiting.push_back(Renewal { id, ttl: RAN_OUT, revision: 0 });
+                    self.waiting.push_back(QueuedRenewal { id, ttl: TTL_EXPIRED, revision: 0 });
                     self.unanswered += 1;
-                    self.asks_again = false;
+                    self.is_retrying = false;
                 }
                 Err(fault) => return self.end = Some(Err(fault)),
             }
-            message = match self.messages.received() {
+            message = match self.messages.next_buffered() {
                 Ok(None) => return,
                 received => received,
             };
@@ -142,43 +142,43 @@ impl KeepAliveSteps {
         self.end = Some(message.map(drop));
     }
 
-    fn next_round(&self) -> Round {
-        let unanswered = self.waiting.iter().filter(|renewal| renewal.ttl == RAN_OUT);
+    fn next_round(&self) -> RoundFuture {
+        let unanswered = self.waiting.iter().filter(|renewal| renewal.ttl == TTL_EXPIRED);
         let ids: Vec<i64> = unanswered.map(|renewal| renewal.id).collect();
         let (node, caller) = (Arc::clone(&self.node), Arc::clone(&self.caller));
-        let pause = self.asks_again.then_some(PAUSE);
+        let pause = self.is_retrying.then_some(RETRY_PAUSE);
         Box::pin(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
             let (revision, asked) = (node.store.get().revision().0, ids.len());
-            Ok(Told { revision, asked, ttls: keep_alive(&node, &caller, ids).await? })
+            Ok(RoundResult { revision, asked, ttls: keep_alive(&node, &caller, ids).await? })
         })
     }
 
-    fn note(&mut self, Told { revision, asked: asked_about, ttls }: &Told) {
+    fn record(&mut self, RoundResult { revision, asked: batch_len, ttls }: &RoundResult) {
         // Renewals that were read since are queued behind those of this round.
-        let asked = self.waiting.iter_mut().filter(|renewal| renewal.ttl == RAN_OUT);
+        let asked = self.waiting.iter_mut().filter(|renewal| renewal.ttl == TTL_EXPIRED);
         for (renewal, ttl) in asked.zip(ttls) {
             (renewal.revision, renewal.ttl) = (*revision, *ttl);
         }
-        let ran_out = ttls.iter().filter(|ttl| **ttl == RAN_OUT).count();
-        if ran_out > 0 {
+        let expired = ttls.iter().filter(|ttl| **ttl == TTL_EXPIRED).count();
+        if expired > 0 {
             // Expired leases move to the back, since the others may have little time left.
-            self.waiting.make_contiguous().sort_by_key(|renewal| renewal.ttl == RAN_OUT);
+            self.waiting.make_contiguous().sort_by_key(|renewal| renewal.ttl == TTL_EXPIRED);
         }
-        self.asks_again = self.unanswered == *asked_about && ran_out > 0;
-        self.unanswered -= ttls.len() - ran_out;
+        self.is_retrying = self.unanswered == *batch_len && expired > 0;
+        self.unanswered -= ttls.len() - expired;
     }
 
     /// Encodes the answered renewals at the front of the queue.
-    fn answers(&mut self, tally: &Tally) -> Option<Bytes> {
+    fn answers(&mut self, recorder: &CallRecorder) -> Option<Bytes> {
         let mut answers = BytesMut::new();
-        for _ in 0..ANSWERS_MAX {
-            let Some(renewal) = self.waiting.pop_front_if(|renewal| renewal.ttl != RAN_OUT) else { break };
+        for _ in 0..BATCH_MAX {
+            let Some(renewal) = self.waiting.pop_front_if(|renewal| renewal.ttl != TTL_EXPIRED) else { break };
             let header = Some(self.node.facts.header(renewal.revision));
             let response = LeaseKeepAliveResponse { header, id: renewal.id, ttl: renewal.ttl };
-            tally.sent(1, put_framed(&response, &mut answers));
+            recorder.sent(1, put_framed(&response, &mut answers));
         }
         (!answers.is_empty()).then(|| answers.freeze())
     }

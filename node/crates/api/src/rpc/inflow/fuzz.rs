@@ -34,10 +34,10 @@ pub fn check(input: &[u8]) -> bool {
 }
 
 fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
-    let (mut frames, mut headers, mut out) = (Frames::Preface { seen: 0 }, HeaderBlock::Untouched, Vec::new());
+    let (mut frames, mut headers, mut out) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched, Vec::new());
     for piece in sent.chunks(step) {
         let mut piece = piece.to_vec();
-        let Joined { kept, .. } = frames.join(&mut piece, &mut headers);
+        let Coalesced { kept, .. } = frames.coalesce(&mut piece, &mut headers);
         assert!(kept > 0, "a read of nothing would be the end");
         out.extend_from_slice(&piece[..kept]);
     }
@@ -45,11 +45,11 @@ fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
 }
 
 /// A frame's header without the length, and its payload.
-type Part = (Vec<u8>, Vec<u8>);
+type ParsedFrame = (Vec<u8>, Vec<u8>);
 
 /// The whole frames, with each run of one stream's plain DATA frames as one, and whether nothing follows them.
-fn meaning(mut bytes: &[u8]) -> (Vec<Part>, bool) {
-    let mut frames: Vec<Part> = Vec::new();
+fn meaning(mut bytes: &[u8]) -> (Vec<ParsedFrame>, bool) {
+    let mut frames: Vec<ParsedFrame> = Vec::new();
     while let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>()
         && let Some((payload, rest)) = rest.split_at_checked(payload_bytes(head))
     {

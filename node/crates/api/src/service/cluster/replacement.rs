@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request};
-use kuorum_state::cluster::{Change, Member, MemberId};
+use kuorum_state::cluster::{MemberChange, Member, MemberId};
 use kuorum_state::refusal::Refusal;
 
-use super::{carry_out, check_add, checked_urls, connected, quorum};
+use super::{propose_change, check_add, checked_urls, connected, quorum};
 use crate::service::Node;
 
 /// Why a member was not replaced.
-pub(crate) enum Unreplaced {
+pub(crate) enum ReplaceError {
     /// Nothing has changed.
-    Untouched(Refusal),
+    Unchanged(Refusal),
     /// The member may be removed already.
-    HalfWay(Refusal),
+    MaybeRemoved(Refusal),
 }
 
-impl From<Refusal> for Unreplaced {
-    fn from(refusal: Refusal) -> Unreplaced {
-        Unreplaced::HalfWay(refusal)
+impl From<Refusal> for ReplaceError {
+    fn from(refusal: Refusal) -> ReplaceError {
+        ReplaceError::MaybeRemoved(refusal)
     }
 }
 
@@ -35,36 +35,36 @@ pub(crate) async fn replace_member(
     name: &str,
     peer_urls: &[String],
     is_again: bool,
-) -> Result<MemberId, Unreplaced> {
-    let mut peer_urls = checked_urls(peer_urls).map_err(Unreplaced::Untouched)?;
+) -> Result<MemberId, ReplaceError> {
+    let mut peer_urls = checked_urls(peer_urls).map_err(ReplaceError::Unchanged)?;
     peer_urls.sort();
-    node.consensus.read_barrier().await.map_err(Unreplaced::Untouched)?;
+    node.consensus.read_barrier().await.map_err(ReplaceError::Unchanged)?;
     let members = node.members.list();
     let known = members.iter().find(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));
     let is_learner = match known {
         // Only on a retry: a member that has just started may have voted before it is listed as started.
         Some(member) if is_again && !member.has_started() => return Ok(member.id),
         Some(member) => {
-            check_name(member, name).map_err(Unreplaced::Untouched)?;
-            check(&node, &members, member).map_err(Unreplaced::Untouched)?;
-            carry_out(&node, Change::Remove(member.id), |_| Ok(())).await?;
+            check_name(member, name).map_err(ReplaceError::Unchanged)?;
+            check(&node, &members, member).map_err(ReplaceError::Unchanged)?;
+            propose_change(&node, MemberChange::Remove(member.id), |_| Ok(())).await?;
             member.is_learner
         }
         None if is_again => {
             check_add(&node, false)?;
             false
         }
-        None => return Err(Unreplaced::Untouched(Refusal::MemberNotFound)),
+        None => return Err(ReplaceError::Unchanged(Refusal::MemberNotFound)),
     };
-    forget_alarms(&node).await?;
+    clear_alarms(&node).await?;
     // An id derives from the URLs and the time in seconds. A removed id is never reused.
     let seconds = unix_ms() / 1_000;
     let id =
         (seconds..).map(|seconds| MemberId::when_added(&peer_urls, seconds)).find(|id| !node.members.was_removed(*id));
     let id = id.expect("few members were ever removed");
     // A voter comes back as a voter. With an odd number of voters, that does not raise the quorum.
-    let change = Change::Add { id, peer_urls, is_learner, learners_max: node.rules.learners_max };
-    carry_out(&node, change, |_| Ok(())).await?;
+    let change = MemberChange::Add { id, peer_urls, is_learner, learners_max: node.rules.learners_max };
+    propose_change(&node, change, |_| Ok(())).await?;
     Ok(id)
 }
 
@@ -93,12 +93,12 @@ fn check(node: &Node, members: &[Member], member: &Member) -> Result<(), Refusal
 }
 
 /// Clears the CORRUPT alarms of removed members, which would block all writes forever.
-async fn forget_alarms(node: &Node) -> Result<(), Refusal> {
+async fn clear_alarms(node: &Node) -> Result<(), Refusal> {
     for alarm in node.alarms.list(AlarmType::Corrupt.into()) {
         if node.members.was_removed(MemberId(alarm.member_id)) {
             let action = alarm_request::AlarmAction::Deactivate.into();
             let request = AlarmRequest { action, member_id: alarm.member_id, alarm: alarm.alarm };
-            node.consensus.propose(node.gate.alarm(request)?).await?;
+            node.consensus.propose(node.admitter.alarm(request)?).await?;
         }
     }
     Ok(())
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_not_taken_away_in_the_place_of_another() {
+    fn a_member_with_another_name_is_not_replaced() {
         let unstarted = Member::unstarted(MemberId(7), vec!["http://b:1".to_owned()], false);
         let started = Member { name: "b".to_owned(), ..unstarted.clone() };
         assert_eq!(check_name(&started, "b"), Ok(()));

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use kuorum_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use kuorum_proto::etcdserverpb::{DowngradeRequest, DowngradeResponse};
-use kuorum_state::admission::Gate;
-use kuorum_state::cluster::{Version, VersionChange};
+use kuorum_state::admission::Admitter;
+use kuorum_state::cluster::{EtcdVersion, VersionChange};
 use kuorum_state::refusal::Refusal;
 
 use crate::service::Node;
@@ -19,7 +19,7 @@ pub(crate) async fn downgrade(
     let action = DowngradeAction::try_from(request.action).map_err(|_| Refusal::UnknownMethod)?;
     let change = match action {
         DowngradeAction::Validate | DowngradeAction::Enable => {
-            let target = Version::parse(&request.version)?;
+            let target = EtcdVersion::parse(&request.version)?;
             node.consensus.read_barrier().await?;
             node.members.versions().check_downgrade(target)?;
             (action == DowngradeAction::Enable).then_some(VersionChange::Downgrade(Some(target)))
@@ -31,7 +31,7 @@ pub(crate) async fn downgrade(
         }
     };
     if let Some(change) = change {
-        node.consensus.propose(Gate::version(change)).await?;
+        node.consensus.propose(Admitter::version(change)).await?;
     }
     Ok(DowngradeResponse { header: Some(node.header()), version: node.members.versions().cluster.short() })
 }

@@ -8,59 +8,59 @@ use std::{fs, io};
 
 use crate::clock::Stopwatch;
 
-const HEAD: &str = "thread           works %  waits for a core %  turns/s  reads KiB/s  writes KiB/s  now in\n";
+const HEADER: &str = "thread           works %  waits for a core %  turns/s  reads KiB/s  writes KiB/s  now in\n";
 
 /// A sample of all threads' statistics, by thread id.
-pub struct Threads {
-    counted: BTreeMap<OsString, Thread>,
+pub struct ThreadSample {
+    by_id: BTreeMap<OsString, ThreadStats>,
     age: Stopwatch,
 }
 
 #[derive(Default)]
-struct Thread {
+struct ThreadStats {
     name: String,
-    worked_ns: f64,
+    running_ns: f64,
     /// The time in which the thread was runnable but waited for a core.
-    waited_ns: f64,
+    runnable_ns: f64,
     /// How often the thread was scheduled.
-    turns: f64,
+    time_slices: f64,
     read_bytes: f64,
     written_bytes: f64,
     /// The kernel function in which the thread sleeps. Empty while it runs.
-    place: String,
+    wait_channel: String,
 }
 
-impl Threads {
+impl ThreadSample {
     /// # Errors
     /// When the kernel has no scheduler statistics.
-    pub fn now() -> io::Result<Threads> {
+    pub fn now() -> io::Result<ThreadSample> {
         fs::metadata("/proc/self/schedstat")?;
         let tasks = fs::read_dir("/proc/self/task")?.flatten();
-        let counted = tasks.filter_map(|task| Some((task.file_name(), Thread::read(&task.path())?))).collect();
-        Ok(Threads { counted, age: Stopwatch::start() })
+        let by_id = tasks.filter_map(|task| Some((task.file_name(), ThreadStats::read(&task.path())?))).collect();
+        Ok(ThreadSample { by_id, age: Stopwatch::start() })
     }
 
     /// A table of the threads' activity since an earlier sample. The busiest thread comes first.
-    pub fn since(&self, earlier: &Threads) -> String {
+    pub fn since(&self, earlier: &ThreadSample) -> String {
         let seconds = earlier.age.elapsed().as_secs_f64();
-        let unborn = Thread::default();
+        let zero = ThreadStats::default();
         let mut pairs: Vec<_> =
-            self.counted.iter().map(|(id, now)| (now, earlier.counted.get(id).unwrap_or(&unborn))).collect();
-        let worked_ns = |(now, then): &(&Thread, &Thread)| now.worked_ns - then.worked_ns;
-        pairs.sort_by(|one, other| worked_ns(other).total_cmp(&worked_ns(one)));
-        let mut table = HEAD.to_owned();
+            self.by_id.iter().map(|(id, now)| (now, earlier.by_id.get(id).unwrap_or(&zero))).collect();
+        let running_ns = |(now, then): &(&ThreadStats, &ThreadStats)| now.running_ns - then.running_ns;
+        pairs.sort_by(|one, other| running_ns(other).total_cmp(&running_ns(one)));
+        let mut table = HEADER.to_owned();
         for (now, then) in pairs {
-            let rate = |count: fn(&Thread) -> f64| (count(now) - count(then)) / seconds;
+            let rate = |count: fn(&ThreadStats) -> f64| (count(now) - count(then)) / seconds;
             let written = writeln!(
                 table,
                 "{:<16}{:>8.1}{:>20.1}{:>9.0}{:>13.0}{:>14.0}  {}",
                 now.name,
-                rate(|thread| thread.worked_ns) / 1e7,
-                rate(|thread| thread.waited_ns) / 1e7,
-                rate(|thread| thread.turns),
+                rate(|thread| thread.running_ns) / 1e7,
+                rate(|thread| thread.runnable_ns) / 1e7,
+                rate(|thread| thread.time_slices),
                 rate(|thread| thread.read_bytes) / 1024.0,
                 rate(|thread| thread.written_bytes) / 1024.0,
-                now.place
+                now.wait_channel
             );
             written.expect("a String takes any text");
         }
@@ -68,21 +68,21 @@ impl Threads {
     }
 }
 
-impl Thread {
+impl ThreadStats {
     /// `None` for a thread that has just ended.
-    fn read(dir: &Path) -> Option<Thread> {
+    fn read(dir: &Path) -> Option<ThreadStats> {
         let text = |name| fs::read_to_string(dir.join(name)).unwrap_or_default();
         let (times, disk) = (text("schedstat"), text("io"));
         let mut times = times.split_ascii_whitespace().map_while(|number| number.parse().ok());
         let bytes = |name| disk.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(f64::NAN);
-        Some(Thread {
+        Some(ThreadStats {
             name: text("comm").trim_end().to_owned(),
-            worked_ns: times.next()?,
-            waited_ns: times.next()?,
-            turns: times.next()?,
+            running_ns: times.next()?,
+            runnable_ns: times.next()?,
+            time_slices: times.next()?,
             read_bytes: bytes("read_bytes: "),
             written_bytes: bytes("write_bytes: "),
-            place: text("wchan").trim_start_matches('0').to_owned(),
+            wait_channel: text("wchan").trim_start_matches('0').to_owned(),
         })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::metrics::{Identity, Metrics, Way};
+use crate::metrics::{ServerIdentity, Metrics, TransferDirection};
 
 const HEAD: &str = "# Metrics reference
 
@@ -35,17 +35,17 @@ const SECTIONS: [(&str, &[&str]); 9] = [
 /// Renders the metrics after using each one that is registered on first use.
 fn full_scrape() -> String {
     let metrics = Metrics::new(true);
-    metrics.set_identity(&Identity { server_version: "a", cluster_version: "a", server_id: "a", quota_bytes: 0 });
+    metrics.set_identity(&ServerIdentity { server_version: "a", cluster_version: "a", server_id: "a", quota_bytes: 0 });
     let _handles = (
         (metrics.client_requests("a", "a"), metrics.client_buffer(), metrics.audit_lines_lost(), metrics.backups()),
-        (metrics.peer("a", "b"), metrics.transfers(Way::ToMember, "b"), metrics.transfers(Way::FromMember, "b")),
+        (metrics.peer("a", "b"), metrics.transfers(TransferDirection::Outgoing, "b"), metrics.transfers(TransferDirection::Incoming, "b")),
         (metrics.policies(), metrics.plugin("a"), metrics.plans("a")),
     );
     metrics.count_learner_refused("a");
     metrics.count_quota_decision("a", "a", "a");
-    metrics.count_check("a", "a", true);
-    metrics.show_feature("a", "a", true);
-    metrics.show_alarms([("a".to_owned(), "a")].into());
+    metrics.count_health_check("a", "a", true);
+    metrics.set_feature_gate("a", "a", true);
+    metrics.set_alarms([("a".to_owned(), "a")].into());
     for histogram in [&metrics.latencies.ranges, &metrics.latencies.requests, &metrics.latencies.applies] {
         histogram.record("a", true, std::time::Duration::ZERO);
     }

@@ -3,73 +3,73 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::{info, warn};
-use kuorum_state::policy::backup::{Plan, deletable};
+use kuorum_state::policy::backup::{BackupPlan, deletable};
 
-use super::{Host, RETRY_MS_MAX};
-use crate::backup::history;
-use crate::backup::name::Name;
-use crate::backup::target::{Object, Target, TargetError};
+use super::{BackupRunner, BACKOFF_MS_MAX};
+use crate::backup::restore;
+use crate::backup::id::BackupId;
+use crate::backup::target::{ListedObject, Target, TargetError};
 
 /// The backoff after a target refused to delete an old backup.
 const DELETE_RETRY_MS: u64 = 3_600_000;
 /// The minimum age at which an incomplete backup is removed, whichever member began it.
 const UNFINISHED_MS_MIN: u64 = 86_400_000;
 
-impl Host {
+impl BackupRunner {
     /// Deletes old backups, and what is left of unfinished ones.
-    pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &Plan) {
-        let mut gone = deletable(&self.backups, &plan.delete);
+    pub(super) fn delete(&mut self, target: &mut dyn Target, plan: &BackupPlan) {
+        let mut doomed = deletable(&self.backups, &plan.delete);
         let count = self.backups.len();
-        let old_ms = self.ageing.time_ms.saturating_sub(self.parts.schedule.keep_ms.max(UNFINISHED_MS_MIN));
-        let is_left = |object: &&Object| {
-            !object.is_complete && Name::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
+        let old_ms = self.ageing.time_ms.saturating_sub(self.deps.schedule.keep_ms.max(UNFINISHED_MS_MIN));
+        let is_abandoned = |object: &&ListedObject| {
+            !object.is_complete && BackupId::parse(&object.meta.id).is_some_and(|name| name.taken_ms < old_ms)
         };
-        gone.extend(self.objects.iter().filter(is_left).map(|object| object.meta.id.clone()));
-        let proofs: Vec<String> = history::proofs(&self.objects)
-            .filter(|(_, base)| gone.iter().any(|id| id == base))
+        doomed.extend(self.objects.iter().filter(is_abandoned).map(|object| object.meta.id.clone()));
+        let markers: Vec<String> = restore::markers(&self.objects)
+            .filter(|(_, base)| doomed.iter().any(|id| id == base))
             .map(|(id, _)| id.to_owned())
             .collect();
-        gone.extend(proofs);
-        let refusal = self.remove(target, &gone);
+        doomed.extend(markers);
+        let refusal = self.remove(target, &doomed);
         if self.backups.len() < count {
             info!("deleted old backups", count = count - self.backups.len());
         }
         if let Some(refusal) = refusal {
             warn!("old backups can't be deleted", reason = refusal.to_string());
-            let may_pass = matches!(refusal, TargetError::Transient { .. });
-            self.delete_at_ms = self.now_ms() + if may_pass { RETRY_MS_MAX } else { DELETE_RETRY_MS };
+            let is_transient = matches!(refusal, TargetError::Transient { .. });
+            self.delete_at_ms = self.now_ms() + if is_transient { BACKOFF_MS_MAX } else { DELETE_RETRY_MS };
         }
     }
 
     /// Removes backups and markers in the given order, dependents first. Returns the first refusal. A target may enforce a
     /// retention period for a backup. Then all bases of that backup stay too.
     pub(super) fn remove(&mut self, target: &mut dyn Target, ids: &[String]) -> Option<TargetError> {
-        let (mut removed, mut stays) = (BTreeSet::new(), BTreeSet::new());
+        let (mut removed, mut retained) = (BTreeSet::new(), BTreeSet::new());
         let mut refusal = None;
-        let policies = self.parts.registry.epoch().get();
+        let policy_epoch = self.deps.registry.epoch().get();
         for id in ids {
-            if self.parts.registry.epoch().get() != policies {
+            if self.deps.registry.epoch().get() != policy_epoch {
                 // The plugin that planned the deletion may have been disabled.
                 break;
             }
-            let outcome = if stays.contains(id) { Ok(false) } else { target.remove(id).map(|()| true) };
+            let outcome = if retained.contains(id) { Ok(false) } else { target.remove(id).map(|()| true) };
             if let Ok(true) = outcome {
                 removed.insert(id);
                 continue;
             }
-            stays.extend(self.object(id).and_then(|object| object.meta.base.clone()));
+            retained.extend(self.object(id).and_then(|object| object.meta.base.clone()));
             if let Err(error) = outcome {
                 // A transient error would hit the remaining backups too.
-                let is_over = matches!(error, TargetError::Transient { .. });
+                let is_transient = matches!(error, TargetError::Transient { .. });
                 refusal.get_or_insert(error);
-                if is_over {
+                if is_transient {
                     break;
                 }
             }
         }
         if !removed.is_empty() {
             self.objects.retain(|object| !removed.contains(&object.meta.id));
-            self.look_through();
+            self.refresh_backups();
         }
         refusal
     }

@@ -7,72 +7,72 @@
 use std::collections::BTreeSet;
 
 use kuorum_base::warn;
-use kuorum_state::policy::backup::{Existing, newest_full, tip};
+use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 use kuorum_wal::Index;
 
-use super::{CONFIRMED_WITHIN, Host};
-use crate::backup::origin::Origin;
-use crate::backup::taking::Failure;
+use super::{READ_INDEX_TIMEOUT, BackupRunner};
+use crate::backup::origin::BackupOrigin;
+use crate::backup::writer::BackupError;
 
 /// The relation of a backup to this member's Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kinship {
+enum Relation {
     Own,
     Foreign,
     /// The spool does not have the backup's last entry.
     Unknown,
 }
 
-impl Host {
+impl BackupRunner {
     /// Chooses this member's history. `all` has the backups of every history with this cluster's id.
-    pub(super) fn choose_history(&mut self, all: &[Existing]) -> Result<u64, Failure> {
-        let noted = self.notes.history();
-        let (mut best, mut is_left) = (None::<Existing>, false);
+    pub(super) fn choose_history(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
+        let recorded = self.state.history();
+        let (mut best, mut has_left) = (None::<ExistingBackup>, false);
         let histories: BTreeSet<u64> = all.iter().map(|backup| backup.history).collect();
         for history in histories.iter().copied() {
-            let backups: Vec<Existing> = all.iter().filter(|backup| backup.history == history).cloned().collect();
+            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.history == history).cloned().collect();
             let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
-            let is_noted = noted == Some(history);
+            let is_recorded = recorded == Some(history);
             // Other histories need no read index: they count only if the spool has their last entry.
-            let is_candidate = is_noted || (noted.is_none() && self.seems_own(full, newest));
-            let kinship = self.kinship(newest, is_candidate);
-            if kinship == Kinship::Own || (kinship == Kinship::Unknown && is_candidate) {
+            let is_candidate = is_recorded || (recorded.is_none() && self.seems_own(full, newest));
+            let relation = self.relation(newest, is_candidate);
+            if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
                 best = best.into_iter().chain([newest.clone()]).max_by(|one, other| one.order().cmp(&other.order()));
-            } else if is_noted {
-                let words =
+            } else if is_recorded {
+                let message =
                     "the newest backup is of another cluster with the same id; backups continue as a new history";
-                warn!(words, id = newest.id.as_str());
-                is_left = true;
+                warn!(message, id = newest.id.as_str());
+                has_left = true;
             }
         }
-        let (history, is_settled) = match (&best, noted) {
+        let (history, is_final) = match (&best, recorded) {
             // A history that no backup names has a derived id, which may change.
             (Some(best), _) => (best.history, self.origin_of(&best.id).is_some()),
-            (None, Some(noted)) if !is_left => (noted, true),
+            (None, Some(recorded)) if !has_left => (recorded, true),
             // Members that take their first backups at the same time choose the same id.
             (None, _) => {
-                let first = self.data_dirs().into_iter().next().filter(|first| !is_left && !histories.contains(first));
-                (first.unwrap_or_else(rand::random), is_left)
+                let first = self.data_dirs().into_iter().next().filter(|first| !has_left && !histories.contains(first));
+                (first.unwrap_or_else(rand::random), has_left)
             }
         };
-        if is_settled {
-            self.notes.set_history(history)?;
+        if is_final {
+            self.state.set_history(history)?;
         }
         Ok(history)
     }
 
     /// The origin of a backup that this member takes.
-    pub(super) fn origin(&self, tail: Option<u32>) -> Origin {
-        Origin { history: self.history, tail, members: self.members() }
+    pub(super) fn origin(&self, tail: Option<u32>) -> BackupOrigin {
+        BackupOrigin { history: self.history, tail, members: self.members() }
     }
 
-    fn origin_of(&self, id: &str) -> Option<Origin> {
-        Origin::of(&self.object(id)?.meta)
+    fn origin_of(&self, id: &str) -> Option<BackupOrigin> {
+        BackupOrigin::of(&self.object(id)?.meta)
     }
 
     /// The random ids of the members' data directories, ordered by member id.
     fn data_dirs(&self) -> Vec<u64> {
-        let mut members = self.parts.members.list();
+        let mut members = self.deps.members.list();
         members.sort_by_key(|member| member.id);
         members.iter().map(|member| member.data_dir).filter(|number| *number != 0).collect()
     }
@@ -83,37 +83,37 @@ impl Host {
     }
 
     /// Whether a member that has no history yet may adopt this one.
-    fn seems_own(&self, full: &Existing, newest: &Existing) -> bool {
+    fn seems_own(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
             Some(origin) => self.members().iter().any(|member| origin.members.contains(member)),
-            None => self.notes.shares_log_with(&full.id),
+            None => self.state.shares_log_with(&full.id),
         }
     }
 
-    fn kinship(&self, backup: &Existing, asks_leader: bool) -> Kinship {
-        let own = self.notes.tip();
+    fn relation(&self, backup: &ExistingBackup, uses_read_index: bool) -> Relation {
+        let own = self.state.last_taken();
         if own.is_some_and(|own| own.id == backup.id) {
-            return Kinship::Own;
+            return Relation::Own;
         }
-        let (index, consensus) = (Index::new(backup.index), &self.parts.consensus);
+        let (index, consensus) = (Index::new(backup.index), &self.deps.consensus);
         let is_ahead = || index > consensus.status().applied;
         // A backup holds only committed entries, and this member has applied all of those after a read index.
-        if asks_leader && is_ahead() && consensus.confirm_and_wait(CONFIRMED_WITHIN).is_ok() && is_ahead() {
-            return Kinship::Foreign;
+        if uses_read_index && is_ahead() && consensus.read_index_and_wait(READ_INDEX_TIMEOUT).is_ok() && is_ahead() {
+            return Relation::Foreign;
         }
         self.collector.collect();
         let origin = self.origin_of(&backup.id);
         let tail = origin.as_ref().and_then(|origin| origin.tail);
         match tail.and_then(|tail| Some(self.collector.spool.lock().tail_at(index)? == tail)) {
-            Some(true) => return Kinship::Own,
-            Some(false) => return Kinship::Foreign,
+            Some(true) => return Relation::Own,
+            Some(false) => return Relation::Foreign,
             None => {}
         }
         // Only a copy of this single member's data directory can have taken the backup.
-        let is_alone = self.parts.members.list().len() == 1;
+        let is_alone = self.deps.members.list().len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.members());
         let is_later = own.is_none_or(|own| backup.index > own.raft_index);
-        let is_doubted = self.notes.is_forced() || (is_of_copy && self.notes.history().is_some());
-        if is_later && is_doubted { Kinship::Foreign } else { Kinship::Unknown }
+        let is_suspect = self.state.is_forced() || (is_of_copy && self.state.history().is_some());
+        if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
     }
 }

@@ -2,107 +2,107 @@
 
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{error, info, metrics};
-use kuorum_state::policy::backup::Existing;
+use kuorum_state::policy::backup::ExistingBackup;
 
-use super::{Host, RETRY_MS, RETRY_MS_MAX};
-use crate::backup::{Request, Taken, name::Kind, place::Place, taking::Failure};
+use super::{BackupRunner, BACKOFF_MS, BACKOFF_MS_MAX};
+use crate::backup::{BackupRequest, TakenBackup, id::BackupKind, selection::ChosenTarget, writer::BackupError};
 
 /// A backup younger than this satisfies an operator's request, if nothing has changed since.
 const FRESH_MS: u64 = 10_000;
 /// How long a backup may be due before it is reported as overdue.
 const OVERDUE_MS: u64 = 1_800_000;
 
-impl Host {
+impl BackupRunner {
     /// Takes a backup for an operator, whoever's turn it is.
-    pub(super) fn serve(&mut self, request: Request) {
-        let Some(mut place) = self.parts.places.choose() else {
-            let reason = match self.parts.places.are_there() {
+    pub(super) fn serve(&mut self, request: BackupRequest) {
+        let Some(mut chosen) = self.deps.targets.choose() else {
+            let reason = match self.deps.targets.is_configured() {
                 true => "the backup-target plugin is not ready on this member: see kuorum plugin list",
                 false => "this member takes no backups: start it with --backup-dir",
             };
             return (request.done)(Err(reason.to_owned()));
         };
-        let outcome = self.take_now(&mut place, &request).and_then(|taken| self.check_listed(&mut place, taken));
-        let told = outcome.clone().map_err(|failure| failure.to_string());
-        self.settle(outcome.map(drop));
-        (request.done)(told);
+        let outcome = self.take_now(&mut chosen, &request).and_then(|taken| self.check_listed(&mut chosen, taken));
+        let reply = outcome.clone().map_err(|failure| failure.to_string());
+        self.record_outcome(outcome.map(drop));
+        (request.done)(reply);
     }
 
-    fn take_now(&mut self, place: &mut Place, request: &Request) -> Result<Taken, Failure> {
-        self.list(place)?;
+    fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
+        self.list(chosen)?;
         if request.accepts_loss {
-            self.notes.set_loss(None)?;
-            self.show_loss();
+            self.state.set_loss(None)?;
+            self.publish_loss();
         }
         // An entry that was just acknowledged may not be in the spool yet.
         self.collector.collect();
         let Some(newest) = self.newest.clone().filter(|_| !request.is_full) else {
-            return self.take(&mut *place.target, None);
+            return self.take(&mut *chosen.target, None);
         };
         let is_fresh = unix_ms().checked_sub(newest.taken_ms).is_some_and(|age_ms| age_ms < FRESH_MS);
         if is_fresh && self.owns_newest() && self.base().is_some() && !self.has_changes() {
             // The newest backup is recent and lacks nothing.
-            let Existing { id, revision, bytes, .. } = newest;
-            let kind = if newest.base.is_none() { Kind::Full } else { Kind::Increment };
-            return Ok(Taken { location: id.clone(), id, kind, revision, bytes });
+            let ExistingBackup { id, revision, bytes, .. } = newest;
+            let kind = if newest.base.is_none() { BackupKind::Full } else { BackupKind::Increment };
+            return Ok(TakenBackup { location: id.clone(), id, kind, revision, bytes });
         }
-        self.take(&mut *place.target, Some(&newest.id))
+        self.take(&mut *chosen.target, Some(&newest.id))
     }
 
     /// Refreshes the listing, since another member may have taken backups.
     pub(super) fn list_for_operator(&mut self) {
-        let Some(mut place) = self.parts.places.choose().filter(|_| self.now_ms() >= self.asked_list_at_ms) else {
+        let Some(mut chosen) = self.deps.targets.choose().filter(|_| self.now_ms() >= self.operator_list_at_ms) else {
             return;
         };
-        let outcome = self.list(&mut place);
+        let outcome = self.list(&mut chosen);
         // A successful listing says nothing about writes, so it clears no error. A known error is not counted again.
-        if outcome.is_err() && self.parts.handle.trouble().is_none() {
-            self.settle(outcome);
+        if outcome.is_err() && self.deps.handle.problem().is_none() {
+            self.record_outcome(outcome);
         }
     }
 
     /// Checks that the target lists a backup that it has accepted. An operator may rely on the backup before it is verified.
-    fn check_listed(&mut self, place: &mut Place, taken: Taken) -> Result<Taken, Failure> {
-        let unsure =
-            |failure| Failure::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location));
-        self.list(place).map_err(unsure)?;
+    fn check_listed(&mut self, chosen: &mut ChosenTarget, taken: TakenBackup) -> Result<TakenBackup, BackupError> {
+        let list_failed =
+            |failure| BackupError::new(format!("the target accepted {}, but listing it failed: {failure}", taken.location));
+        self.list(chosen).map_err(list_failed)?;
         if self.object(&taken.id).is_some_and(|listed| listed.is_complete) {
             return Ok(taken);
         }
-        Err(Failure::new(format!("the target accepted {}, but does not list it: check the target", taken.location)))
+        Err(BackupError::new(format!("the target accepted {}, but does not list it: check the target", taken.location)))
     }
 
     /// Publishes the outcome of a step, and backs off after a failure.
-    pub(super) fn settle(&mut self, outcome: Result<(), Failure>) {
+    pub(super) fn record_outcome(&mut self, outcome: Result<(), BackupError>) {
         let now_ms = self.now_ms();
-        let trouble = match &outcome {
+        let problem = match &outcome {
             Ok(()) => {
-                let distrust = || self.distrusted.as_ref().map(|(reason, _)| reason.clone());
-                let silence = || {
-                    let plugin = self.planner.silent()?;
+                let verify_failure = || self.verify_failure.as_ref().map(|(reason, _)| reason.clone());
+                let plugin_failure = || {
+                    let plugin = self.planner.failing_plugin()?;
                     Some(format!("the plugin {plugin} returned no backup plan, so old backups are not deleted"))
                 };
-                let trouble = self.parts.places.trouble().or_else(|| self.overdue(now_ms));
-                trouble.or_else(distrust).or_else(silence)
+                let problem = self.deps.targets.problem().or_else(|| self.overdue(now_ms));
+                problem.or_else(verify_failure).or_else(plugin_failure)
             }
             Err(failure) => Some(failure.to_string()),
         };
         match outcome {
-            Ok(()) => self.retry_ms = RETRY_MS,
+            Ok(()) => self.backoff_ms = BACKOFF_MS,
             Err(failure) => {
                 metrics::get().backups().failures.increment(1);
-                self.next_ms = now_ms + pause_ms(self.retry_ms, failure.retry_ms);
+                self.retry_at_ms = now_ms + delay_ms(self.backoff_ms, failure.retry_ms);
                 // The failed step may have changed the target, so list it again.
                 self.list_at_ms = 0;
-                self.retry_ms = (2 * self.retry_ms).min(RETRY_MS_MAX);
+                self.backoff_ms = (2 * self.backoff_ms).min(BACKOFF_MS_MAX);
             }
         }
-        if trouble != self.parts.handle.trouble() {
-            match &trouble {
+        if problem != self.deps.handle.problem() {
+            match &problem {
                 Some(reason) => error!("there is no new backup", reason = reason.as_str()),
                 None => info!("backups have resumed"),
             }
-            self.parts.handle.set_trouble(trouble);
+            self.deps.handle.set_problem(problem);
         }
     }
 
@@ -114,8 +114,8 @@ impl Host {
 }
 
 /// The backoff after a failure. The hint comes from a plugin or a server, so it is capped.
-fn pause_ms(retry_ms: u64, hint_ms: u32) -> u64 {
-    retry_ms.max(hint_ms.into()).min(RETRY_MS_MAX)
+fn delay_ms(backoff_ms: u64, hint_ms: u32) -> u64 {
+    backoff_ms.max(hint_ms.into()).min(BACKOFF_MS_MAX)
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_server_puts_backups_off_for_long() {
-        assert_eq!([0, 30_000, u32::MAX].map(|hint_ms| pause_ms(RETRY_MS, hint_ms)), [RETRY_MS, 30_000, RETRY_MS_MAX]);
+    fn a_retry_hint_is_capped() {
+        assert_eq!([0, 30_000, u32::MAX].map(|hint_ms| delay_ms(BACKOFF_MS, hint_ms)), [BACKOFF_MS, 30_000, BACKOFF_MS_MAX]);
     }
 }

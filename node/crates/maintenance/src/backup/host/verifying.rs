@@ -5,42 +5,42 @@ use std::path::Path;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::{info, warn};
-use kuorum_state::policy::backup::{Existing, chain};
+use kuorum_state::policy::backup::{ExistingBackup, chain};
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 
-use super::Host;
-use crate::backup::increment::Witness;
-use crate::backup::name::{Kind, Name};
-use crate::backup::place::Place;
-use crate::backup::proving::{self, Restored, WORK, clear, is_equal};
-use crate::backup::taking::Failure;
-use crate::backup::target::{Object, Target};
-use crate::backup::{history, sealed};
+use super::BackupRunner;
+use crate::backup::increment::MemberHash;
+use crate::backup::id::{BackupKind, BackupId};
+use crate::backup::selection::ChosenTarget;
+use crate::backup::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir, is_equal};
+use crate::backup::writer::BackupError;
+use crate::backup::target::{ListedObject, Target};
+use crate::backup::{restore, encrypted};
 
 /// Verification restores a backup. It takes at most one part in this many of the time.
-const PROOF_SHARE: u64 = 10;
+const VERIFY_TIME_DIVISOR: u64 = 10;
 /// How often a chain that hardly grows is downloaded again in the interval between two full backups.
 const DOWNLOADS_MAX: u64 = 4;
 /// A chain of this size may be downloaded after each backup.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
 /// The download of a chain from a plugin, for a verification.
-pub(super) struct Download {
+pub(super) struct ChainDownload {
     full: Option<String>,
     bytes: u64,
     at_ms: u64,
 }
 
-impl Download {
-    fn of(chain: &[Existing], at_ms: u64) -> Download {
+impl ChainDownload {
+    fn of(chain: &[ExistingBackup], at_ms: u64) -> ChainDownload {
         let bytes = chain.iter().map(|backup| backup.bytes).fold(0, u64::saturating_add);
-        Download { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
+        ChainDownload { full: chain.first().map(|full| full.id.clone()), bytes, at_ms }
     }
 
     /// A new chain is downloaded at once. The same chain is downloaded again when it has doubled, or after a part of the
     /// interval.
-    fn may_follow(&self, last: &Download, full_interval_ms: u64) -> bool {
+    fn is_due_after(&self, last: &ChainDownload, full_interval_ms: u64) -> bool {
         self.full != last.full
             || self.bytes <= SMALL_BYTES_MAX
             || self.bytes / 2 >= last.bytes
@@ -48,41 +48,41 @@ impl Download {
     }
 }
 
-impl Host {
+impl BackupRunner {
     /// The current HashKV, if a verification is due.
-    pub(super) fn hash_if_due(&self) -> Option<Witness> {
-        if self.now_ms() >= self.prove_at_ms { self.hash(0) } else { None }
+    pub(super) fn hash_if_due(&self) -> Option<MemberHash> {
+        if self.now_ms() >= self.verify_at_ms { self.hash(0) } else { None }
     }
 
     /// This member's HashKV at a revision. `None` if a compaction prevents it.
-    pub(super) fn hash(&self, revision: i64) -> Option<Witness> {
-        let store: Store = self.parts.store.get();
+    pub(super) fn hash(&self, revision: i64) -> Option<MemberHash> {
+        let store: Store = self.deps.store.get();
         let hash = store.hash_once(revision).ok()??;
         if hash.compact_revision != store.compacted().0 {
             // The hash is from before the last compaction, so a restored store could not reproduce it.
             return None;
         }
         let (revision, compacted) = (Revision(hash.hash_revision), Revision(hash.compact_revision));
-        Some(Witness { revision, compacted, hash: hash.hash })
+        Some(MemberHash { revision, compacted, hash: hash.hash })
     }
 
     /// Restores the newest backup, unless it is verified already, and compares it with this member's store.
-    pub(super) fn prove(&mut self, place: &mut Place) -> Result<(), Failure> {
-        if self.now_ms() < self.prove_at_ms {
+    pub(super) fn verify(&mut self, chosen: &mut ChosenTarget) -> Result<(), BackupError> {
+        if self.now_ms() < self.verify_at_ms {
             return Ok(());
         }
         let newest = self.newest.as_ref().map(|newest| newest.id.as_str());
-        let Some((id, seen)) = self.witness.clone().filter(|(id, _)| Some(id.as_str()) == newest) else {
+        let Some((id, expected)) = self.unverified.clone().filter(|(id, _)| Some(id.as_str()) == newest) else {
             return Ok(());
         };
-        let route: Vec<Existing> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
-        let download = Download::of(&route, self.now_ms());
-        let interval_ms = self.parts.schedule.full_interval_ms;
-        if place.dir.is_none() && self.downloaded.as_ref().is_some_and(|last| !download.may_follow(last, interval_ms)) {
+        let route: Vec<ExistingBackup> = chain(&self.backups, &id).unwrap_or_default().into_iter().cloned().collect();
+        let download = ChainDownload::of(&route, self.now_ms());
+        let interval_ms = self.deps.schedule.full_interval_ms;
+        if chosen.dir.is_none() && self.last_download.as_ref().is_some_and(|last| !download.is_due_after(last, interval_ms)) {
             return Ok(());
         }
-        self.witness = None;
-        if !proving::has_room(route.iter().map(|backup| backup.bytes), self.collector.gate.disk_free_bytes()) {
+        self.unverified = None;
+        if !verification::has_free_space(route.iter().map(|backup| backup.bytes), self.collector.admitter.disk_free_bytes()) {
             warn!("a backup is not verified: there is not enough free disk space", id = id.as_str());
             return Ok(());
         }
@@ -93,76 +93,76 @@ impl Host {
             );
             return Ok(());
         }
-        self.downloaded = Some(download);
-        let begun_ms = self.now_ms();
-        let restored = self.restore(place, &route);
-        let took_ms = self.now_ms() - begun_ms;
-        self.prove_at_ms = self.now_ms() + took_ms * (PROOF_SHARE - 1);
-        let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, seen)?, restored)));
+        self.last_download = Some(download);
+        let started_ms = self.now_ms();
+        let restored = self.restore(chosen, &route);
+        let took_ms = self.now_ms() - started_ms;
+        self.verify_at_ms = self.now_ms() + took_ms * (VERIFY_TIME_DIVISOR - 1);
+        let is_equal = restored.and_then(|restored| Ok((is_equal(&restored, expected)?, restored)));
         match is_equal {
             Ok((false, _)) => Ok(()),
             Ok((true, restored)) => {
-                self.distrusted = None;
-                self.note_proof(&mut *place.target, &restored)?;
+                self.verify_failure = None;
+                self.write_marker(&mut *chosen.target, &restored)?;
                 let (id, revision) = (restored.id.as_str(), restored.revision);
                 info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
                 Ok(())
             }
             Err(failure) => {
                 // An unreachable target says nothing about the backups in it.
-                self.list(place)?;
+                self.list(chosen)?;
                 // Nothing may build on this backup, so the next one is a full one.
-                self.notes.require_full()?;
-                let proofs = self.distrusted.as_ref().map_or(0, |(_, proofs)| *proofs) + 1;
-                self.distrusted = Some((failure.to_string(), proofs));
+                self.state.require_full()?;
+                let failures = self.verify_failure.as_ref().map_or(0, |(_, failures)| *failures) + 1;
+                self.verify_failure = Some((failure.to_string(), failures));
                 Err(failure)
             }
         }
     }
 
     /// Whether this process has the file keys of all encrypted backups in a chain.
-    fn has_keys_of(&self, route: &[Existing]) -> bool {
-        let is_sealed = |object: &&Object| object.meta.format.ends_with(sealed::SUFFIX);
+    fn has_keys_of(&self, route: &[ExistingBackup]) -> bool {
+        let is_encrypted = |object: &&ListedObject| object.meta.format.ends_with(encrypted::SUFFIX);
         let sealed: BTreeSet<&str> =
-            self.objects.iter().filter(is_sealed).map(|object| object.meta.id.as_str()).collect();
-        route.iter().all(|backup| self.keys.contains_key(&backup.id) || !sealed.contains(backup.id.as_str()))
+            self.objects.iter().filter(is_encrypted).map(|object| object.meta.id.as_str()).collect();
+        route.iter().all(|backup| self.file_keys.contains_key(&backup.id) || !sealed.contains(backup.id.as_str()))
     }
 
-    fn restore(&self, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
-        let work_dir = self.dir.join(WORK);
-        clear(&work_dir)?;
+    fn restore(&self, chosen: &mut ChosenTarget, route: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
+        let work_dir = self.dir.join(WORK_DIR);
+        remove_work_dir(&work_dir)?;
         std::fs::create_dir_all(&work_dir)?;
-        let restored = self.restore_in(&work_dir, place, route);
-        clear(&work_dir)?;
+        let restored = self.restore_in(&work_dir, chosen, route);
+        remove_work_dir(&work_dir)?;
         restored
     }
 
-    fn restore_in(&self, work_dir: &Path, place: &mut Place, route: &[Existing]) -> Result<Restored, Failure> {
-        let newest = route.last().ok_or_else(|| Failure::new("the newest backup is gone"))?;
+    fn restore_in(&self, work_dir: &Path, chosen: &mut ChosenTarget, route: &[ExistingBackup]) -> Result<VerifyOutput, BackupError> {
+        let newest = route.last().ok_or_else(|| BackupError::new("the newest backup is gone"))?;
         let keys: String =
-            route.iter().filter_map(|backup| Some(format!("{}\n", self.keys.get(&backup.id)?))).collect();
-        match &place.dir {
-            Some(dir) => proving::restore(dir, &newest.id, work_dir, &keys),
+            route.iter().filter_map(|backup| Some(format!("{}\n", self.file_keys.get(&backup.id)?))).collect();
+        match &chosen.dir {
+            Some(dir) => verification::restore(dir, &newest.id, work_dir, &keys),
             None => {
                 let copies = work_dir.join("copies");
                 std::fs::create_dir_all(&copies)?;
-                history::copy(&mut *place.target, &self.objects, &route.iter().collect::<Vec<_>>(), &copies)?;
-                proving::restore(&copies, &newest.id, work_dir, &keys)
+                restore::copy(&mut *chosen.target, &self.objects, &route.iter().collect::<Vec<_>>(), &copies)?;
+                verification::restore(&copies, &newest.id, work_dir, &keys)
             }
         }
     }
 
     /// Writes a verification marker next to a backup. It supersedes the earlier markers of the chain, which are removed.
-    fn note_proof(&mut self, target: &mut dyn Target, restored: &Restored) -> Result<(), Failure> {
-        let id = Name { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: Kind::Proof }.to_string();
-        let Restored { revision, compacted, hash, .. } = restored;
-        let member = self.parts.facts.member_id;
+    fn write_marker(&mut self, target: &mut dyn Target, restored: &VerifyOutput) -> Result<(), BackupError> {
+        let id = BackupId { taken_ms: unix_ms(), revision: Revision(restored.revision), kind: BackupKind::Marker }.to_string();
+        let VerifyOutput { revision, compacted, hash, .. } = restored;
+        let member = self.deps.facts.member_id;
         let text = serde_json::json!({ "member": member.to_string(), "revision": revision, "compactRevision": compacted, "hash": hash });
-        self.write(target, "", |writing| writing.note(id, &restored.id, restored.revision, &text.to_string()))?;
+        self.write(target, "", |writing| writing.marker(id, &restored.id, restored.revision, &text.to_string()))?;
         let chain = chain(&self.backups, &restored.id).unwrap_or_default();
         let is_older = |base: &str| base != restored.id && chain.iter().any(|backup| backup.id == base);
-        let older = history::proofs(&self.objects).filter(|(_, base)| is_older(base));
-        let older: Vec<String> = older.map(|(proof, _)| proof.to_owned()).collect();
+        let older = restore::markers(&self.objects).filter(|(_, base)| is_older(base));
+        let older: Vec<String> = older.map(|(marker, _)| marker.to_owned()).collect();
         // A leftover marker is harmless.
         self.remove(target, &older);
         Ok(())
@@ -177,18 +177,18 @@ mod tests {
     fn a_day_of_verifications_downloads_a_chain_a_few_times() {
         const DAY_MS: u64 = 86_400_000;
         let downloads = |increment_bytes: u64| {
-            let mut made: Vec<Download> = Vec::new();
+            let mut made: Vec<ChainDownload> = Vec::new();
             for number in 0..144 {
                 let bytes = (100 << 20) + number * increment_bytes;
-                let next = Download { full: None, bytes, at_ms: number * DAY_MS / 144 };
-                if made.last().is_none_or(|last| next.may_follow(last, DAY_MS)) {
+                let next = ChainDownload { full: None, bytes, at_ms: number * DAY_MS / 144 };
+                if made.last().is_none_or(|last| next.is_due_after(last, DAY_MS)) {
                     made.push(next);
                 }
             }
             made.len()
         };
         assert_eq!([1_000, 100 << 20].map(downloads), [4, 9]);
-        let of = |full: &str| Download { full: Some(full.to_owned()), bytes: 100 << 20, at_ms: 0 };
-        assert!(of("b").may_follow(&of("a"), DAY_MS) && !of("a").may_follow(&of("a"), DAY_MS));
+        let of = |full: &str| ChainDownload { full: Some(full.to_owned()), bytes: 100 << 20, at_ms: 0 };
+        assert!(of("b").is_due_after(&of("a"), DAY_MS) && !of("a").is_due_after(&of("a"), DAY_MS));
     }
 }

@@ -6,22 +6,22 @@ use kuorum_wal::Index;
 use sha2::{Digest as _, Sha256};
 
 use super::super::block::{self, Block, FRAME_BYTES};
-use super::super::target::{Download, Stored, TargetError, Upload};
+use super::super::target::{Download, UploadReceipt, TargetError, Upload};
 use super::*;
 
 /// The size of a block before its entries.
-const BLOCK_HEAD_BYTES: usize = 32;
+const BLOCK_HEADER_BYTES: usize = 32;
 
-struct Memory<'a>(&'a mut Vec<u8>);
+struct MemoryUpload<'a>(&'a mut Vec<u8>);
 
-impl Upload for Memory<'_> {
+impl Upload for MemoryUpload<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
         self.0.extend_from_slice(chunk);
         Ok(())
     }
 
-    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<Stored, TargetError> {
-        Ok(Stored { bytes: self.0.len() as u64, location: String::new() })
+    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+        Ok(UploadReceipt { bytes: self.0.len() as u64, location: String::new() })
     }
 
     fn abort(self: Box<Self>) {}
@@ -35,22 +35,22 @@ impl Download for &[u8] {
     }
 }
 
-pub(super) fn written(head: Head, blocks: &[Block]) -> Vec<u8> {
+pub(super) fn written(header: IncrementHeader, blocks: &[Block]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let mut out = Sink::new(Box::new(Memory(&mut bytes)), &|_| true);
-    let all = begin(&mut out, head).and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
-    all.and_then(|()| end(&mut out)).expect("writing to memory can't fail");
+    let mut out = UploadWriter::new(Box::new(MemoryUpload(&mut bytes)), &|_| true);
+    let all = write_header(&mut out, header).and_then(|()| blocks.iter().try_for_each(|block| out.write_all(&block.encode())));
+    all.and_then(|()| write_trailer(&mut out)).expect("writing to memory can't fail");
     out.finish().expect("writing to memory can't fail");
     bytes
 }
 
-pub(super) fn read(bytes: &[u8]) -> io::Result<(Head, Vec<Block>)> {
-    let mut increment = Increment::open(Box::new(bytes))?;
+pub(super) fn read(bytes: &[u8]) -> io::Result<(IncrementHeader, Vec<Block>)> {
+    let mut increment = IncrementReader::open(Box::new(bytes))?;
     let mut blocks = Vec::new();
     while let Some(block) = increment.next_block()? {
         blocks.push(block);
     }
-    Ok((increment.head, blocks))
+    Ok((increment.header, blocks))
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -58,14 +58,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let entries = (after + 1..after + 3).map(|index| (Index::new(index), "entry".into())).collect();
         Block { after: Index::new(after), through: Index::new(after + 3), revision: Revision(5), at_ms: 1_000, entries }
     };
-    let witness = Some(Witness { revision: Revision(5), compacted: Revision(-1), hash: 9 });
-    vec![written(Head { cluster: 7, witness }, &[block(4), block(7)]), written(Head { cluster: 7, witness: None }, &[])]
+    let member_hash = Some(MemberHash { revision: Revision(5), compacted: Revision(-1), hash: 9 });
+    vec![written(IncrementHeader { cluster: 7, member_hash }, &[block(4), block(7)]), written(IncrementHeader { cluster: 7, member_hash: None }, &[])]
 }
 
 /// An accepted file must survive a round trip.
 pub fn check(input: &[u8]) -> bool {
     let check_file = |file: &[u8]| {
-        read(file).map(|(head, blocks)| assert_eq!(read(&written(head, &blocks)).ok(), Some((head, blocks)))).is_ok()
+        read(file).map(|(header, blocks)| assert_eq!(read(&written(header, &blocks)).ok(), Some((header, blocks)))).is_ok()
     };
     let (magic, frames) = input.split_at(MAGIC.len().min(input.len()));
     let file = [magic, &with_checksums(frames, true), &[0; 4]].concat();
@@ -80,8 +80,8 @@ fn with_checksums(mut bytes: &[u8], are_blocks: bool) -> Vec<u8> {
         bytes.first_chunk().map(|length| u32::from_le_bytes(*length) as usize).filter(|length| *length > 0)
         && let Some(body) = bytes.get(FRAME_BYTES..FRAME_BYTES + length)
     {
-        out.extend(match body.split_at_checked(BLOCK_HEAD_BYTES).filter(|_| are_blocks) {
-            Some((head, entries)) => block::frame(&[head, &with_checksums(entries, false)]),
+        out.extend(match body.split_at_checked(BLOCK_HEADER_BYTES).filter(|_| are_blocks) {
+            Some((header, entries)) => block::frame(&[header, &with_checksums(entries, false)]),
             None => block::frame(&[body]),
         });
         bytes = &bytes[FRAME_BYTES + length..];

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use kuorum_plugin_host::{Compiler, Failure, Host, Keys, PluginSource, Prepared, Urgency, testing};
+use kuorum_plugin_host::{Compiler, PluginFailure, PluginHost, MemoryKv, PluginSource, PreparedPlugin, Urgency, testing};
 
-use crate::backup::target::{Meta, TargetError};
+use crate::backup::target::{ObjectMeta, TargetError};
 use crate::backup::{PluginTarget, Target};
 
 struct TestHost {
-    host: Host,
+    host: PluginHost,
     _dir: tempfile::TempDir,
 }
 
 impl TestHost {
     fn new() -> TestHost {
         let dir = tempfile::tempdir().unwrap();
-        let host = Host::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(Keys::default())).unwrap();
+        let host = PluginHost::start(&dir.path().join("plugins"), Compiler::InProcess, Arc::new(MemoryKv::default())).unwrap();
         TestHost { host, _dir: dir }
     }
 }
@@ -23,7 +23,7 @@ impl TestHost {
 /// A plugin that lists one backup, "b1" of three bytes. It answers "abc" to every read, and accepts every write.
 /// The fields hold WAT code to run in those calls.
 #[derive(Default)]
-struct Keeper {
+struct FakeTarget {
     write: &'static str,
     list: &'static str,
 }
@@ -34,9 +34,9 @@ const LIST: &str = r#"
     (data (i32.const 512) "\00\01\00\00\02\00\00\00")
     (data (i32.const 576) "\03\00\00\00\00\00\00\00\01")"#;
 
-impl Keeper {
-    fn prepare(&self, test: &TestHost) -> Prepared {
-        let Keeper { write, list } = self;
+impl FakeTarget {
+    fn prepare(&self, test: &TestHost) -> PreparedPlugin {
+        let FakeTarget { write, list } = self;
         let text = format!(
             r#"(module
             (@custom "kuorum-manifest" "{{\"name\":\"keeps\",\"version\":\"1\"}}")
@@ -78,9 +78,9 @@ impl Keeper {
             component: file.into(),
             config: "{}".to_owned(),
             grants: Vec::new(),
-            outside: Default::default(),
+            external: Default::default(),
             limits: Default::default(),
-            urgency: Urgency::Whenever,
+            urgency: Urgency::Background,
         };
         test.host.prepare(&source).unwrap()
     }
@@ -90,9 +90,9 @@ impl Keeper {
     }
 }
 
-fn meta(id: &str) -> Meta {
+fn meta(id: &str) -> ObjectMeta {
     let (base, format) = (None, String::new());
-    Meta { id: id.to_owned(), base, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes: 3, format }
+    ObjectMeta { id: id.to_owned(), base, revision: 1, raft_index: 1, cluster: 1, size_hint_bytes: 3, format }
 }
 
 fn refused<T>(outcome: Result<T, TargetError>, part: &str) {
@@ -101,9 +101,9 @@ fn refused<T>(outcome: Result<T, TargetError>, part: &str) {
 }
 
 #[test]
-fn a_plugin_that_lies_about_what_it_keeps_is_seen_through() {
+fn a_wrong_receipt_is_detected() {
     let test = TestHost::new();
-    let mut target = Keeper::default().target(&test);
+    let mut target = FakeTarget::default().target(&test);
     assert_eq!(target.list().unwrap().len(), 1);
     // Its receipt is empty.
     let mut upload = target.begin(&meta("b2")).unwrap();
@@ -112,19 +112,19 @@ fn a_plugin_that_lies_about_what_it_keeps_is_seen_through() {
 }
 
 #[test]
-fn a_plugin_that_breaks_costs_its_own_backup_only() {
+fn a_failing_plugin_fails_only_its_own_backup() {
     let test = TestHost::new();
-    let mut loops = Keeper { write: "(loop (br 0))", ..Keeper::default() }.target(&test);
+    let mut loops = FakeTarget { write: "(loop (br 0))", ..FakeTarget::default() }.target(&test);
     let mut upload = loops.begin(&meta("b2")).unwrap();
     refused(upload.write(b"abc"), "it used up its fuel");
     drop(upload);
     assert_eq!(loops.list().unwrap().len(), 1);
-    let endless = Keeper { list: "(i32.store (i32.const 104) (i32.const 100000000))", ..Keeper::default() };
+    let endless = FakeTarget { list: "(i32.store (i32.const 104) (i32.const 100000000))", ..FakeTarget::default() };
     let mut endless = endless.target(&test);
     refused(endless.list(), "it trapped");
-    let prepared = Keeper { list: "unreachable", ..Keeper::default() }.prepare(&test);
+    let prepared = FakeTarget { list: "unreachable", ..FakeTarget::default() }.prepare(&test);
     for _ in 0..5 {
-        assert!(matches!(prepared.list_backups(), Err(Failure::Trapped { .. })));
+        assert!(matches!(prepared.list_backups(), Err(PluginFailure::Trapped { .. })));
     }
-    assert_eq!(prepared.list_backups().unwrap_err(), Failure::Quarantined);
+    assert_eq!(prepared.list_backups().unwrap_err(), PluginFailure::Quarantined);
 }

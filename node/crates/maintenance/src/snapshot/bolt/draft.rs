@@ -1,36 +1,36 @@
 //! A page under construction.
 
-use super::format::{ENTRY_BYTES, IS_BUCKET, Kind, PAGE_HEAD_BYTES};
+use super::format::{ENTRY_BYTES, IS_BUCKET, PageKind, PAGE_HEADER_BYTES};
 use super::plan::pages_of;
 
 /// The entries of a leaf or a branch until the page is complete. The buffers are reused for the next page.
 #[derive(Default)]
-pub(super) struct Draft {
-    entries: Vec<Entry>,
+pub(super) struct PageBuilder {
+    entries: Vec<PageEntry>,
     /// All keys and values, one after the other.
     data: Vec<u8>,
 }
 
-struct Entry {
+struct PageEntry {
     key_bytes: u32,
     value_bytes: u32,
-    content: Content,
+    content: EntryContent,
 }
 
 /// The kind of an entry's content.
 #[derive(Clone, Copy)]
-pub(super) enum Content {
+pub(super) enum EntryContent {
     Value,
     Bucket,
     /// The number of a child page. The entry has no value.
     Child(u64),
 }
 
-impl Draft {
-    pub(super) fn add(&mut self, key: &[u8], value: &[u8], content: Content) {
+impl PageBuilder {
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8], content: EntryContent) {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        self.entries.push(Entry { key_bytes: short(key.len()), value_bytes: short(value.len()), content });
+        self.entries.push(PageEntry { key_bytes: length_u32(key.len()), value_bytes: length_u32(value.len()), content });
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -44,40 +44,40 @@ impl Draft {
 
     /// The number of pages that the content needs.
     pub(super) fn pages(&self) -> u64 {
-        pages_of(PAGE_HEAD_BYTES + self.entries.len() * ENTRY_BYTES + self.data.len())
+        pages_of(PAGE_HEADER_BYTES + self.entries.len() * ENTRY_BYTES + self.data.len())
     }
 
     /// Writes the page into `out`, up to its last byte in use. Replaces the old content of `out` and empties the
     /// draft.
-    pub(super) fn take(&mut self, kind: Kind, id: u64, out: &mut Vec<u8>) {
+    pub(super) fn encode_into(&mut self, kind: PageKind, id: u64, out: &mut Vec<u8>) {
         let count = u16::try_from(self.entries.len()).expect("a plan ends pages long before they have 65,536 entries");
-        let further = u32::try_from(self.pages() - 1).expect("a record is shorter than 4 GiB");
+        let overflow = u32::try_from(self.pages() - 1).expect("a record is shorter than 4 GiB");
         out.clear();
         out.extend_from_slice(&id.to_le_bytes());
         out.extend_from_slice(&(kind as u16).to_le_bytes());
         out.extend_from_slice(&count.to_le_bytes());
-        out.extend_from_slice(&further.to_le_bytes());
+        out.extend_from_slice(&overflow.to_le_bytes());
         // An entry holds the offset from itself to its key. Between them lie the rest of the table and the data of
         // earlier entries.
-        let mut distance = short(self.entries.len() * ENTRY_BYTES);
-        for Entry { key_bytes, value_bytes, content } in self.entries.drain(..) {
+        let mut distance = length_u32(self.entries.len() * ENTRY_BYTES);
+        for PageEntry { key_bytes, value_bytes, content } in self.entries.drain(..) {
             let mut put = |number: u32| out.extend_from_slice(&number.to_le_bytes());
             match content {
-                Content::Value => [0, distance, key_bytes, value_bytes].into_iter().for_each(put),
-                Content::Bucket => [IS_BUCKET, distance, key_bytes, value_bytes].into_iter().for_each(put),
-                Content::Child(page) => {
+                EntryContent::Value => [0, distance, key_bytes, value_bytes].into_iter().for_each(put),
+                EntryContent::Bucket => [IS_BUCKET, distance, key_bytes, value_bytes].into_iter().for_each(put),
+                EntryContent::Child(page) => {
                     put(distance);
                     put(key_bytes);
                     out.extend_from_slice(&page.to_le_bytes());
                 }
             }
-            distance = distance + key_bytes + value_bytes - short(ENTRY_BYTES);
+            distance = distance + key_bytes + value_bytes - length_u32(ENTRY_BYTES);
         }
         out.append(&mut self.data);
     }
 }
 
 /// Converts a length to the format's 32 bits. The writer refuses longer keys and values.
-fn short(length: usize) -> u32 {
+fn length_u32(length: usize) -> u32 {
     u32::try_from(length).expect("a page of the writer is shorter than 4 GiB")
 }

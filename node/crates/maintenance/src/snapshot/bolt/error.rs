@@ -5,76 +5,76 @@ use std::io;
 
 /// The reason why a file can't be read.
 #[derive(Debug)]
-pub enum ReadError {
+pub enum BoltReadError {
     /// The read failed.
     Io { offset: u64, source: io::Error },
     /// A running etcd holds the file.
     InUse,
     /// The file is not a bbolt database, or it is truncated.
-    File { wrong: String },
+    File { reason: String },
     /// A page is inconsistent with itself or with another page.
-    Page { page: u64, wrong: String },
+    Page { page: u64, reason: String },
 }
 
-impl ReadError {
-    pub(super) fn file(wrong: impl Into<String>) -> ReadError {
-        ReadError::File { wrong: wrong.into() }
+impl BoltReadError {
+    pub(super) fn file(reason: impl Into<String>) -> BoltReadError {
+        BoltReadError::File { reason: reason.into() }
     }
 
-    pub(super) fn page(page: u64, wrong: impl Into<String>) -> ReadError {
-        ReadError::Page { page, wrong: wrong.into() }
+    pub(super) fn page(page: u64, reason: impl Into<String>) -> BoltReadError {
+        BoltReadError::Page { page, reason: reason.into() }
     }
 }
 
-impl fmt::Display for ReadError {
+impl fmt::Display for BoltReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReadError::Io { offset, source } => write!(f, "reading at byte {offset}: {source}"),
-            ReadError::InUse => write!(f, "another process writes to the file: stop that etcd first"),
-            ReadError::File { wrong } => write!(f, "the file {wrong}"),
-            ReadError::Page { page, wrong } => write!(f, "page {page} {wrong}"),
+            BoltReadError::Io { offset, source } => write!(f, "reading at byte {offset}: {source}"),
+            BoltReadError::InUse => write!(f, "another process writes to the file: stop that etcd first"),
+            BoltReadError::File { reason } => write!(f, "the file {reason}"),
+            BoltReadError::Page { page, reason } => write!(f, "page {page} {reason}"),
         }
     }
 }
 
-impl std::error::Error for ReadError {
+impl std::error::Error for BoltReadError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            ReadError::Io { source, .. } => Some(source),
-            ReadError::InUse | ReadError::File { .. } | ReadError::Page { .. } => None,
+            BoltReadError::Io { source, .. } => Some(source),
+            BoltReadError::InUse | BoltReadError::File { .. } | BoltReadError::Page { .. } => None,
         }
     }
 }
 
 /// The reason why writing a file stopped.
 #[derive(Debug)]
-pub enum WriteError {
+pub enum BoltWriteError {
     /// Writing to the output failed.
     Io(io::Error),
     /// The format does not allow a record or bucket, or it differs from the plan.
     Content(String),
 }
 
-impl From<io::Error> for WriteError {
-    fn from(source: io::Error) -> WriteError {
-        WriteError::Io(source)
+impl From<io::Error> for BoltWriteError {
+    fn from(source: io::Error) -> BoltWriteError {
+        BoltWriteError::Io(source)
     }
 }
 
-impl fmt::Display for WriteError {
+impl fmt::Display for BoltWriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            WriteError::Io(source) => write!(f, "writing a snapshot: {source}"),
-            WriteError::Content(wrong) => write!(f, "writing a snapshot: {wrong}"),
+            BoltWriteError::Io(source) => write!(f, "writing a snapshot: {source}"),
+            BoltWriteError::Content(reason) => write!(f, "writing a snapshot: {reason}"),
         }
     }
 }
 
-impl std::error::Error for WriteError {
+impl std::error::Error for BoltWriteError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            WriteError::Io(source) => Some(source),
-            WriteError::Content(_) => None,
+            BoltWriteError::Io(source) => Some(source),
+            BoltWriteError::Content(_) => None,
         }
     }
 }

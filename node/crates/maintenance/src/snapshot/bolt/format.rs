@@ -1,7 +1,7 @@
 //! The constants of bbolt's format, version 2, and the file header (bbolt's meta page).
 
 /// The size of a page header: the id, the kind, the number of entries and the number of overflow pages.
-pub(super) const PAGE_HEAD_BYTES: usize = 16;
+pub(super) const PAGE_HEADER_BYTES: usize = 16;
 /// The size of an entry in the table of a page. The same for leaf and branch.
 pub(super) const ENTRY_BYTES: usize = 16;
 /// The size of a bucket's value. It has the bucket's root page and a counter that etcd leaves at 0.
@@ -25,20 +25,20 @@ const PAGE_BYTES_MAX: u32 = 64 << 10;
 
 /// The kinds of pages with content. Headers and free pages have other kinds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum PageKind {
     Branch = 1,
     Leaf = 2,
 }
 
-impl Kind {
-    pub(super) fn from_number(number: u16) -> Option<Kind> {
-        [Kind::Branch, Kind::Leaf].into_iter().find(|kind| *kind as u16 == number)
+impl PageKind {
+    pub(super) fn from_number(number: u16) -> Option<PageKind> {
+        [PageKind::Branch, PageKind::Leaf].into_iter().find(|kind| *kind as u16 == number)
     }
 }
 
 /// The content of a file's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Header {
+pub(super) struct BoltHeader {
     pub(super) page_bytes: u32,
     /// The page with the list of buckets.
     pub(super) root: u64,
@@ -48,13 +48,13 @@ pub(super) struct Header {
     pub(super) transaction: u64,
 }
 
-impl Header {
+impl BoltHeader {
     pub(super) const BYTES: usize = 64;
     /// The checksum comes last and does not cover itself.
-    const CHECKED_BYTES: usize = Header::BYTES - 8;
+    const CHECKED_BYTES: usize = BoltHeader::BYTES - 8;
 
-    pub(super) fn encode(&self) -> [u8; Header::BYTES] {
-        let mut out = [0; Header::BYTES];
+    pub(super) fn encode(&self) -> [u8; BoltHeader::BYTES] {
+        let mut out = [0; BoltHeader::BYTES];
         let mut at = 0;
         let mut put = |bytes: &[u8]| {
             out[at..at + bytes.len()].copy_from_slice(bytes);
@@ -69,27 +69,27 @@ impl Header {
         put(&NO_FREE_LIST.to_le_bytes());
         put(&self.pages.to_le_bytes());
         put(&self.transaction.to_le_bytes());
-        let checksum = fnv64a(&out[..Header::CHECKED_BYTES]);
-        out[Header::CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = fnv64a(&out[..BoltHeader::CHECKED_BYTES]);
+        out[BoltHeader::CHECKED_BYTES..].copy_from_slice(&checksum.to_le_bytes());
         out
     }
 
     /// The error describes the fault, worded to follow "the file" or "page 0".
-    pub(super) fn decode(bytes: &[u8; Header::BYTES]) -> Result<Header, String> {
+    pub(super) fn decode(bytes: &[u8; BoltHeader::BYTES]) -> Result<BoltHeader, String> {
         if u32_at(bytes, 0) != MAGIC {
             return Err("is no bbolt database".to_owned());
         }
         if u32_at(bytes, 4) != VERSION {
             return Err(format!("has version {} of bbolt's format, and only {VERSION} is known", u32_at(bytes, 4)));
         }
-        if u64_at(bytes, Header::CHECKED_BYTES) != fnv64a(&bytes[..Header::CHECKED_BYTES]) {
+        if u64_at(bytes, BoltHeader::CHECKED_BYTES) != fnv64a(&bytes[..BoltHeader::CHECKED_BYTES]) {
             return Err("has a corrupt header: its checksum is wrong".to_owned());
         }
         let page_bytes = u32_at(bytes, 8);
         if !page_bytes.is_power_of_two() || !(PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes) {
             return Err(format!("says its pages have {page_bytes} bytes, which no machine writes"));
         }
-        Ok(Header { page_bytes, root: u64_at(bytes, 16), pages: u64_at(bytes, 40), transaction: u64_at(bytes, 48) })
+        Ok(BoltHeader { page_bytes, root: u64_at(bytes, 16), pages: u64_at(bytes, 40), transaction: u64_at(bytes, 48) })
     }
 
     /// The possible offsets of the second header when the first one does not tell the page size.

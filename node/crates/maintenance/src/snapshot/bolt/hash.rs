@@ -10,14 +10,14 @@ pub(super) const HASH_BYTES: usize = 32;
 pub(super) const SECTOR_BYTES: u64 = 512;
 
 /// Passes bytes on and hashes them.
-pub struct Hashed<W> {
+pub struct HashingWriter<W> {
     out: W,
     hash: Sha256,
 }
 
-impl<W: Write> Hashed<W> {
-    pub fn new(out: W) -> Hashed<W> {
-        Hashed { out, hash: Sha256::new() }
+impl<W: Write> HashingWriter<W> {
+    pub fn new(out: W) -> HashingWriter<W> {
+        HashingWriter { out, hash: Sha256::new() }
     }
 
     /// Returns the inner writer, and the hash to append.
@@ -26,7 +26,7 @@ impl<W: Write> Hashed<W> {
     }
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.hash.update(&bytes[..written]);

@@ -1,78 +1,78 @@
-//! A parsed page. All its fields are validated once, here, so users of a [`Page`] need no checks.
+//! A parsed page. All its fields are validated once, here, so users of a [`BoltPage`] need no checks.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::error::ReadError;
-use super::format::{ENTRY_BYTES, IS_BUCKET, Kind, PAGE_HEAD_BYTES, u16_at, u32_at, u64_at};
+use super::error::BoltReadError;
+use super::format::{ENTRY_BYTES, IS_BUCKET, PageKind, PAGE_HEADER_BYTES, u16_at, u32_at, u64_at};
 
 /// A leaf or a branch. Its keys ascend. Its entries lie inside the page and do not overlap.
 #[derive(Clone, Debug)]
-pub(super) struct Page {
+pub(super) struct BoltPage {
     /// The page's id. An inline bucket has the id of the page that contains it.
     pub(super) id: u64,
-    pub(super) kind: Kind,
+    pub(super) kind: PageKind,
     count: usize,
     bytes: Bytes,
 }
 
 /// The header of a page.
-pub(super) struct Head {
+pub(super) struct PageHeader {
     pub(super) id: u64,
     kind: u16,
     count: u16,
     /// The number of overflow pages.
-    pub(super) further: u32,
+    pub(super) overflow: u32,
 }
 
-impl Head {
-    /// Reads the header from the first bytes of a page. There must be at least [`PAGE_HEAD_BYTES`].
-    pub(super) fn decode(bytes: &[u8]) -> Head {
-        Head { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), further: u32_at(bytes, 12) }
+impl PageHeader {
+    /// Reads the header from the first bytes of a page. There must be at least [`PAGE_HEADER_BYTES`].
+    pub(super) fn decode(bytes: &[u8]) -> PageHeader {
+        PageHeader { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), overflow: u32_at(bytes, 12) }
     }
 
     /// The number of pages, this one included.
     pub(super) fn pages(&self) -> u64 {
-        1 + u64::from(self.further)
+        1 + u64::from(self.overflow)
     }
 
     pub(super) fn is_branch(&self) -> bool {
-        self.kind == Kind::Branch as u16
+        self.kind == PageKind::Branch as u16
     }
 }
 
-impl Page {
+impl BoltPage {
     /// Validates the bytes of a page and its overflow pages.
-    pub(super) fn new(id: u64, bytes: Bytes) -> Result<Page, ReadError> {
-        let wrong = |wrong: String| Err(ReadError::page(id, wrong));
-        if bytes.len() < PAGE_HEAD_BYTES {
-            return wrong(format!("has {} bytes, fewer than its header", bytes.len()));
+    pub(super) fn new(id: u64, bytes: Bytes) -> Result<BoltPage, BoltReadError> {
+        let invalid = |invalid: String| Err(BoltReadError::page(id, invalid));
+        if bytes.len() < PAGE_HEADER_BYTES {
+            return invalid(format!("has {} bytes, fewer than its header", bytes.len()));
         }
-        let head = Head::decode(&bytes);
-        let Some(kind) = Kind::from_number(head.kind) else {
-            return wrong(format!("is of kind {}, where a leaf or branch must be", head.kind));
+        let header = PageHeader::decode(&bytes);
+        let Some(kind) = PageKind::from_number(header.kind) else {
+            return invalid(format!("is of kind {}, where a leaf or branch must be", header.kind));
         };
-        let count = usize::from(head.count);
-        let page = Page { id, kind, count, bytes };
-        let mut end = PAGE_HEAD_BYTES + count * ENTRY_BYTES;
+        let count = usize::from(header.count);
+        let page = BoltPage { id, kind, count, bytes };
+        let mut end = PAGE_HEADER_BYTES + count * ENTRY_BYTES;
         if end > page.bytes.len() {
-            return wrong(format!("says it has {count} entries, which do not fit"));
+            return invalid(format!("says it has {count} entries, which do not fit"));
         }
-        if kind == Kind::Branch && count == 0 {
-            return wrong("is a branch without children".to_owned());
+        if kind == PageKind::Branch && count == 0 {
+            return invalid("is a branch without children".to_owned());
         }
         for index in 0..count {
             let (key, value) = page.ranges(index);
             if key.start < end || value.end > page.bytes.len() {
-                return wrong(format!("says its entry {index} takes bytes {} to {}", key.start, value.end));
+                return invalid(format!("says its entry {index} takes bytes {} to {}", key.start, value.end));
             }
             if key.is_empty() {
-                return wrong(format!("has no key in entry {index}"));
+                return invalid(format!("has no key in entry {index}"));
             }
             end = value.end;
             if index > 0 && page.key(index - 1) >= page.key(index) {
-                return wrong(format!("has keys {} and {} in the wrong order", index - 1, index));
+                return invalid(format!("has keys {} and {} in the wrong order", index - 1, index));
             }
         }
         Ok(page)
@@ -80,7 +80,7 @@ impl Page {
 
     /// The ids of this page and its overflow pages. An inline bucket has no page of its own.
     pub(super) fn pages(&self) -> Range<u64> {
-        self.id..self.id + Head::decode(&self.bytes).pages()
+        self.id..self.id + PageHeader::decode(&self.bytes).pages()
     }
 
     pub(super) fn count(&self) -> usize {
@@ -89,12 +89,12 @@ impl Page {
 
     /// The byte ranges of an entry's key and value. A branch has no values.
     fn ranges(&self, index: usize) -> (Range<usize>, Range<usize>) {
-        let entry = PAGE_HEAD_BYTES + index * ENTRY_BYTES;
-        let number = |place: usize| u32_at(&self.bytes, entry + place * 4) as usize;
+        let entry = PAGE_HEADER_BYTES + index * ENTRY_BYTES;
+        let number = |field: usize| u32_at(&self.bytes, entry + field * 4) as usize;
         // The sum of three 32-bit numbers and an offset in a page always fits into 64 bits.
         let (distance, key_bytes, value_bytes) = match self.kind {
-            Kind::Leaf => (number(1), number(2), number(3)),
-            Kind::Branch => (number(0), number(1), 0),
+            PageKind::Leaf => (number(1), number(2), number(3)),
+            PageKind::Branch => (number(0), number(1), 0),
         };
         let start = entry + distance;
         let middle = start + key_bytes;
@@ -106,19 +106,19 @@ impl Page {
     }
 
     /// The key and the value of a leaf's entry. Both keep the page in memory.
-    pub(super) fn row(&self, index: usize) -> (Bytes, Bytes) {
+    pub(super) fn record(&self, index: usize) -> (Bytes, Bytes) {
         let (key, value) = self.ranges(index);
         (self.bytes.slice(key), self.bytes.slice(value))
     }
 
     /// Returns true when a leaf's entry is a bucket.
     pub(super) fn is_bucket(&self, index: usize) -> bool {
-        u32_at(&self.bytes, PAGE_HEAD_BYTES + index * ENTRY_BYTES) & IS_BUCKET != 0
+        u32_at(&self.bytes, PAGE_HEADER_BYTES + index * ENTRY_BYTES) & IS_BUCKET != 0
     }
 
     /// The number of the child page of a branch's entry.
     pub(super) fn child(&self, index: usize) -> u64 {
-        u64_at(&self.bytes, PAGE_HEAD_BYTES + index * ENTRY_BYTES + 8)
+        u64_at(&self.bytes, PAGE_HEADER_BYTES + index * ENTRY_BYTES + 8)
     }
 
     /// The index of a key. If the key is missing, the index of the first greater one.

@@ -1,6 +1,6 @@
 //! Plans the layout of a file from the sizes of its records alone.
 
-use super::format::{BUCKET_BYTES, ENTRY_BYTES, HEADER_PAGES, PAGE_HEAD_BYTES};
+use super::format::{BUCKET_BYTES, ENTRY_BYTES, HEADER_PAGES, PAGE_HEADER_BYTES};
 
 /// The page size in bytes. etcd on x86 writes this size and reads any. Its tools want whole sectors of 512 bytes.
 /// Larger pages make etcd copy more for each change.
@@ -8,21 +8,21 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// Bounds the unused part of a leaf. If the next record does not fit, the leaf ends when its free space is at most an eighth of
 /// its content. Otherwise the leaf continues in an overflow page. So at worst a ninth of the file is wasted, and a leaf has at
 /// most eight pages and one record.
-const FREE_PART: usize = 8;
+const FREE_DIVISOR: usize = 8;
 /// The minimum capacity of a branch, in children. A full branch can then leave two for the next one.
 const CHILDREN_MIN: usize = 3;
 
 /// The bytes reserved for a record. The real key and value may be shorter, never longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Room {
+pub(crate) struct RecordSize {
     pub key: usize,
     pub value: usize,
 }
 
-impl Room {
+impl RecordSize {
     /// The exact size of a record.
-    pub(crate) fn of(key: &[u8], value: &[u8]) -> Room {
-        Room { key: key.len(), value: value.len() }
+    pub(crate) fn of(key: &[u8], value: &[u8]) -> RecordSize {
+        RecordSize { key: key.len(), value: value.len() }
     }
 
     fn bytes(self) -> usize {
@@ -32,7 +32,7 @@ impl Room {
 
 /// The sizes of all records, in the order in which they will be written.
 #[derive(Default)]
-pub(crate) struct Plan {
+pub(crate) struct FileLayout {
     pub(super) buckets: Vec<PlannedBucket>,
 }
 
@@ -45,10 +45,10 @@ pub(super) struct PlannedBucket {
     /// The number of their pages.
     leaf_pages: u64,
     /// The last leaf, which is still open.
-    leaf: LeafRoom,
+    leaf: LeafFill,
 }
 
-impl Plan {
+impl FileLayout {
     /// Begins a bucket.
     ///
     /// # Panics
@@ -56,7 +56,7 @@ impl Plan {
     pub(crate) fn bucket(&mut self, name: &str) {
         let is_new = !name.is_empty() && self.buckets.iter().all(|bucket| bucket.name != name);
         assert!(is_new, "two buckets are called {name:?}, or one has no name");
-        let leaf = LeafRoom::default();
+        let leaf = LeafFill::default();
         self.buckets.push(PlannedBucket { name: name.to_owned(), key_bytes_max: 0, leaves: 0, leaf_pages: 0, leaf });
     }
 
@@ -64,10 +64,10 @@ impl Plan {
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub(crate) fn row(&mut self, room: Room) {
+    pub(crate) fn record(&mut self, size: RecordSize) {
         let bucket = self.buckets.last_mut().expect("a record belongs to a bucket");
-        bucket.key_bytes_max = bucket.key_bytes_max.max(room.key);
-        if let Some(full) = bucket.leaf.take_in(room) {
+        bucket.key_bytes_max = bucket.key_bytes_max.max(size.key);
+        if let Some(full) = bucket.leaf.add(size) {
             bucket.leaves += 1;
             bucket.leaf_pages += full.pages();
         }
@@ -89,18 +89,18 @@ impl Plan {
 
     fn list_bytes(&self) -> usize {
         let entries = self.buckets.iter().map(|bucket| ENTRY_BYTES + bucket.name.len() + BUCKET_BYTES);
-        PAGE_HEAD_BYTES + entries.sum::<usize>()
+        PAGE_HEADER_BYTES + entries.sum::<usize>()
     }
 }
 
 impl PlannedBucket {
     /// The most children that a branch may have.
     pub(super) fn children_max(&self) -> usize {
-        ((PAGE_BYTES - PAGE_HEAD_BYTES) / (ENTRY_BYTES + self.key_bytes_max)).max(CHILDREN_MIN)
+        ((PAGE_BYTES - PAGE_HEADER_BYTES) / (ENTRY_BYTES + self.key_bytes_max)).max(CHILDREN_MIN)
     }
 
     fn pages(&self) -> u64 {
-        let branch_bytes = PAGE_HEAD_BYTES + self.children_max() * (ENTRY_BYTES + self.key_bytes_max);
+        let branch_bytes = PAGE_HEADER_BYTES + self.children_max() * (ENTRY_BYTES + self.key_bytes_max);
         let branches = branch_count(self.leaves + 1, self.children_max() as u64);
         self.leaf_pages + self.leaf.pages() + branches * pages_of(branch_bytes)
     }
@@ -121,23 +121,23 @@ fn branch_count(leaves: u64, children_max: u64) -> u64 {
 /// The fill of a leaf. Plan and writer both use it with the same numbers to decide where leaves end, so their pages
 /// agree.
 #[derive(Clone, Copy)]
-pub(super) struct LeafRoom {
+pub(super) struct LeafFill {
     bytes: usize,
 }
 
-impl Default for LeafRoom {
-    fn default() -> LeafRoom {
-        LeafRoom { bytes: PAGE_HEAD_BYTES }
+impl Default for LeafFill {
+    fn default() -> LeafFill {
+        LeafFill { bytes: PAGE_HEADER_BYTES }
     }
 }
 
-impl LeafRoom {
+impl LeafFill {
     /// Adds a record. If it starts a new leaf, returns the leaf that ended before it.
-    pub(super) fn take_in(&mut self, room: Room) -> Option<LeafRoom> {
+    pub(super) fn add(&mut self, size: RecordSize) -> Option<LeafFill> {
         let free = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
-        let ends = room.bytes() > free && free * FREE_PART <= self.bytes;
+        let ends = size.bytes() > free && free * FREE_DIVISOR <= self.bytes;
         let full = ends.then(|| std::mem::take(self));
-        self.bytes += room.bytes();
+        self.bytes += size.bytes();
         full
     }
 

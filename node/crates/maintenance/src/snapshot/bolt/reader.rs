@@ -7,11 +7,11 @@ use bytes::Bytes;
 use kuorum_base::progress::Progress;
 use sha2::{Digest as _, Sha256};
 
-use super::error::ReadError;
-use super::format::{BUCKET_BYTES, HEADER_PAGES, Header, Kind, PAGE_HEAD_BYTES, u64_at};
+use super::error::BoltReadError;
+use super::format::{BUCKET_BYTES, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES, u64_at};
 use super::hash::{HASH_BYTES, SECTOR_BYTES};
-use super::page::{Head, Page};
-use super::rows::{Entries, Row};
+use super::page::{PageHeader, BoltPage};
+use super::records::{BucketEntries, BoltRecord};
 use crate::encryption::Plaintext;
 
 /// How many levels a bucket's tree may have. A branch of etcd's has at least sixty children, so six levels hold 3
@@ -29,39 +29,39 @@ const BRANCH_BYTES_MAX: u64 = 256 << 10;
 const HASH_CHUNK_BYTES: usize = 256 << 10;
 
 /// An open file. Reads single pages on demand, so its memory does not grow with the file.
-pub(crate) struct Reader {
+pub(crate) struct BoltReader {
     content: Plaintext,
     file_bytes: u64,
-    header: Header,
+    header: BoltHeader,
 }
 
-impl Reader {
+impl BoltReader {
     /// Reads the headers. Takes a shared lock, which other readers may share. The lock keeps etcd from starting on
     /// the file.
     ///
     /// # Errors
     /// Returns `InUse` if etcd runs on the file. Returns `File` if the file is no database, or only a part of one.
-    pub(crate) fn open(file: File) -> Result<Reader, ReadError> {
+    pub(crate) fn open(file: File) -> Result<BoltReader, BoltReadError> {
         match file.try_lock_shared() {
-            Err(TryLockError::WouldBlock) => return Err(ReadError::InUse),
+            Err(TryLockError::WouldBlock) => return Err(BoltReadError::InUse),
             // Some file systems have no locks. Then the operator must know whether etcd runs.
             Ok(()) | Err(TryLockError::Error(_)) => {}
         }
-        Reader::of(Plaintext::Unencrypted(file))
+        BoltReader::of(Plaintext::Unencrypted(file))
     }
 
     /// Reads the headers of a file that may be encrypted. Takes no lock, so nobody may write to the file.
     ///
     /// # Errors
     /// Returns `File` if it is no database, or only a part of one.
-    pub(crate) fn of(content: Plaintext) -> Result<Reader, ReadError> {
-        let file_bytes = content.bytes().map_err(|source| ReadError::Io { offset: 0, source })?;
+    pub(crate) fn of(content: Plaintext) -> Result<BoltReader, BoltReadError> {
+        let file_bytes = content.bytes().map_err(|source| BoltReadError::Io { offset: 0, source })?;
         let header = newest_header(&content)?;
         let needed = header.pages.saturating_mul(u64::from(header.page_bytes));
         if needed > file_bytes {
-            return Err(ReadError::file(format!("is cut short: it has {file_bytes} bytes of {needed}")));
+            return Err(BoltReadError::file(format!("is cut short: it has {file_bytes} bytes of {needed}")));
         }
-        Ok(Reader { content, file_bytes, header })
+        Ok(BoltReader { content, file_bytes, header })
     }
 
     /// The size of the database, without the trailing hash.
@@ -78,7 +78,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `File` if the hash does not match.
-    pub(crate) fn check_hash(&self) -> Result<bool, ReadError> {
+    pub(crate) fn check_hash(&self) -> Result<bool, BoltReadError> {
         if self.file_bytes % SECTOR_BYTES != HASH_BYTES as u64 {
             return Ok(false);
         }
@@ -97,77 +97,77 @@ impl Reader {
         read_at(&self.content, &mut expected, end)?;
         match hash.finalize()[..] == expected {
             true => Ok(true),
-            false => Err(ReadError::file("is corrupt: it does not match the SHA-256 at its end")),
+            false => Err(BoltReadError::file("is corrupt: it does not match the SHA-256 at its end")),
         }
     }
 
     /// The bucket that holds all others.
-    pub(crate) fn root(&self) -> Result<Bucket<'_>, ReadError> {
-        Ok(Bucket { reader: self, root: self.page(self.header.root, 0)?, nesting: 0 })
+    pub(crate) fn root(&self) -> Result<BoltBucket<'_>, BoltReadError> {
+        Ok(BoltBucket { reader: self, root: self.page(self.header.root, 0)?, nesting: 0 })
     }
 
     /// Reads page `id` and its overflow pages. `parent` is the page that points to it.
-    pub(super) fn page(&self, id: u64, parent: u64) -> Result<Page, ReadError> {
+    pub(super) fn page(&self, id: u64, parent: u64) -> Result<BoltPage, BoltReadError> {
         let pages = self.header.pages;
         if !(HEADER_PAGES..pages).contains(&id) {
-            return Err(ReadError::page(parent, format!("leads to page {id}, and the file has {pages}")));
+            return Err(BoltReadError::page(parent, format!("leads to page {id}, and the file has {pages}")));
         }
         let page_bytes = u64::from(self.header.page_bytes);
         let mut bytes = vec![0; self.header.page_bytes as usize];
         read_at(&self.content, &mut bytes, id * page_bytes)?;
-        let head = Head::decode(&bytes);
-        if head.id != id {
-            return Err(ReadError::page(id, format!("says it is page {}", head.id)));
+        let header = PageHeader::decode(&bytes);
+        if header.id != id {
+            return Err(BoltReadError::page(id, format!("says it is page {}", header.id)));
         }
-        if head.further > 0 {
-            let all = head.pages();
-            let bytes_max = if head.is_branch() { BRANCH_BYTES_MAX } else { LEAF_BYTES_MAX };
+        if header.overflow > 0 {
+            let all = header.pages();
+            let bytes_max = if header.is_branch() { BRANCH_BYTES_MAX } else { LEAF_BYTES_MAX };
             if all > pages - id || all * page_bytes > bytes_max {
-                return Err(ReadError::page(
+                return Err(BoltReadError::page(
                     id,
-                    format!("says it has {} overflow pages, which is too many", head.further),
+                    format!("says it has {} overflow pages, which is too many", header.overflow),
                 ));
             }
             let first = bytes.len();
             bytes.resize(first * usize::try_from(all).expect("within LEAF_BYTES_MAX"), 0);
             read_at(&self.content, &mut bytes[first..], (id + 1) * page_bytes)?;
         }
-        Page::new(id, bytes.into())
+        BoltPage::new(id, bytes.into())
     }
 }
 
 /// A bucket of an open file.
-pub(crate) struct Bucket<'a> {
-    pub(super) reader: &'a Reader,
-    pub(super) root: Page,
+pub(crate) struct BoltBucket<'a> {
+    pub(super) reader: &'a BoltReader,
+    pub(super) root: BoltPage,
     nesting: usize,
 }
 
-impl<'a> Bucket<'a> {
+impl<'a> BoltBucket<'a> {
     /// The records in key order, without nested buckets. Each record keeps its page in memory.
-    pub(crate) fn rows(&self) -> impl Iterator<Item = Result<Row, ReadError>> + use<'a> {
-        Entries::of(self).filter_map(|entry| entry.map(|(row, is_bucket)| (!is_bucket).then_some(row)).transpose())
+    pub(crate) fn records(&self) -> impl Iterator<Item = Result<BoltRecord, BoltReadError>> + use<'a> {
+        BucketEntries::of(self).filter_map(|entry| entry.map(|(record, is_bucket)| (!is_bucket).then_some(record)).transpose())
     }
 
     /// The names of the buckets inside this one.
-    pub(crate) fn buckets(&self) -> impl Iterator<Item = Result<Bytes, ReadError>> + use<'a> {
-        Entries::of(self).filter_map(|entry| entry.map(|(row, is_bucket)| is_bucket.then_some(row.key)).transpose())
+    pub(crate) fn buckets(&self) -> impl Iterator<Item = Result<Bytes, BoltReadError>> + use<'a> {
+        BucketEntries::of(self).filter_map(|entry| entry.map(|(record, is_bucket)| is_bucket.then_some(record.key)).transpose())
     }
 
     /// The value of a key.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BoltReadError> {
         let found = self.find(key)?.filter(|(leaf, index)| !leaf.is_bucket(*index));
-        Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.row(index).1)))
+        Ok(found.map(|(leaf, index)| Bytes::copy_from_slice(&leaf.record(index).1)))
     }
 
     /// The record with the greatest key. `None` for an empty bucket.
-    pub(crate) fn last(&self) -> Result<Option<Row>, ReadError> {
+    pub(crate) fn last(&self) -> Result<Option<BoltRecord>, BoltReadError> {
         let mut page = self.root.clone();
         for _ in 0..LEVELS_MAX {
             let Some(index) = page.count().checked_sub(1) else { return Ok(None) };
-            if page.kind == Kind::Leaf {
-                let (key, value) = page.row(index);
-                return Ok(Some(Row { key, value }));
+            if page.kind == PageKind::Leaf {
+                let (key, value) = page.record(index);
+                return Ok(Some(BoltRecord { key, value }));
             }
             page = self.reader.page(page.child(index), page.id)?;
         }
@@ -175,36 +175,36 @@ impl<'a> Bucket<'a> {
     }
 
     /// The bucket with this name inside this one.
-    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<Bucket<'a>>, ReadError> {
+    pub(crate) fn bucket(&self, name: &[u8]) -> Result<Option<BoltBucket<'a>>, BoltReadError> {
         let Some((leaf, index)) = self.find(name)?.filter(|(leaf, index)| leaf.is_bucket(*index)) else {
             return Ok(None);
         };
-        let wrong = |wrong: &str| ReadError::page(leaf.id, format!("has a bucket {} {wrong}", name.escape_ascii()));
+        let wrong = |wrong: &str| BoltReadError::page(leaf.id, format!("has a bucket {} {wrong}", name.escape_ascii()));
         if self.nesting == NESTING_MAX {
             return Err(wrong("inside too many others"));
         }
-        let value = leaf.row(index).1;
+        let value = leaf.record(index).1;
         if value.len() < BUCKET_BYTES {
             return Err(wrong("without a page"));
         }
         let root = match u64_at(&value, 0) {
             // A small bucket is stored inline in its value, as a page with id 0.
-            0 => Page::new(leaf.id, value.slice(BUCKET_BYTES..))?,
+            0 => BoltPage::new(leaf.id, value.slice(BUCKET_BYTES..))?,
             id => self.reader.page(id, leaf.id)?,
         };
-        Ok(Some(Bucket { reader: self.reader, root, nesting: self.nesting + 1 }))
+        Ok(Some(BoltBucket { reader: self.reader, root, nesting: self.nesting + 1 }))
     }
 
     /// Finds the leaf with the key, and the key's index there.
-    fn find(&self, key: &[u8]) -> Result<Option<(Page, usize)>, ReadError> {
+    fn find(&self, key: &[u8]) -> Result<Option<(BoltPage, usize)>, BoltReadError> {
         let mut page = self.root.clone();
         for _ in 0..LEVELS_MAX {
-            let place = page.search(key);
-            if page.kind == Kind::Leaf {
-                return Ok(place.ok().map(|index| (page, index)));
+            let position = page.search(key);
+            if page.kind == PageKind::Leaf {
+                return Ok(position.ok().map(|index| (page, index)));
             }
             // A child holds the keys from its own first key up to the first key of the next child.
-            let index = place.unwrap_or_else(|next| next.saturating_sub(1));
+            let index = position.unwrap_or_else(|next| next.saturating_sub(1));
             page = self.reader.page(page.child(index), page.id)?;
         }
         Err(too_deep(page.id))
@@ -212,42 +212,42 @@ impl<'a> Bucket<'a> {
 }
 
 /// The error for a page at which the tree still has no leaf.
-pub(super) fn too_deep(page: u64) -> ReadError {
-    ReadError::page(page, format!("lies below {LEVELS_MAX} branches, which is too deep"))
+pub(super) fn too_deep(page: u64) -> BoltReadError {
+    BoltReadError::page(page, format!("lies below {LEVELS_MAX} branches, which is too deep"))
 }
 
 /// Chooses the header like bbolt, which takes the valid one of the latest transaction. The page size comes from the
 /// first header, or from the offset at which a second one is found.
-fn newest_header(file: &Plaintext) -> Result<Header, ReadError> {
+fn newest_header(file: &Plaintext) -> Result<BoltHeader, BoltReadError> {
     match header_at(file, 0)? {
         Ok(first) => {
             let second = header_at(file, u64::from(first.page_bytes))?.ok();
             let newer = second.filter(|second| second.transaction > first.transaction);
-            Ok(newer.map_or(first, |newer| Header { page_bytes: first.page_bytes, ..newer }))
+            Ok(newer.map_or(first, |newer| BoltHeader { page_bytes: first.page_bytes, ..newer }))
         }
         Err(wrong) => {
-            for offset in Header::second_offsets() {
+            for offset in BoltHeader::second_offsets() {
                 match header_at(file, offset)? {
                     Ok(second) if u64::from(second.page_bytes) == offset => return Ok(second),
                     Ok(_) | Err(_) => {}
                 }
             }
-            Err(ReadError::file(wrong))
+            Err(BoltReadError::file(wrong))
         }
     }
 }
 
 /// Reads the header in the page at this offset. The inner error says what is wrong with it.
-fn header_at(file: &Plaintext, offset: u64) -> Result<Result<Header, String>, ReadError> {
-    let mut bytes = [0; PAGE_HEAD_BYTES + Header::BYTES];
+fn header_at(file: &Plaintext, offset: u64) -> Result<Result<BoltHeader, String>, BoltReadError> {
+    let mut bytes = [0; PAGE_HEADER_BYTES + BoltHeader::BYTES];
     match file.read_exact_at(&mut bytes, offset) {
         Ok(()) => {}
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(Err("is no bbolt database".to_owned())),
-        Err(source) => return Err(ReadError::Io { offset, source }),
+        Err(source) => return Err(BoltReadError::Io { offset, source }),
     }
-    Ok(Header::decode(bytes[PAGE_HEAD_BYTES..].try_into().expect("the rest is a header")))
+    Ok(BoltHeader::decode(bytes[PAGE_HEADER_BYTES..].try_into().expect("the rest is a header")))
 }
 
-fn read_at(file: &Plaintext, bytes: &mut [u8], offset: u64) -> Result<(), ReadError> {
-    file.read_exact_at(bytes, offset).map_err(|source: io::Error| ReadError::Io { offset, source })
+fn read_at(file: &Plaintext, bytes: &mut [u8], offset: u64) -> Result<(), BoltReadError> {
+    file.read_exact_at(bytes, offset).map_err(|source: io::Error| BoltReadError::Io { offset, source })
 }

@@ -1,6 +1,6 @@
 //! Writes files and reads them back. The submodules test against a real etcd, and with corrupt files.
 
-mod damage;
+mod corruption;
 mod etcd;
 mod mutation;
 
@@ -8,56 +8,56 @@ use std::io::Write as _;
 
 use proptest::prelude::*;
 
-use super::draft::{Content, Draft};
-use super::format::{BUCKET_BYTES, HEADER_PAGES, Header, Kind, PAGE_HEAD_BYTES};
-use super::page::Page;
+use super::draft::{EntryContent, PageBuilder};
+use super::format::{BUCKET_BYTES, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES};
+use super::page::BoltPage;
 use super::plan::PAGE_BYTES;
-use super::{Bucket, Hashed, Plan, ReadError, Reader, Room, WriteError, Writer};
+use super::{BoltBucket, HashingWriter, FileLayout, BoltReadError, BoltReader, RecordSize, BoltWriteError, BoltWriter};
 
-type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Writes a file with these buckets.
-fn written(buckets: &[(&str, Rows)]) -> Vec<u8> {
-    let mut plan = Plan::default();
-    for (name, rows) in buckets {
+fn written(buckets: &[(&str, Records)]) -> Vec<u8> {
+    let mut plan = FileLayout::default();
+    for (name, records) in buckets {
         plan.bucket(name);
-        rows.iter().for_each(|(key, value)| plan.row(Room::of(key, value)));
+        records.iter().for_each(|(key, value)| plan.record(RecordSize::of(key, value)));
     }
     let bytes = plan.file_bytes();
-    let mut writer = Writer::new(plan, Vec::new()).unwrap();
-    for (name, rows) in buckets {
+    let mut writer = BoltWriter::new(plan, Vec::new()).unwrap();
+    for (name, records) in buckets {
         writer.bucket(name).unwrap();
-        rows.iter().for_each(|(key, value)| writer.row(Room::of(key, value), key, value).unwrap());
+        records.iter().for_each(|(key, value)| writer.record(RecordSize::of(key, value), key, value).unwrap());
     }
     let file = writer.finish().unwrap();
     assert_eq!(file.len() as u64, bytes);
     file
 }
 
-fn opened(bytes: &[u8]) -> Reader {
+fn opened(bytes: &[u8]) -> BoltReader {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
-    Reader::open(file).unwrap()
+    BoltReader::open(file).unwrap()
 }
 
-fn rows_of(bucket: &Bucket<'_>) -> Rows {
-    bucket.rows().map(|row| row.unwrap()).map(|row| (row.key.to_vec(), row.value.to_vec())).collect()
+fn records_of(bucket: &BoltBucket<'_>) -> Records {
+    bucket.records().map(|record| record.unwrap()).map(|record| (record.key.to_vec(), record.value.to_vec())).collect()
 }
 
-fn bucket<'a>(reader: &'a Reader, name: &str) -> Bucket<'a> {
+fn bucket<'a>(reader: &'a BoltReader, name: &str) -> BoltBucket<'a> {
     reader.root().unwrap().bucket(name.as_bytes()).unwrap().unwrap()
 }
 
 /// Checks bbolt's rules for a file (`Tx.Check`, `node.rebalance`). No page may be referenced twice, and no branch may have a
 /// single child. Returns the number of free pages.
-fn free_pages(reader: &Reader, pages: u64) -> u64 {
-    fn visit(reader: &Reader, page: &Page, seen: &mut [bool]) {
+fn free_pages(reader: &BoltReader, pages: u64) -> u64 {
+    fn visit(reader: &BoltReader, page: &BoltPage, seen: &mut [bool]) {
         for id in page.pages() {
             assert!(!std::mem::replace(&mut seen[usize::try_from(id).unwrap()], true), "page {id} is referenced twice");
         }
-        assert!(page.kind == Kind::Leaf || page.count() > 1, "page {} has a single child", page.id);
+        assert!(page.kind == PageKind::Leaf || page.count() > 1, "page {} has a single child", page.id);
         for index in 0..page.count() {
-            if page.kind == Kind::Branch {
+            if page.kind == PageKind::Branch {
                 let child = reader.page(page.child(index), page.id).unwrap();
                 assert_eq!(page.key(index), child.key(0));
                 visit(reader, &child, seen);
@@ -74,17 +74,17 @@ fn free_pages(reader: &Reader, pages: u64) -> u64 {
     seen.iter().filter(|seen| !**seen).count() as u64
 }
 
-fn check(buckets: &[(&str, Rows)]) {
+fn check(buckets: &[(&str, Records)]) {
     let file = written(buckets);
     let reader = opened(&file);
     let names: Vec<_> = reader.root().unwrap().buckets().map(|name| name.unwrap()).collect();
     let mut expected: Vec<_> = buckets.iter().map(|(name, _)| name.as_bytes()).collect();
     expected.sort_unstable();
     assert_eq!(names, expected);
-    for (name, rows) in buckets {
+    for (name, records) in buckets {
         let bucket = bucket(&reader, name);
-        assert!(rows_of(&bucket) == *rows, "bucket {name} came back changed");
-        for (key, value) in rows.iter().step_by(rows.len() / 10 + 1) {
+        assert!(records_of(&bucket) == *records, "bucket {name} came back changed");
+        for (key, value) in records.iter().step_by(records.len() / 10 + 1) {
             assert!(bucket.get(key).unwrap().unwrap() == value, "a value of {name} came back changed");
             assert_eq!(bucket.get(&[key.as_slice(), b"\0"].concat()).unwrap(), None);
         }
@@ -98,10 +98,10 @@ fn lengths() -> impl Strategy<Value = usize> {
     prop_oneof![4 => 0_usize..400, 1 => 400_usize..9_000, 1 => around_pages, 1 => Just(PAGE_BYTES / 2 - 20)]
 }
 
-fn rows(count: impl Into<prop::collection::SizeRange>) -> impl Strategy<Value = Rows> {
-    let row = (lengths(), lengths(), any::<u8>());
-    prop::collection::vec(row, count).prop_map(|rows| {
-        let numbered = rows.into_iter().enumerate();
+fn records(count: impl Into<prop::collection::SizeRange>) -> impl Strategy<Value = Records> {
+    let record = (lengths(), lengths(), any::<u8>());
+    prop::collection::vec(record, count).prop_map(|records| {
+        let numbered = records.into_iter().enumerate();
         numbered.map(|(number, (key, value, fill))| (key_of(number, key), vec![fill; value])).collect()
     })
 }
@@ -116,32 +116,32 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_was_written_is_read(first in rows(0..300), second in rows(0..5)) {
+    fn what_was_written_is_read(first in records(0..300), second in records(0..5)) {
         check(&[("second", second), ("empty", Vec::new()), ("first", first)]);
     }
 
     #[test]
-    fn rooms_may_be_too_large_and_rows_missing(rows in rows(1..300), extra in 0_usize..30, missing in 1_usize..5) {
-        let room = |key: &[u8], value: &[u8]| Room { key: key.len(), value: value.len() + extra };
-        let mut plan = Plan::default();
+    fn sizes_may_be_too_large_and_records_missing(records in records(1..300), extra in 0_usize..30, missing in 1_usize..5) {
+        let size = |key: &[u8], value: &[u8]| RecordSize { key: key.len(), value: value.len() + extra };
+        let mut plan = FileLayout::default();
         plan.bucket("a");
-        rows.iter().for_each(|(key, value)| plan.row(room(key, value)));
+        records.iter().for_each(|(key, value)| plan.record(size(key, value)));
         let bytes = plan.file_bytes();
-        let mut writer = Writer::new(plan, Vec::new()).unwrap();
+        let mut writer = BoltWriter::new(plan, Vec::new()).unwrap();
         writer.bucket("a").unwrap();
-        let mut kept = Rows::new();
-        for (number, (key, value)) in rows.into_iter().enumerate() {
+        let mut kept = Records::new();
+        for (number, (key, value)) in records.into_iter().enumerate() {
             if number / 20 % missing == 0 {
-                writer.row(room(&key, &value), &key, &value).unwrap();
+                writer.record(size(&key, &value), &key, &value).unwrap();
                 kept.push((key, value));
             } else {
-                writer.skip(room(&key, &value)).unwrap();
+                writer.skip(size(&key, &value)).unwrap();
             }
         }
         let file = writer.finish().unwrap();
         prop_assert_eq!(file.len() as u64, bytes);
         let reader = opened(&file);
-        prop_assert!(rows_of(&bucket(&reader, "a")) == kept);
+        prop_assert!(records_of(&bucket(&reader, "a")) == kept);
         free_pages(&reader, (file.len() / PAGE_BYTES) as u64);
     }
 }
@@ -151,8 +151,8 @@ fn every_count_of_children_makes_a_tree_without_free_pages() {
     // The longest keys give a branch three children, the least number. etcd's revisions give it 120.
     for (key_bytes, counts) in [(1_300, 1..200), (18, 1..200), (18, 14_390..14_410)] {
         for count in counts {
-            let rows: Rows = (0..count).map(|number| (key_of(number, key_bytes), vec![7; 4_000])).collect();
-            let file = written(&[("a", rows)]);
+            let records: Records = (0..count).map(|number| (key_of(number, key_bytes), vec![7; 4_000])).collect();
+            let file = written(&[("a", records)]);
             let reader = opened(&file);
             assert_eq!(free_pages(&reader, (file.len() / PAGE_BYTES) as u64), 0, "{count} rows, keys of {key_bytes}");
         }
@@ -160,39 +160,39 @@ fn every_count_of_children_makes_a_tree_without_free_pages() {
 }
 
 #[test]
-fn a_file_of_nothing_is_read() {
+fn an_empty_file_is_read() {
     check(&[]);
 }
 
 #[test]
-fn a_million_rows_are_read() {
-    let rows = (0..1_000_000_usize).map(|number| (key_of(number, 17), vec![b'v'; number % 50])).collect();
-    check(&[("key", rows)]);
+fn a_million_records_are_read() {
+    let records = (0..1_000_000_usize).map(|number| (key_of(number, 17), vec![b'v'; number % 50])).collect();
+    check(&[("key", records)]);
 }
 
 #[test]
 fn many_buckets_need_a_longer_list() {
     let names: Vec<String> = (0..200).map(|number| format!("bucket {number}")).collect();
-    let buckets: Vec<(&str, Rows)> =
+    let buckets: Vec<(&str, Records)> =
         names.iter().map(|name| (name.as_str(), vec![(b"a".to_vec(), Vec::new())])).collect();
     check(&buckets);
 }
 
 #[test]
-fn large_rows_waste_little() {
+fn large_records_waste_little() {
     for value_bytes in [100, 600, 1_000, 1_400, 2_050, 3_000, 4_096, 5_000, 9_000, 30_000] {
-        let rows: Rows = (0..1_000).map(|number| (key_of(number, 17), vec![1; value_bytes])).collect();
-        let content = rows.len() * (16 + 17 + value_bytes);
-        let leaves = written(&[("key", rows)]).len() - 5 * PAGE_BYTES;
+        let records: Records = (0..1_000).map(|number| (key_of(number, 17), vec![1; value_bytes])).collect();
+        let content = records.len() * (16 + 17 + value_bytes);
+        let leaves = written(&[("key", records)]).len() - 5 * PAGE_BYTES;
         assert!(leaves * 100 < content * 113, "{content} bytes in rows of {value_bytes} take {leaves}");
     }
 }
 
 #[test]
-fn a_hash_behind_the_file_is_checked() {
+fn the_trailing_hash_is_checked() {
     let file = written(&[("a", vec![(b"key".to_vec(), b"value".to_vec())])]);
     assert!(!opened(&file).check_hash().unwrap());
-    let mut hashed = Hashed::new(Vec::new());
+    let mut hashed = HashingWriter::new(Vec::new());
     hashed.write_all(&file).unwrap();
     let (mut file, hash) = hashed.finish();
     file.extend_from_slice(&hash);
@@ -205,31 +205,31 @@ fn a_hash_behind_the_file_is_checked() {
 #[test]
 fn content_that_differs_from_the_plan_is_refused() {
     let planned = || {
-        let mut plan = Plan::default();
+        let mut plan = FileLayout::default();
         plan.bucket("a");
-        plan.row(Room { key: 1, value: 1 });
+        plan.record(RecordSize { key: 1, value: 1 });
         plan.bucket("b");
-        Writer::new(plan, Vec::new()).unwrap()
+        BoltWriter::new(plan, Vec::new()).unwrap()
     };
-    let refusal = |done: Result<(), WriteError>| done.unwrap_err().to_string();
-    let room = Room { key: 1, value: 1 };
+    let refusal = |done: Result<(), BoltWriteError>| done.unwrap_err().to_string();
+    let size = RecordSize { key: 1, value: 1 };
 
     let mut writer = planned();
     assert_eq!(refusal(writer.bucket("b")), "writing a snapshot: bucket b is not the next one planned");
     let mut writer = planned();
     writer.bucket("a").unwrap();
-    writer.row(room, b"b", b"").unwrap();
+    writer.record(size, b"b", b"").unwrap();
     assert!(
-        refusal(writer.row(room, b"b", b""))
+        refusal(writer.record(size, b"b", b""))
             .ends_with("bucket a: record b of 1 and 0 bytes does not come after the one before it")
     );
-    assert!(refusal(writer.row(room, b"cc", b"")).ends_with("was planned with 1 and 1 bytes"));
-    assert!(refusal(writer.row(room, b"", b"")).ends_with("is of a size that bbolt does not take"));
+    assert!(refusal(writer.record(size, b"cc", b"")).ends_with("was planned with 1 and 1 bytes"));
+    assert!(refusal(writer.record(size, b"", b"")).ends_with("is of a size that bbolt does not take"));
     assert!(refusal(writer.finish().map(drop)).contains("1 of 2 buckets"));
     let mut writer = planned();
     writer.bucket("a").unwrap();
     for key in 0..=255 {
-        writer.row(Room { key: 1, value: 4_000 }, &[key], &[0; 4_000]).unwrap();
+        writer.record(RecordSize { key: 1, value: 4_000 }, &[key], &[0; 4_000]).unwrap();
     }
     writer.bucket("b").unwrap();
     assert!(refusal(writer.finish().map(drop)).ends_with("2 of 2 buckets take 262 pages, where 4 were planned"));

@@ -1,11 +1,11 @@
-//! Writes a file from front to back, in the layout of a [`Plan`].
+//! Writes a file from front to back, in the layout of a [`FileLayout`].
 
 use std::io::{self, Write};
 
-use super::draft::{Content, Draft};
-use super::error::WriteError;
-use super::format::{BUCKET_BYTES, HEADER_KIND, HEADER_PAGES, Header, Kind, PAGE_HEAD_BYTES};
-use super::plan::{LeafRoom, PAGE_BYTES, Plan, Room};
+use super::draft::{EntryContent, PageBuilder};
+use super::error::BoltWriteError;
+use super::format::{BUCKET_BYTES, HEADER_KIND, HEADER_PAGES, BoltHeader, PageKind, PAGE_HEADER_BYTES};
+use super::plan::{LeafFill, PAGE_BYTES, FileLayout, RecordSize};
 
 /// The longest key in bytes. bbolt refuses longer ones (`MaxKeySize`).
 const KEY_BYTES_MAX: usize = 32_768;
@@ -16,58 +16,58 @@ const KEY_BYTES_SHOWN: usize = 100;
 
 /// Writes the planned records as pages, bucket by bucket. Holds one leaf, and the children of one branch for each level of the
 /// tree. That takes some 100 KiB and twice the largest record.
-pub(crate) struct Writer<W> {
-    plan: Plan,
+pub(crate) struct BoltWriter<W> {
+    plan: FileLayout,
     /// The root pages of the complete buckets.
     roots: Vec<u64>,
     /// The bucket that is being written.
-    tree: Option<Tree>,
-    pages: Pages<W>,
+    tree: Option<TreeBuilder>,
+    pages: PageWriter<W>,
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> BoltWriter<W> {
     /// Makes a writer and writes the headers.
-    pub(crate) fn new(plan: Plan, out: W) -> Result<Writer<W>, WriteError> {
-        let mut pages = Pages { out, next: 0, buffer: Vec::new() };
+    pub(crate) fn new(plan: FileLayout, out: W) -> Result<BoltWriter<W>, BoltWriteError> {
+        let mut pages = PageWriter { out, next: 0, buffer: Vec::new() };
         let page_bytes = u32::try_from(PAGE_BYTES).expect("4096");
         for id in 0..HEADER_PAGES {
             // bbolt writes its next header, of transaction 3, over page 1. So page 1 must have the older of the two
             // headers.
             let transaction = 2 - id;
-            pages.write_header(&Header { page_bytes, root: plan.list_page(), pages: plan.pages(), transaction })?;
+            pages.write_header(&BoltHeader { page_bytes, root: plan.list_page(), pages: plan.pages(), transaction })?;
         }
-        Ok(Writer { plan, roots: Vec::new(), tree: None, pages })
+        Ok(BoltWriter { plan, roots: Vec::new(), tree: None, pages })
     }
 
     /// Begins a bucket. It must be the next one of the plan.
-    pub(crate) fn bucket(&mut self, name: &str) -> Result<(), WriteError> {
+    pub(crate) fn bucket(&mut self, name: &str) -> Result<(), BoltWriteError> {
         self.close_bucket()?;
         let planned = self.plan.buckets.get(self.roots.len()).filter(|planned| planned.name == name);
         let Some(planned) = planned else {
-            return Err(WriteError::Content(format!("bucket {name} is not the next one planned")));
+            return Err(BoltWriteError::Content(format!("bucket {name} is not the next one planned")));
         };
-        self.tree = Some(Tree::new(planned.children_max()));
+        self.tree = Some(TreeBuilder::new(planned.children_max()));
         Ok(())
     }
 
-    /// Writes a record into the last bucket. `room` must be the same as in the plan.
+    /// Writes a record into the last bucket. `size` must be the same as in the plan.
     ///
     /// # Errors
     /// Returns `Content` if the record is larger than planned, is out of order, or has a size that bbolt refuses.
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub(crate) fn row(&mut self, room: Room, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
-        self.skip(room)?;
+    pub(crate) fn record(&mut self, size: RecordSize, key: &[u8], value: &[u8]) -> Result<(), BoltWriteError> {
+        self.skip(size)?;
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
-        if let Some(wrong) = tree.objection(room, key, value) {
+        if let Some(reason) = tree.check_record(size, key, value) {
             let (bucket, start) = (&self.plan.buckets[self.roots.len()].name, &key[..key.len().min(KEY_BYTES_SHOWN)]);
             let row = format!("record {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
-            return Err(WriteError::Content(format!("bucket {bucket}: {row} {wrong}")));
+            return Err(BoltWriteError::Content(format!("bucket {bucket}: {row} {reason}")));
         }
         tree.last_key.clear();
         tree.last_key.extend_from_slice(key);
-        tree.leaf.add(key, value, Content::Value);
+        tree.leaf.add(key, value, EntryContent::Value);
         Ok(())
     }
 
@@ -75,23 +75,23 @@ impl<W: Write> Writer<W> {
     ///
     /// # Panics
     /// Panics before the first bucket.
-    pub(crate) fn skip(&mut self, room: Room) -> Result<(), WriteError> {
+    pub(crate) fn skip(&mut self, size: RecordSize) -> Result<(), BoltWriteError> {
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
-        if tree.room.take_in(room).is_some() {
+        if tree.size.add(size).is_some() {
             tree.write_leaf(&mut self.pages)?;
         }
         Ok(())
     }
 
     /// Writes the rest of the file, with the list of buckets last. Returns the inner writer.
-    pub(crate) fn finish(mut self) -> Result<W, WriteError> {
+    pub(crate) fn finish(mut self) -> Result<W, BoltWriteError> {
         self.close_bucket()?;
         let (written, planned) = (self.roots.len(), self.plan.buckets.len());
         let list_page = self.plan.list_page();
         if written < planned || self.pages.next > list_page {
             let next = self.pages.next;
-            let wrong = format!("{written} of {planned} buckets take {next} pages, where {list_page} were planned");
-            return Err(WriteError::Content(wrong));
+            let reason = format!("{written} of {planned} buckets take {next} pages, where {list_page} were planned");
+            return Err(BoltWriteError::Content(reason));
         }
         while self.pages.next < list_page {
             self.pages.write_free()?;
@@ -99,17 +99,17 @@ impl<W: Write> Writer<W> {
         let names = self.plan.buckets.iter().map(|bucket| bucket.name.as_bytes());
         let mut buckets: Vec<(&[u8], u64)> = names.zip(self.roots).collect();
         buckets.sort_unstable();
-        let mut list = Draft::default();
+        let mut list = PageBuilder::default();
         for (name, root) in buckets {
             let mut value = [0; BUCKET_BYTES];
             value[..8].copy_from_slice(&root.to_le_bytes());
-            list.add(name, &value, Content::Bucket);
+            list.add(name, &value, EntryContent::Bucket);
         }
-        self.pages.write(&mut list, Kind::Leaf)?;
+        self.pages.write(&mut list, PageKind::Leaf)?;
         Ok(self.pages.out)
     }
 
-    fn close_bucket(&mut self) -> Result<(), WriteError> {
+    fn close_bucket(&mut self) -> Result<(), BoltWriteError> {
         if let Some(tree) = self.tree.take() {
             self.roots.push(tree.close(&mut self.pages)?);
         }
@@ -118,50 +118,50 @@ impl<W: Write> Writer<W> {
 }
 
 /// A bucket under construction.
-struct Tree {
+struct TreeBuilder {
     children_max: usize,
-    room: LeafRoom,
-    leaf: Draft,
+    size: LeafFill,
+    leaf: PageBuilder,
     last_key: Vec<u8>,
     /// Pages without a parent, by level. The leaves come first, then the branches over them, and so on.
-    levels: Vec<Vec<Child>>,
+    levels: Vec<Vec<ChildPage>>,
 }
 
-struct Child {
+struct ChildPage {
     first_key: Vec<u8>,
     page: u64,
 }
 
-impl Tree {
-    fn new(children_max: usize) -> Tree {
-        let (room, leaf) = (LeafRoom::default(), Draft::default());
-        Tree { children_max, room, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
+impl TreeBuilder {
+    fn new(children_max: usize) -> TreeBuilder {
+        let (size, leaf) = (LeafFill::default(), PageBuilder::default());
+        TreeBuilder { children_max, size, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
     }
 
     /// The reason why a record can't be written next, if any.
-    fn objection(&self, room: Room, key: &[u8], value: &[u8]) -> Option<String> {
+    fn check_record(&self, size: RecordSize, key: &[u8], value: &[u8]) -> Option<String> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
             return Some("is of a size that bbolt does not take".to_owned());
         }
-        if key.len() > room.key || value.len() > room.value {
-            return Some(format!("was planned with {} and {} bytes", room.key, room.value));
+        if key.len() > size.key || value.len() > size.value {
+            return Some(format!("was planned with {} and {} bytes", size.key, size.value));
         }
         (key <= self.last_key.as_slice()).then(|| "does not come after the one before it".to_owned())
     }
 
-    fn write_leaf(&mut self, pages: &mut Pages<impl Write>) -> io::Result<()> {
+    fn write_leaf(&mut self, pages: &mut PageWriter<impl Write>) -> io::Result<()> {
         // The leaf is empty if all its records were skipped. bbolt has no use for an empty leaf.
         if self.leaf.is_empty() {
             return Ok(());
         }
         let first_key = self.leaf.first_key().to_vec();
-        let page = pages.write(&mut self.leaf, Kind::Leaf)?;
-        self.add(0, Child { first_key, page }, pages)
+        let page = pages.write(&mut self.leaf, PageKind::Leaf)?;
+        self.add(0, ChildPage { first_key, page }, pages)
     }
 
     /// Adds a page to a level. Once the level has one child too many, writes a branch and leaves two children for the
     /// next one.
-    fn add(&mut self, level: usize, child: Child, pages: &mut Pages<impl Write>) -> io::Result<()> {
+    fn add(&mut self, level: usize, child: ChildPage, pages: &mut PageWriter<impl Write>) -> io::Result<()> {
         if level == self.levels.len() {
             self.levels.push(Vec::new());
         }
@@ -173,21 +173,21 @@ impl Tree {
     }
 
     /// Writes a branch over the first `count` pages of a level. The branch becomes a page of the next level.
-    fn write_branch(&mut self, level: usize, count: usize, pages: &mut Pages<impl Write>) -> io::Result<()> {
-        let mut branch = Draft::default();
+    fn write_branch(&mut self, level: usize, count: usize, pages: &mut PageWriter<impl Write>) -> io::Result<()> {
+        let mut branch = PageBuilder::default();
         for child in self.levels[level].drain(..count) {
-            branch.add(&child.first_key, &[], Content::Child(child.page));
+            branch.add(&child.first_key, &[], EntryContent::Child(child.page));
         }
         let first_key = branch.first_key().to_vec();
-        let page = pages.write(&mut branch, Kind::Branch)?;
-        self.add(level + 1, Child { first_key, page }, pages)
+        let page = pages.write(&mut branch, PageKind::Branch)?;
+        self.add(level + 1, ChildPage { first_key, page }, pages)
     }
 
     /// Writes the last leaf and the open branches. Returns the root page.
-    fn close(mut self, pages: &mut Pages<impl Write>) -> io::Result<u64> {
+    fn close(mut self, pages: &mut PageWriter<impl Write>) -> io::Result<u64> {
         self.write_leaf(pages)?;
         if self.levels[0].is_empty() {
-            return pages.write(&mut self.leaf, Kind::Leaf);
+            return pages.write(&mut self.leaf, PageKind::Leaf);
         }
         let mut level = 0;
         loop {
@@ -201,26 +201,26 @@ impl Tree {
 }
 
 /// The output. Numbers the pages in the order in which they come.
-struct Pages<W> {
+struct PageWriter<W> {
     out: W,
     next: u64,
     buffer: Vec<u8>,
 }
 
-impl<W: Write> Pages<W> {
+impl<W: Write> PageWriter<W> {
     /// Writes a page and empties the draft. Returns the page's number.
-    fn write(&mut self, draft: &mut Draft, kind: Kind) -> io::Result<u64> {
+    fn write(&mut self, draft: &mut PageBuilder, kind: PageKind) -> io::Result<u64> {
         let id = self.next;
-        draft.take(kind, id, &mut self.buffer);
+        draft.encode_into(kind, id, &mut self.buffer);
         self.write_buffer()?;
         Ok(id)
     }
 
-    fn write_header(&mut self, header: &Header) -> io::Result<()> {
+    fn write_header(&mut self, header: &BoltHeader) -> io::Result<()> {
         self.buffer.clear();
         self.buffer.extend_from_slice(&self.next.to_le_bytes());
         self.buffer.extend_from_slice(&HEADER_KIND.to_le_bytes());
-        self.buffer.resize(PAGE_HEAD_BYTES, 0);
+        self.buffer.resize(PAGE_HEADER_BYTES, 0);
         self.buffer.extend_from_slice(&header.encode());
         self.write_buffer()
     }

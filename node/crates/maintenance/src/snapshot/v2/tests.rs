@@ -8,29 +8,29 @@ use kuorum_proto::raftpb::{ConfChange, ConfChangeType, ConfState, SnapshotMetada
 use kuorum_wal::{FileDisk, HardState, Log, LogOptions, Metadata, SnapshotMark};
 use serde_json::{Value, json};
 
-use super::super::bolt::{Plan, Room, Writer};
-use super::super::{DATABASE, Stopped};
+use super::super::bolt::{FileLayout, RecordSize, BoltWriter};
+use super::super::{DATABASE_FILE, EtcdDataDir};
 use super::*;
 
 const TERM: Term = Term::new(2);
 
-struct Etcd {
+struct FakeEtcd {
     dir: tempfile::TempDir,
     log: Log,
     /// The last entry in the database.
     applied: Index,
     /// The ids in the buckets `members` and `members_removed`.
-    rows: [Vec<u64>; 2],
+    records: [Vec<u64>; 2],
 }
 
-impl Etcd {
+impl FakeEtcd {
     /// Makes member 1 of a cluster that was restored from one of 7 and 8. That one had removed a member 2.
-    fn new() -> Etcd {
+    fn new() -> FakeEtcd {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(FileDisk::open(&dir.path().join("wal")).unwrap());
         let options = LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() };
         let log = Log::create(disk, Metadata { node_id: 1, cluster_id: 1, data_dir: 0 }, options);
-        Etcd { dir, log: log.unwrap(), applied: Index::new(0), rows: [vec![7, 8], vec![2]] }
+        FakeEtcd { dir, log: log.unwrap(), applied: Index::new(0), records: [vec![7, 8], vec![2]] }
     }
 
     fn append(&mut self, kind: EntryKind, data: Vec<u8>) {
@@ -54,7 +54,7 @@ impl Etcd {
         self.change(ConfChangeType::ConfChangeAddLearnerNode, id, json!({"peerURLs": [url], "isLearner": true}));
     }
 
-    fn ask(&mut self, request: &Request) {
+    fn propose(&mut self, request: &V2Request) {
         self.append(EntryKind::Normal, request.encode_to_vec());
     }
 
@@ -89,28 +89,28 @@ impl Etcd {
         path
     }
 
-    fn stopped(&self, bytes_max: u64) -> Stopped {
+    fn stopped(&self, bytes_max: u64) -> EtcdDataDir {
         let member = |id: &u64| etcd::member(&Member::unstarted(MemberId(*id), vec![format!("old{id}")], false));
         let removed = |id: &u64| (etcd::member_key(MemberId(*id)), etcd::REMOVED.to_vec());
         let buckets: [(&str, Vec<_>); 5] = [
             (etcd::CLUSTER, vec![(etcd::CLUSTER_VERSION.to_vec(), b"3.4.0".to_vec())]),
             (etcd::KEY, Vec::new()),
-            (etcd::MEMBERS, self.rows[0].iter().map(member).collect()),
-            (etcd::MEMBERS_REMOVED, self.rows[1].iter().map(removed).collect()),
+            (etcd::MEMBERS, self.records[0].iter().map(member).collect()),
+            (etcd::MEMBERS_REMOVED, self.records[1].iter().map(removed).collect()),
             (etcd::META, vec![(etcd::CONSISTENT_INDEX.to_vec(), self.applied.get().to_be_bytes().to_vec())]),
         ];
-        let mut plan = Plan::default();
-        for (name, rows) in &buckets {
+        let mut plan = FileLayout::default();
+        for (name, records) in &buckets {
             plan.bucket(name);
-            rows.iter().for_each(|(key, value)| plan.row(Room::of(key, value)));
+            records.iter().for_each(|(key, value)| plan.record(RecordSize::of(key, value)));
         }
-        let mut writer = Writer::new(plan, Vec::new()).unwrap();
-        for (name, rows) in &buckets {
+        let mut writer = BoltWriter::new(plan, Vec::new()).unwrap();
+        for (name, records) in &buckets {
             writer.bucket(name).unwrap();
-            rows.iter().for_each(|(key, value)| writer.row(Room::of(key, value), key, value).unwrap());
+            records.iter().for_each(|(key, value)| writer.record(RecordSize::of(key, value), key, value).unwrap());
         }
-        fs::write(self.dir.path().join(DATABASE), writer.finish().unwrap()).unwrap();
-        Stopped::open(self.dir.path(), &self.dir.path().join("wal"), bytes_max).unwrap()
+        fs::write(self.dir.path().join(DATABASE_FILE), writer.finish().unwrap()).unwrap();
+        EtcdDataDir::open(self.dir.path(), &self.dir.path().join("wal"), bytes_max).unwrap()
     }
 
     /// Compares the entry, the members and the removed ones, however many entries memory holds.
@@ -143,13 +143,13 @@ fn node(tree: &Value) -> Value {
     }
 }
 
-fn request(method: &str, path: &str) -> Request {
-    Request { method: method.to_owned(), path: path.to_owned().into(), ..Request::default() }
+fn request(method: &str, path: &str) -> V2Request {
+    V2Request { method: method.to_owned(), path: path.to_owned().into(), ..V2Request::default() }
 }
 
 #[test]
-fn members_are_those_of_the_snap_file_and_the_changes_behind_it() {
-    let mut etcd = Etcd::new();
+fn members_come_from_the_snap_file_and_later_changes() {
+    let mut etcd = FakeEtcd::new();
     [(1, "a"), (2, "b"), (3, "c")].into_iter().for_each(|(id, url)| etcd.add(id, url));
     etcd.save([&[(1, "a"), (2, "b"), (3, "c")], &[]], &[], &json!({}));
     etcd.check("3: 1=m1@a, 2=m2@b, 3=m3@c; []");
@@ -157,7 +157,7 @@ fn members_are_those_of_the_snap_file_and_the_changes_behind_it() {
     etcd.change(ConfChangeType::ConfChangeRemoveNode, 3, json!({}));
     etcd.change(ConfChangeType::ConfChangeUpdateNode, 2, json!({"peerURLs": ["moved"]}));
     etcd.add_learner(4, "d");
-    etcd.ask(&Request { value: r#"{"name":"fourth"}"#.into(), ..request("PUT", "/0/members/4/attributes") });
+    etcd.propose(&V2Request { value: r#"{"name":"fourth"}"#.into(), ..request("PUT", "/0/members/4/attributes") });
     // etcd refuses these: a second learner, a URL that is taken, and an id that was removed.
     etcd.add_learner(5, "e");
     etcd.add(6, "a");
@@ -170,8 +170,8 @@ fn members_are_those_of_the_snap_file_and_the_changes_behind_it() {
 }
 
 #[test]
-fn changes_behind_a_write_that_the_database_lacks_are_left_to_the_log() {
-    let mut etcd = Etcd::new();
+fn changes_after_a_write_that_the_database_lacks_are_left_to_the_wal() {
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     etcd.add(2, "b");
     etcd.check("2: 1=@a, 2=@b; []");
@@ -183,17 +183,17 @@ fn changes_behind_a_write_that_the_database_lacks_are_left_to_the_log() {
 
 #[test]
 fn a_second_learner_counts_if_etcd_has_written_it() {
-    let mut etcd = Etcd::new();
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     etcd.add_learner(3, "c");
     etcd.add_learner(4, "d");
-    etcd.rows[0] = vec![1, 3, 4];
+    etcd.records[0] = vec![1, 3, 4];
     etcd.check("3: 1=@a, 3=@c learner, 4=@d learner; []");
 }
 
 #[test]
-fn a_damaged_snap_file_is_passed_over() {
-    let mut etcd = Etcd::new();
+fn a_corrupt_snap_file_is_skipped() {
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     let older = etcd.save([&[(1, "a")], &[]], &[], &json!({}));
     etcd.add_learner(3, "c");
@@ -212,7 +212,7 @@ fn a_damaged_snap_file_is_passed_over() {
 
 #[test]
 fn members_are_not_guessed_across_a_gap_in_the_log() {
-    let mut etcd = Etcd::new();
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     etcd.save([&[(1, "a")], &[]], &[], &json!({}));
     // The leader sends its store.
@@ -227,10 +227,10 @@ fn members_are_not_guessed_across_a_gap_in_the_log() {
 
 #[test]
 fn keys_of_the_v2_api_are_found_in_the_snap_file_and_the_log() {
-    let mut etcd = Etcd::new();
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
-    etcd.ask(&request("PUT", "/0/version"));
-    etcd.ask(&request("QGET", "/1/read"));
+    etcd.propose(&request("PUT", "/0/version"));
+    etcd.propose(&request("QGET", "/1/read"));
     etcd.put();
     assert_eq!(etcd.keys(), [""; 0]);
 
@@ -240,18 +240,18 @@ fn keys_of_the_v2_api_are_found_in_the_snap_file_and_the_log() {
         &json!({"net": {"config": "1", "subnets": {}}, "gone": {"a": "1"}, "gone2": "1"}),
     );
     assert_eq!(etcd.keys(), ["/gone/a", "/gone2", "/net/config", "/net/subnets"]);
-    etcd.ask(&Request { is_recursive: true, ..request("DELETE", "/1/gone") });
-    etcd.ask(&Request { previous_index: 1, ..request("DELETE", "/1/net/config") });
-    etcd.ask(&Request { must_exist: true, ..request("PUT", "/1/missing") });
-    etcd.ask(&request("POST", "/1/queue"));
-    etcd.append(EntryKind::Normal, Wrapped { request: Some(request("PUT", "/1/wrapped")) }.encode_to_vec());
+    etcd.propose(&V2Request { is_recursive: true, ..request("DELETE", "/1/gone") });
+    etcd.propose(&V2Request { previous_index: 1, ..request("DELETE", "/1/net/config") });
+    etcd.propose(&V2Request { must_exist: true, ..request("PUT", "/1/missing") });
+    etcd.propose(&request("POST", "/1/queue"));
+    etcd.append(EntryKind::Normal, WrappedRequest { request: Some(request("PUT", "/1/wrapped")) }.encode_to_vec());
     etcd.put();
     assert_eq!(etcd.keys(), ["/gone2", "/net/config", "/net/subnets", "/queue", "/wrapped"]);
 }
 
 #[test]
 fn deep_directories_do_not_hide_the_members() {
-    let mut etcd = Etcd::new();
+    let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     etcd.save([&[(1, "a")], &[]], &[], &(0..80).fold(json!("1"), |below, _| json!({"d": below})));
     etcd.check("1: 1=m1@a; []");

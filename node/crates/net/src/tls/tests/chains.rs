@@ -5,7 +5,7 @@ use rcgen::{CustomExtension, GeneralSubtree, Issuer, NameConstraints};
 use super::*;
 
 /// A certificate that signs others, whatever its extensions allow.
-struct Signer {
+struct TestSigner {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     key: String,
@@ -14,38 +14,38 @@ struct Signer {
 type Change = fn(&mut CertificateParams);
 
 /// Makes a CA for localhost, changes it, and has `by` sign it.
-fn issue(name: &str, by: Option<&Signer>, change: Change) -> Signer {
+fn issue(name: &str, by: Option<&TestSigner>, change: Change) -> TestSigner {
     let mut parameters = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.distinguished_name.push(DnType::CommonName, name);
     change(&mut parameters);
     let key = KeyPair::generate().unwrap();
     let certificate = by.map_or_else(|| parameters.self_signed(&key), |by| parameters.signed_by(&key, &by.issuer));
-    Signer { pem: certificate.unwrap().pem(), key: key.serialize_pem(), issuer: Issuer::new(parameters, key) }
+    TestSigner { pem: certificate.unwrap().pem(), key: key.serialize_pem(), issuer: Issuer::new(parameters, key) }
 }
 
 /// Presents a chain to a member that trusts `roots`. Returns the results for it as a client and as a server.
-fn check(chain: &[&Signer], roots: &[&Signer]) -> [Result<(), String>; 2] {
+fn check(chain: &[&TestSigner], roots: &[&TestSigner]) -> [Result<(), String>; 2] {
     let dir = tempfile::tempdir().unwrap();
-    let joined = |list: &[&Signer]| list.iter().map(|one| one.pem.as_str()).collect::<String>();
+    let joined = |list: &[&TestSigner]| list.iter().map(|one| one.pem.as_str()).collect::<String>();
     let good = issue("good", None, |_| {});
-    let load = |name: &str, chain: &[&Signer], roots: &[&Signer]| {
+    let load = |name: &str, chain: &[&TestSigner], roots: &[&TestSigner]| {
         let own = Some(write_pair(dir.path(), name, joined(chain), &chain[0].key));
         let authorities = Some(write(dir.path(), &format!("{name}-ca.pem"), joined(roots)));
-        Credentials::load(&SecurityConfig { own, authorities, ..SecurityConfig::default() }).unwrap()
+        TlsCredentials::load(&SecurityConfig { own, authorities, ..SecurityConfig::default() }).unwrap()
     };
-    let (holder, judge) = (load("holder", chain, &[&good]), load("judge", &[&good], roots));
-    [meet(&holder, &judge).map(drop), meet(&judge, &holder).map(drop)]
+    let (holder, verifier) = (load("holder", chain, &[&good]), load("judge", &[&good], roots));
+    [handshake(&holder, &verifier).map(drop), handshake(&verifier, &holder).map(drop)]
 }
 
-fn assert_refused(verdicts: [Result<(), String>; 2], words: &str) {
-    for verdict in verdicts {
-        assert!(verdict.as_ref().is_err_and(|refusal| refusal.contains(words)), "{words}: {verdict:?}");
+fn assert_refused(results: [Result<(), String>; 2], expected: &str) {
+    for result in results {
+        assert!(result.as_ref().is_err_and(|refusal| refusal.contains(expected)), "{expected}: {result:?}");
     }
 }
 
 #[test]
-fn a_flawed_signer_vouches_for_nobody_as_root_or_as_intermediate() {
+fn a_flawed_signer_is_refused_as_root_and_as_intermediate() {
     let flaws: [(Change, &str); 9] = [
         (|ca| ca.is_ca = IsCa::ExplicitNoCa, "\"CN=flawed\" is not a CA"),
         (|ca| ca.is_ca = IsCa::NoCa, "\"CN=flawed\" is not a CA"),
@@ -70,12 +70,12 @@ fn a_flawed_signer_vouches_for_nobody_as_root_or_as_intermediate() {
         ),
     ];
     let root = issue("root", None, |_| {});
-    for (flaw, words) in flaws {
+    for (flaw, expected) in flaws {
         let flawed = issue("flawed", Some(&root), flaw);
         let below = issue("below", Some(&flawed), |_| {});
         let leaf = issue("leaf", Some(&below), |_| {});
-        assert_refused(check(&[&leaf, &below], &[&flawed]), words);
-        assert_refused(check(&[&leaf, &below, &flawed], &[&root]), words);
+        assert_refused(check(&[&leaf, &below], &[&flawed]), expected);
+        assert_refused(check(&[&leaf, &below, &flawed], &[&root]), expected);
         assert_eq!(check(&[&leaf], &[&below]), [Ok(()), Ok(())], "a path ends at the first trusted certificate");
     }
 }
@@ -103,32 +103,32 @@ fn the_search_among_many_possible_issuers_is_bounded() {
     let root = issue("root", None, |_| {});
     let ca = issue("ca", Some(&root), |_| {});
     let leaf = issue("leaf", Some(&ca), |_| {});
-    let namesakes: Vec<Signer> = (0..100).map(|_| issue("ca", None, |_| {})).collect();
+    let namesakes: Vec<TestSigner> = (0..100).map(|_| issue("ca", None, |_| {})).collect();
     let behind = |count| [&leaf].into_iter().chain(&namesakes[..count]).chain([&ca]).collect::<Vec<_>>();
     assert_eq!(check(&behind(98), &[&root]), [Ok(()), Ok(())]);
     assert_refused(check(&behind(100), &[&root]), "among the first 100 possible issuers");
 }
 
 #[test]
-fn no_damage_to_a_certificate_panics_or_leaves_it_valid() {
+fn no_corruption_of_a_certificate_panics_or_leaves_it_valid() {
     let root = issue("root", None, |_| {});
-    let der_of = |one: &Signer| pem::Pem::parse(one.pem.as_bytes()).unwrap().blocks.remove(0).der;
+    let der_of = |one: &TestSigner| pem::Pem::parse(one.pem.as_bytes()).unwrap().blocks.remove(0).der;
     let der = der_of(&issue("leaf", Some(&root), |leaf| {
         let subtrees = vec![GeneralSubtree::DnsName("a.test".to_owned()), GeneralSubtree::Rfc822Name("a@b".to_owned())];
         leaf.name_constraints = Some(NameConstraints { permitted_subtrees: subtrees, excluded_subtrees: Vec::new() });
     }));
-    let roots = chain::Pool::from_iter([Certificate::parse(&der_of(&root)).unwrap()]);
+    let roots = chain::CertificatePool::from_iter([Certificate::parse(&der_of(&root)).unwrap()]);
     let is_valid = |der: &[u8]| {
         let Ok(leaf) = Certificate::parse(der) else { return false };
-        chain::Search::new(&roots, &chain::Pool::default(), chain::Side::Client, 1_800_000_000).verify(&leaf).is_ok()
+        chain::PathBuilder::new(&roots, &chain::CertificatePool::default(), chain::TlsSide::Client, 1_800_000_000).verify(&leaf).is_ok()
     };
     assert!(is_valid(&der));
     for at in 0..der.len() {
         assert!(!is_valid(&der[..at]));
         for bits in [0x01, 0x20, 0x80] {
-            let mut damaged = der.clone();
-            damaged[at] ^= bits;
-            assert!(!is_valid(&damaged), "byte {at}, bits {bits}");
+            let mut corrupt = der.clone();
+            corrupt[at] ^= bits;
+            assert!(!is_valid(&corrupt), "byte {at}, bits {bits}");
         }
     }
 }

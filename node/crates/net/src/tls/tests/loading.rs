@@ -26,9 +26,9 @@ fn utf16(text: &str) -> Vec<u8> {
 fn assert_usable(files: &CertificateFiles) {
     for is_tls13_off in [false, true] {
         let (own, authorities) = (Some(files.clone()), Some(files.certificate.clone()));
-        let both = Credentials::load(&SecurityConfig { own, authorities, is_tls13_off, ..SecurityConfig::default() });
+        let both = TlsCredentials::load(&SecurityConfig { own, authorities, is_tls13_off, ..SecurityConfig::default() });
         let both = both.unwrap();
-        assert_eq!(meet(&both, &both).err(), None, "{files:?}");
+        assert_eq!(handshake(&both, &both).err(), None, "{files:?}");
     }
 }
 
@@ -52,11 +52,11 @@ fn keys_load_in_every_form_that_go_loads() {
 #[test]
 fn a_fault_is_blamed_on_its_own_file() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path(), "ca");
-    let own = authority.server();
+    let ca = TestCa::new(dir.path(), "ca");
+    let own = ca.server();
     let (certificate, key) = (read(&own.certificate), read(&own.key));
-    let bad_base64 = certificate.replacen("\nM", "\n*", 1) + &authority.issuer.pem();
-    for (certificate, key, words) in [
+    let bad_base64 = certificate.replacen("\nM", "\n*", 1) + &ca.issuer.pem();
+    for (certificate, key, expected) in [
         (&block("CERTIFICATE", b"\x30\x00"), &key, "own.pem: the certificate at line 1 can't be used"),
         (&bad_base64, &key, "own.pem: the block at line 1 is not valid base64"),
         (&certificate[..99].to_owned(), &key, "own.pem: no certificate is in it: the block at line 1 has no END"),
@@ -64,20 +64,20 @@ fn a_fault_is_blamed_on_its_own_file() {
         (&certificate, &block("ENCRYPTED PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is encrypted"),
     ] {
         let own = Some(write_pair(dir.path(), "own", certificate, key));
-        let refused = Credentials::load(&SecurityConfig { own, ..SecurityConfig::default() }).err().unwrap();
-        assert!(refused.contains(words), "{refused}");
+        let refused = TlsCredentials::load(&SecurityConfig { own, ..SecurityConfig::default() }).err().unwrap();
+        assert!(refused.contains(expected), "{refused}");
     }
 }
 
 #[test]
-fn no_block_of_a_ca_file_is_skipped_in_silence() {
+fn no_block_of_a_ca_file_is_skipped_silently() {
     let dir = tempfile::tempdir().unwrap();
-    let ca = block("CERTIFICATE", Authority::new(dir.path(), "ca").issuer.der());
+    let ca = block("CERTIFICATE", TestCa::new(dir.path(), "ca").issuer.der());
     let load_as = |unparsable, more: &str| {
         let path = write(dir.path(), "all.pem", format!("{ca}{more}"));
         let rules = SecurityConfig { authorities: Some(path.clone()), ..SecurityConfig::default() };
-        let mut warnings = Warnings::new();
-        Contents::read(&rules)?.authorities(&path, unparsable, &mut warnings).map(|found| (found.len(), warnings))
+        let mut warnings = TlsWarnings::new();
+        TlsFiles::read(&rules)?.ca_certificates(&path, unparsable, &mut warnings).map(|found| (found.len(), warnings))
     };
     let load = |more: &str| load_as(Unparsable::Refused, more);
     assert_eq!(load(&ca.replace("CERTIFICATE", "X509 CERTIFICATE")), Ok((2, Vec::new())));
@@ -94,12 +94,12 @@ fn no_block_of_a_ca_file_is_skipped_in_silence() {
 #[test]
 fn a_crl_is_read_in_every_form_and_never_in_part() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path(), "ca");
+    let ca = TestCa::new(dir.path(), "ca");
     let leaf = Certificate::parse(
-        &pem::Pem::parse(read(&authority.signs(FINE).certificate).as_bytes()).unwrap().blocks[0].der,
+        &pem::Pem::parse(read(&ca.signs(VALID).certificate).as_bytes()).unwrap().blocks[0].der,
     );
-    let is_revoked = |file: &[u8]| revoked::Revoked::parse(file).map(|list| list.contains(leaf.as_ref().unwrap()));
-    let [listed, other] = [FINE.serial, 99].map(|serial| authority.list_of_revoked(serial));
+    let is_revoked = |file: &[u8]| crl::CrlSet::parse(file).map(|list| list.contains(leaf.as_ref().unwrap()));
+    let [listed, other] = [VALID.serial, 99].map(|serial| ca.crl(serial));
     let (listed_pem, other_pem) = (listed.pem().unwrap(), other.pem().unwrap());
     let version_1 =
         b"\x30\x2b\x30\x29\x30\x00\x30\x00\x17\x0d200101000000Z\x30\x14\x30\x12\x02\x01\x07\x17\x0d200101000000Z";
@@ -112,9 +112,9 @@ fn a_crl_is_read_in_every_form_and_never_in_part() {
 
 /// Counts the CAs that a server names, and presents no certificate.
 #[derive(Default, Debug)]
-struct Listener(Mutex<Option<usize>>);
+struct CaNameCounter(Mutex<Option<usize>>);
 
-impl ResolvesClientCert for Listener {
+impl ResolvesClientCert for CaNameCounter {
     fn resolve(&self, names: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         *self.0.lock() = Some(names.len());
         None
@@ -128,18 +128,18 @@ impl ResolvesClientCert for Listener {
 #[test]
 fn a_handshake_names_the_cas_of_the_current_file_if_they_fit() {
     let dir = tempfile::tempdir().unwrap();
-    let [first, second] = ["first", "second"].map(|name| Authority::new(dir.path(), name));
+    let [first, second] = ["first", "second"].map(|name| TestCa::new(dir.path(), name));
     let file = write(dir.path(), "all.pem", first.issuer.pem());
     let rules = SecurityConfig { own: Some(first.server()), authorities: Some(file), ..SecurityConfig::default() };
-    let called = Credentials::load(&rules).unwrap();
+    let called = TlsCredentials::load(&rules).unwrap();
     let named_with = |more: &str| {
         write(dir.path(), "all.pem", first.issuer.pem() + more);
-        called.look(&mut None);
-        let listener = Arc::new(Listener::default());
-        let mut config = ClientConfig::clone(&caller(&first, None).for_called(&[b"h2"]));
+        called.reload(&mut None);
+        let listener = Arc::new(CaNameCounter::default());
+        let mut config = ClientConfig::clone(&caller(&first, None).for_outgoing(&[b"h2"]));
         config.client_auth_cert_resolver = listener.clone();
-        assert!(meet_with(Arc::new(config), &called).is_err());
-        assert!(meet(&caller(&first, Some(first.signs(FINE))), &called).is_ok());
+        assert!(handshake_with(Arc::new(config), &called).is_err());
+        assert!(handshake(&caller(&first, Some(first.signs(VALID))), &called).is_ok());
         listener.0.lock().unwrap()
     };
     assert_eq!(named_with(""), 1);

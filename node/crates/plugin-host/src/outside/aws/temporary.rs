@@ -12,14 +12,14 @@ use kuorum_base::files;
 use kuorum_base::{clock, warn};
 use parking_lot::Mutex;
 
-use super::{Aws, NO_IMDS, element, required};
+use super::{AwsConfig, NO_IMDS, element, required};
 use crate::bindings::kuorum::policy::outbound_http::{HttpError, Response};
 use crate::compile::one_line;
-use crate::outside::client::{Client, Route, Trouble};
-use crate::outside::credentials::Credential;
-use crate::outside::place::{Place, Target, encode};
-use crate::outside::signature::AccessKey;
-use crate::outside::{Variables, proxy};
+use crate::external::client::{HttpClient, HttpRoute, HttpFailure};
+use crate::external::credentials::Credential;
+use crate::external::base_url::{BaseUrl, RequestTarget, percent_encode};
+use crate::external::sigv4::AccessKey;
+use crate::external::{EnvLookup, proxy};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// A key is refreshed this long before it expires, or after half of its lifetime if that is later.
@@ -36,73 +36,73 @@ const AGENTS: [IpAddr; 3] = [
 ];
 
 /// The endpoint that issues keys, with its protocol and token.
-pub(super) struct Issuer {
-    place: Place,
-    target: Target,
-    protocol: Protocol,
-    token: Token,
+pub(super) struct KeyIssuer {
+    base_url: BaseUrl,
+    target: RequestTarget,
+    protocol: IssuerProtocol,
+    token: IssuerToken,
 }
 
-enum Protocol {
+enum IssuerProtocol {
     /// The form fields of `AssumeRoleWithWebIdentity`, without the token.
     Sts(String),
     Container,
 }
 
-enum Token {
+enum IssuerToken {
     None,
     Text(String),
     File(PathBuf),
 }
 
 /// Caches an issuer's key until it is due for a refresh.
-pub(super) struct Temporary {
-    issuer: Issuer,
-    client: Client,
+pub(super) struct TemporaryKeys {
+    issuer: KeyIssuer,
+    client: HttpClient,
     // The lock is held while a key is fetched, so that all read-ahead threads share one request.
-    kept: Mutex<Option<Issued>>,
+    cached: Mutex<Option<IssuedKey>>,
 }
 
-struct Issued {
+struct IssuedKey {
     key: Arc<AccessKey>,
     expires_ms: u64,
     refresh_ms: u64,
 }
 
-impl Issuer {
-    pub(super) fn sts(aws: &Aws, region: &str, variables: Variables<'_>) -> Result<Issuer, String> {
-        let role = aws.role_arn.clone().map_or_else(|| required("AWS_ROLE_ARN", variables), Ok)?;
-        let named = || required("AWS_WEB_IDENTITY_TOKEN_FILE", variables).map(PathBuf::from);
-        let token = Token::File(aws.token_file.clone().map_or_else(named, Ok)?);
-        let session = variables("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "kuorum".to_owned());
+impl KeyIssuer {
+    pub(super) fn sts(aws: &AwsConfig, region: &str, env: EnvLookup<'_>) -> Result<KeyIssuer, String> {
+        let role = aws.role_arn.clone().map_or_else(|| required("AWS_ROLE_ARN", env), Ok)?;
+        let named = || required("AWS_WEB_IDENTITY_TOKEN_FILE", env).map(PathBuf::from);
+        let token = IssuerToken::File(aws.token_file.clone().map_or_else(named, Ok)?);
+        let session = env("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "kuorum".to_owned());
         let mut form = "Action=AssumeRoleWithWebIdentity&Version=2011-06-15".to_owned();
         for (name, value) in [("&RoleArn=", role), ("&RoleSessionName=", session)] {
             form.push_str(name);
-            encode(value.as_bytes(), &mut form);
+            percent_encode(value.as_bytes(), &mut form);
         }
         let domain = if region.starts_with("cn-") { "amazonaws.com.cn" } else { "amazonaws.com" };
         let url = (aws.endpoint.clone())
-            .or_else(|| variables("AWS_ENDPOINT_URL_STS"))
-            .or_else(|| variables("AWS_ENDPOINT_URL"))
+            .or_else(|| env("AWS_ENDPOINT_URL_STS"))
+            .or_else(|| env("AWS_ENDPOINT_URL"))
             .unwrap_or_else(|| format!("https://sts.{region}.{domain}"));
-        let issuer = Issuer::at(&url, Protocol::Sts(form), token)?;
-        match issuer.place.is_private() || aws.endpoint.is_some() {
+        let issuer = KeyIssuer::at(&url, IssuerProtocol::Sts(form), token)?;
+        match issuer.base_url.is_confidential() || aws.endpoint.is_some() {
             true => Ok(issuer),
             false => Err(format!("{} needs https, unless aws.endpoint names it", issuer.name())),
         }
     }
 
-    pub(super) fn container(aws: &Aws, variables: Variables<'_>) -> Result<Issuer, String> {
-        let relative = variables("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
+    pub(super) fn container(aws: &AwsConfig, env: EnvLookup<'_>) -> Result<KeyIssuer, String> {
+        let relative = env("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
         let url = (aws.endpoint.clone())
             .or_else(|| relative.map(|path| format!("http://{ECS}/{}", path.trim_start_matches('/'))))
-            .or_else(|| variables("AWS_CONTAINER_CREDENTIALS_FULL_URI"))
+            .or_else(|| env("AWS_CONTAINER_CREDENTIALS_FULL_URI"))
             .ok_or("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set")?;
         let file =
-            aws.token_file.clone().or_else(|| variables("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
-        let text = || variables("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(Token::None, Token::Text);
-        let issuer = Issuer::at(&url, Protocol::Container, file.map_or_else(text, Token::File))?;
-        match issuer.place.is_private() || issuer.place.host().parse().is_ok_and(|address| AGENTS.contains(&address)) {
+            aws.token_file.clone().or_else(|| env("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(Into::into));
+        let text = || env("AWS_CONTAINER_AUTHORIZATION_TOKEN").map_or(IssuerToken::None, IssuerToken::Text);
+        let issuer = KeyIssuer::at(&url, IssuerProtocol::Container, file.map_or_else(text, IssuerToken::File))?;
+        match issuer.base_url.is_confidential() || issuer.base_url.host().parse().is_ok_and(|address| AGENTS.contains(&address)) {
             true => Ok(issuer),
             false => Err(format!(
                 "{} must have https, or be on loopback or the agent of ECS or EKS; {NO_IMDS}",
@@ -111,26 +111,26 @@ impl Issuer {
         }
     }
 
-    fn at(url: &str, protocol: Protocol, token: Token) -> Result<Issuer, String> {
-        let (place, target) = Place::parse_whole(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
-        Ok(Issuer { place, target, protocol, token })
+    fn at(url: &str, protocol: IssuerProtocol, token: IssuerToken) -> Result<KeyIssuer, String> {
+        let (base_url, target) = BaseUrl::parse_request_url(url).map_err(|problem| format!("the endpoint for keys: {problem}"))?;
+        Ok(KeyIssuer { base_url, target, protocol, token })
     }
 
     /// The issuer's name in messages. The path is left out, since on ECS it is a secret.
     fn name(&self) -> String {
         match self.protocol {
-            Protocol::Sts(_) => format!("STS at {}", self.place.authority()),
-            Protocol::Container => format!("the container endpoint {}", self.place.authority()),
+            IssuerProtocol::Sts(_) => format!("STS at {}", self.base_url.authority()),
+            IssuerProtocol::Container => format!("the container endpoint {}", self.base_url.authority()),
         }
     }
 }
 
-impl Token {
+impl IssuerToken {
     fn read(&self) -> Result<Option<String>, String> {
         match self {
-            Token::None => Ok(None),
-            Token::Text(text) => Ok(Some(text.clone())),
-            Token::File(path) => match files::named::read_text(path) {
+            IssuerToken::None => Ok(None),
+            IssuerToken::Text(text) => Ok(Some(text.clone())),
+            IssuerToken::File(path) => match files::named::read_text(path) {
                 Ok(text) if text.trim().is_empty() => Err(format!("the token file {} is empty", path.display())),
                 Ok(text) => Ok(Some(text.trim().to_owned())),
                 Err(error) => Err(format!("the token file {}: {error}", path.display())),
@@ -139,31 +139,31 @@ impl Token {
     }
 }
 
-impl Temporary {
-    pub(super) fn new(issuer: Issuer, entry: &Credential, variables: Variables<'_>) -> Result<Temporary, String> {
+impl TemporaryKeys {
+    pub(super) fn new(issuer: KeyIssuer, entry: &Credential, env: EnvLookup<'_>) -> Result<TemporaryKeys, String> {
         let proxy = match issuer.protocol {
-            Protocol::Sts(_) => proxy::choose(&issuer.place, entry.proxy.as_deref(), variables)?,
+            IssuerProtocol::Sts(_) => proxy::choose(&issuer.base_url, entry.proxy.as_deref(), env)?,
             // The agent is local to this machine, so a proxy could not reach it.
-            Protocol::Container => None,
+            IssuerProtocol::Container => None,
         };
-        let route = Route { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
-        Ok(Temporary { client: Client::new(&issuer.place, &route)?, issuer, kept: Mutex::new(None) })
+        let route = HttpRoute { proxy, ca_file: entry.ca_file.as_deref(), keeps_system_cas: true, timeout: TIMEOUT };
+        Ok(TemporaryKeys { client: HttpClient::new(&issuer.base_url, &route)?, issuer, cached: Mutex::new(None) })
     }
 
     /// Returns a valid key.
-    pub(super) fn key(&self) -> Result<Arc<AccessKey>, Trouble> {
-        let mut kept = self.kept.lock();
-        if let Some(issued) = kept.as_ref().filter(|issued| clock::unix_ms() < issued.refresh_ms) {
+    pub(super) fn key(&self) -> Result<Arc<AccessKey>, HttpFailure> {
+        let mut cached = self.cached.lock();
+        if let Some(issued) = cached.as_ref().filter(|issued| clock::unix_ms() < issued.refresh_ms) {
             return Ok(Arc::clone(&issued.key));
         }
-        let Trouble { error, text, .. } = match self.fetch() {
-            Ok(issued) => return Ok(Arc::clone(&kept.insert(issued).key)),
-            Err(trouble) => trouble,
+        let HttpFailure { error, text, .. } = match self.fetch() {
+            Ok(issued) => return Ok(Arc::clone(&cached.insert(issued).key)),
+            Err(failure) => failure,
         };
         let (text, now_ms) =
             (one_line(&format!("no access key from {}: {text}", self.issuer.name())), clock::unix_ms());
-        let Some(old) = kept.as_mut().filter(|old| now_ms < old.expires_ms) else {
-            return Err(Trouble { error, text, lacks_credentials: true });
+        let Some(old) = cached.as_mut().filter(|old| now_ms < old.expires_ms) else {
+            return Err(HttpFailure { error, text, lacks_credentials: true });
         };
         warn!("an access key is not refreshed", expires = clock::date::text(old.expires_ms), error = text);
         old.refresh_ms = (now_ms + REFRESH_RETRY_MS).min(old.expires_ms);
@@ -171,21 +171,21 @@ impl Temporary {
     }
 
     /// Makes the next request fetch a new key.
-    pub(super) fn forget(&self) {
-        *self.kept.lock() = None;
+    pub(super) fn invalidate(&self) {
+        *self.cached.lock() = None;
     }
 
-    fn fetch(&self) -> Result<Issued, Trouble> {
-        let Issuer { target, protocol, token, .. } = &self.issuer;
-        let token = token.read().map_err(Trouble::denied)?;
+    fn fetch(&self) -> Result<IssuedKey, HttpFailure> {
+        let KeyIssuer { target, protocol, token, .. } = &self.issuer;
+        let token = token.read().map_err(HttpFailure::denied)?;
         let Response { status, body, .. } = match protocol {
-            Protocol::Sts(fields) => {
+            IssuerProtocol::Sts(fields) => {
                 let mut form = format!("{fields}&WebIdentityToken=");
-                encode(token.as_deref().unwrap_or_default().as_bytes(), &mut form);
+                percent_encode(token.as_deref().unwrap_or_default().as_bytes(), &mut form);
                 let kind = ("content-type".to_owned(), "application/x-www-form-urlencoded".to_owned());
                 self.client.send("POST", target, &[kind], form.as_bytes())
             }
-            Protocol::Container => {
+            IssuerProtocol::Container => {
                 let login = token.clone().map(|token| ("authorization".to_owned(), token));
                 self.client.send("GET", target, login.as_slice(), &[])
             }
@@ -193,23 +193,23 @@ impl Temporary {
         let text = String::from_utf8_lossy(&body);
         let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let field = |name: &str| json[name].as_str().or_else(|| element(&text, name)).filter(|value| !value.is_empty());
-        let transient = |text: String| Trouble { error: HttpError::Connect, text, lacks_credentials: true };
+        let transient = |text: String| HttpFailure { error: HttpError::Connect, text, lacks_credentials: true };
         if status == 200 {
-            return Issued::of(&field, clock::unix_ms()).map_err(transient);
+            return IssuedKey::of(&field, clock::unix_ms()).map_err(transient);
         }
         let (code, message) = (field("Code").or_else(|| field("code")), field("Message").or_else(|| field("message")));
-        let words: String = [code, message].into_iter().flatten().map(|words| format!(": {words}")).collect();
-        let words = token.map_or(words.clone(), |token| words.replace(&token, "*"));
-        let why = format!("it answers with status {status}{words}");
-        let may_pass =
+        let details: String = [code, message].into_iter().flatten().map(|details| format!(": {details}")).collect();
+        let details = token.map_or(details.clone(), |token| details.replace(&token, "*"));
+        let why = format!("it answers with status {status}{details}");
+        let is_transient =
             matches!(status, 408 | 429 | 500..) || matches!(code, Some("Throttling" | "IDPCommunicationError"));
-        Err(if may_pass { transient(why) } else { Trouble::denied(why) })
+        Err(if is_transient { transient(why) } else { HttpFailure::denied(why) })
     }
 }
 
-impl Issued {
+impl IssuedKey {
     /// Reads the fields of a response. The error quotes none of them.
-    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<Issued, String> {
+    fn of<'a>(field: &dyn Fn(&str) -> Option<&'a str>, now_ms: u64) -> Result<IssuedKey, String> {
         let needed = |name: &str| field(name).map(str::to_owned).ok_or_else(|| format!("its response has no {name}"));
         let session_token = field("SessionToken").or_else(|| field("Token")).map(str::to_owned);
         let key = AccessKey { id: needed("AccessKeyId")?, secret: needed("SecretAccessKey")?, session_token };
@@ -225,7 +225,7 @@ impl Issued {
             return Err(format!("its key expired at {}; check this machine's clock", clock::date::text(expires_ms)));
         }
         let refresh_ms = expires_ms - REFRESH_BEFORE_MS.min((expires_ms - now_ms) / 2);
-        Ok(Issued { key: Arc::new(key), expires_ms, refresh_ms })
+        Ok(IssuedKey { key: Arc::new(key), expires_ms, refresh_ms })
     }
 }
 
@@ -238,13 +238,13 @@ mod tests {
 
     /// The URL that keys would be fetched from. No client is made.
     fn url(table: &str, set: &[(&str, &str)]) -> Result<String, String> {
-        let aws: Aws = toml::from_str(table).unwrap();
-        let variables = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
-        let Issuer { place, target, .. } = match &aws.region {
-            Some(region) => Issuer::sts(&aws, region, &variables)?,
-            None => Issuer::container(&aws, &variables)?,
+        let aws: AwsConfig = toml::from_str(table).unwrap();
+        let env = |name: &str| set.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
+        let KeyIssuer { base_url, target, .. } = match &aws.region {
+            Some(region) => KeyIssuer::sts(&aws, region, &env)?,
+            None => KeyIssuer::container(&aws, &env)?,
         };
-        Ok(format!("{}://{}{}?{}", place.scheme(), place.authority(), target.path, target.query))
+        Ok(format!("{}://{}{}?{}", base_url.scheme(), base_url.authority(), target.path, target.query))
     }
 
     #[test]
@@ -288,13 +288,13 @@ mod tests {
             }
         });
         let entry: Credential = toml::from_str(&format!("server = '{url}'\naws.endpoint = '{url}'")).unwrap();
-        let issuer = Issuer::container(entry.aws.as_ref().unwrap(), &|_| None).unwrap();
-        let keys = Temporary::new(issuer, &entry, &|_| None).unwrap();
-        let id = || keys.key().map(|key| key.id.clone()).map_err(|trouble| trouble.error);
+        let issuer = KeyIssuer::container(entry.aws.as_ref().unwrap(), &|_| None).unwrap();
+        let keys = TemporaryKeys::new(issuer, &entry, &|_| None).unwrap();
+        let id = || keys.key().map(|key| key.id.clone()).map_err(|failure| failure.error);
         assert_eq!(id().as_deref(), Ok("one"));
-        keys.kept.lock().as_mut().unwrap().refresh_ms = 0;
+        keys.cached.lock().as_mut().unwrap().refresh_ms = 0;
         assert_eq!(id().as_deref(), Ok("one"));
-        keys.kept.lock().iter_mut().for_each(|issued| (issued.refresh_ms, issued.expires_ms) = (0, 0));
+        keys.cached.lock().iter_mut().for_each(|issued| (issued.refresh_ms, issued.expires_ms) = (0, 0));
         assert_eq!(id(), Err(HttpError::Connect));
         assert_eq!(id().as_deref(), Ok("two"));
     }
@@ -303,7 +303,7 @@ mod tests {
     fn a_key_is_refreshed_five_minutes_before_it_expires_or_after_half_of_a_short_life() {
         let refresh_ms = |expiration: &'static str| {
             let field = |name: &str| Some(if name == "Expiration" { expiration } else { "text" });
-            Issued::of(&field, 60_000).map(|issued| issued.refresh_ms)
+            IssuedKey::of(&field, 60_000).map(|issued| issued.refresh_ms)
         };
         assert_eq!(refresh_ms("1970-01-01T01:00:00Z"), Ok(3_300_000));
         assert_eq!(refresh_ms("1970-01-01T00:03:00.000+00:00"), Ok(120_000));

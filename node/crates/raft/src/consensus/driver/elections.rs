@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use kuorum_base::sabotage::{Sabotage, is_on};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
@@ -19,14 +19,14 @@ use kuorum_wal::{Index, Term};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
-use super::Driver;
-use crate::consensus::answers::Waiter;
+use super::RaftDriver;
+use crate::consensus::pending::Waiter;
 
 /// The delay between the campaigns of successive members. An election takes two writes and two round trips: a few milliseconds.
-const TURN_TICKS: u64 = 2;
+const STAGGER_TICKS: u64 = 2;
 
 /// The seeded source of election jitter, which replaces raft-rs's own random numbers.
-pub(super) struct Jitter {
+pub(super) struct ElectionJitter {
     state: u64,
     /// The term, leader and role for which the current election timeout was drawn.
     drawn_for: Option<(Term, Option<MemberId>, StateRole)>,
@@ -34,115 +34,115 @@ pub(super) struct Jitter {
 
 /// The state of early elections, which do not wait for the election timeout.
 #[derive(Default)]
-pub(super) struct Vacancy {
+pub(super) struct EarlyElection {
     /// The last known leader, with its term.
     leader: Option<(Term, MemberId)>,
     /// The voters that this member has connected to before it knew any leader.
-    reached: BTreeSet<MemberId>,
+    connected: BTreeSet<MemberId>,
     /// The tick at which this member campaigns, unless there is a leader by then.
-    stands_ticks: Option<u64>,
+    campaign_ticks: Option<u64>,
     /// The last vote request that came while this member had a leader, with its tick. The candidate may have noticed the
     /// leader's exit first.
-    asked: Option<(u64, Message)>,
+    vote_request: Option<(u64, Message)>,
 }
 
 /// Detects that apply has stalled.
-pub(super) struct Applying {
+pub(super) struct ApplyProgress {
     /// The applied index, and the tick since which it has not advanced despite a backlog.
     index: Index,
     since_ticks: u64,
-    stalls: bool,
+    is_stalled: bool,
 }
 
-impl Applying {
-    pub(super) fn new(index: Index) -> Applying {
-        Applying { index, since_ticks: 0, stalls: false }
+impl ApplyProgress {
+    pub(super) fn new(index: Index) -> ApplyProgress {
+        ApplyProgress { index, since_ticks: 0, is_stalled: false }
     }
 
-    pub(super) fn begin_anew(&mut self, now_ticks: u64) {
-        (self.since_ticks, self.stalls) = (now_ticks, false);
+    pub(super) fn reset(&mut self, now_ticks: u64) {
+        (self.since_ticks, self.is_stalled) = (now_ticks, false);
     }
 }
 
 /// A pending leadership transfer.
-pub(super) struct Transfer {
+pub(super) struct LeaderTransfer {
     pub(super) waiter: Waiter,
     pub(super) expires_ticks: u64,
 }
 
-impl Driver {
+impl RaftDriver {
     /// Handles the exit of a peer's process.
-    pub(super) fn gone(&mut self, member: MemberId) {
+    pub(super) fn peer_exited(&mut self, member: MemberId) {
         let term = self.term();
         self.proposals.orphan(member, term);
         // The leader may have been silent for a while before it exited.
-        let was_missed = self.leader().is_none() && self.vacancy.leader == Some((term, member));
-        if !(was_missed || self.other_leader() == Some(member)) || !self.may_stand() {
+        let was_missed = self.leader().is_none() && self.early_election.leader == Some((term, member));
+        if !(was_missed || self.other_leader() == Some(member)) || !self.can_campaign() {
             return;
         }
         // A follower without a leader grants votes.
         self.node.raft.become_follower(term.get(), 0);
         self.draw_election_timeout();
-        self.take_turn(Some(member));
-        if let Some((_, request)) = self.vacancy.asked.take_if(|(ticks, _)| *ticks + TURN_TICKS > self.now_ticks) {
+        self.schedule_campaign(Some(member));
+        if let Some((_, request)) = self.early_election.vote_request.take_if(|(ticks, _)| *ticks + STAGGER_TICKS > self.now_ticks) {
             self.step(request);
         }
-        self.stand_if_it_is_time();
+        self.campaign_if_due();
     }
 
     /// Handles a new connection to a peer.
-    pub(super) fn reached(&mut self, member: MemberId) {
-        let knows_leader = self.leader().is_some() || self.vacancy.leader.is_some();
+    pub(super) fn peer_connected(&mut self, member: MemberId) {
+        let knows_leader = self.leader().is_some() || self.early_election.leader.is_some();
         let voters = self.node.store().conf_state().get_voters();
         if !self.options.early_first_election || knows_leader || !voters.contains(&member.0) {
             return;
         }
-        self.vacancy.reached.insert(member);
+        self.early_election.connected.insert(member);
         // This member counts too.
-        let has_majority = 2 * (self.vacancy.reached.len() + 1) > voters.len();
-        if has_majority && self.node.raft.state != StateRole::Candidate {
-            self.take_turn(None);
-            self.stand_if_it_is_time();
+        let has_quorum = 2 * (self.early_election.connected.len() + 1) > voters.len();
+        if has_quorum && self.node.raft.state != StateRole::Candidate {
+            self.schedule_campaign(None);
+            self.campaign_if_due();
         }
     }
 
-    /// Schedules this member's campaign after those of the voters with lower ids, except `gone`.
-    fn take_turn(&mut self, gone: Option<MemberId>) {
+    /// Schedules this member's campaign after those of the voters with lower ids, except `peer_exited`.
+    fn schedule_campaign(&mut self, gone: Option<MemberId>) {
         let voters = self.node.store().conf_state().get_voters();
         let me = self.options.member_id;
         let before_me = voters.iter().filter(|id| **id < me.0 && Some(MemberId(**id)) != gone).count() as u64;
-        self.vacancy.stands_ticks = voters.contains(&me.0).then_some(self.now_ticks + TURN_TICKS * before_me);
+        self.early_election.campaign_ticks = voters.contains(&me.0).then_some(self.now_ticks + STAGGER_TICKS * before_me);
     }
 
     /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed the
     /// leader's exit a moment later.
-    pub(super) fn stand_if_it_is_time(&mut self) {
+    pub(super) fn campaign_if_due(&mut self) {
         if let Some(leader) = self.leader() {
-            self.vacancy.leader = Some((self.term(), leader));
-            self.vacancy.stands_ticks = None;
+            self.early_election.leader = Some((self.term(), leader));
+            self.early_election.campaign_ticks = None;
         } else if self.node.raft.state == StateRole::Candidate {
             // Votes are in flight. A new campaign would void them.
-            self.vacancy.stands_ticks = None;
-        } else if self.vacancy.stands_ticks.is_some_and(|ticks| ticks <= self.now_ticks) {
-            self.stand_for_election();
-        } else if self.vacancy.stands_ticks.is_none() && self.node.raft.state == StateRole::PreCandidate {
-            self.vacancy.stands_ticks = Some(self.now_ticks + TURN_TICKS);
+            self.early_election.campaign_ticks = None;
+        } else if self.early_election.campaign_ticks.is_some_and(|ticks| ticks <= self.now_ticks) {
+            self.campaign();
+        } else if self.early_election.campaign_ticks.is_none() && self.node.raft.state == StateRole::PreCandidate {
+            self.early_election.campaign_ticks = Some(self.now_ticks + STAGGER_TICKS);
         }
     }
 
     /// Whether raft-rs can campaign without a panic. A sole voter wins at once, and its whole log must then be persisted.
-    pub(super) fn may_stand(&self) -> bool {
+    pub(super) fn can_campaign(&self) -> bool {
         let log = &self.node.raft.raft_log;
-        !self.is_installing() && (!self.is_alone() || log.persisted == log.last_index())
+        !self.is_installing() && (!self.is_sole_voter() || log.persisted == log.last_index())
     }
 
     /// Campaigns, always beginning with a pre-vote.
-    pub(super) fn stand_for_election(&mut self) {
-        self.vacancy.stands_ticks = None;
-        if !self.node.raft.promotable() || !self.may_stand() {
+    pub(super) fn campaign(&mut self) {
+        self.early_election.campaign_ticks = None;
+        if !self.node.raft.promotable() || !self.can_campaign() {
             return;
         }
-        let pre_vote = std::mem::replace(&mut self.node.raft.pre_vote, !is_on(Sabotage::LonelyElection));
+        let pre_vote = std::mem::replace(&mut self.node.raft.pre_vote, !is_enabled(Failpoint::LonelyElection));
         // Refused while a ConfChange is unapplied. The election timeout then takes over.
         self.node.campaign().ok();
         self.node.raft.pre_vote = pre_vote;
@@ -156,9 +156,9 @@ impl Driver {
             return false;
         }
         if self.other_leader().is_some() {
-            self.vacancy.asked = Some((self.now_ticks, message.clone()));
+            self.early_election.vote_request = Some((self.now_ticks, message.clone()));
         }
-        self.vacancy.stands_ticks.is_some()
+        self.early_election.campaign_ticks.is_some()
             && self.node.raft.leader_id == 0
             && !self.node.raft.raft_log.is_up_to_date(message.index, message.log_term)
     }
@@ -175,40 +175,40 @@ impl Driver {
     }
 
     /// Transfers leadership when the WAL or apply stalls. Another leader does not depend on this disk.
-    pub(super) fn hand_over_if_disk_stands_still(&mut self) {
-        self.look_at_apply();
+    pub(super) fn transfer_if_stalled(&mut self) {
+        self.check_apply_progress();
         let oldest = self.appends.outstanding.front();
-        let log_stalls =
+        let wal_stalled =
             oldest.is_some_and(|(_, since_ticks)| self.now_ticks - since_ticks >= self.options.election_ticks);
-        let stalls = log_stalls || self.applying.stalls;
-        if stalls && self.leads() && self.node.raft.lead_transferee.is_none() && !self.is_alone() {
-            self.effects.disk_stands_still = true;
+        let is_stalled = wal_stalled || self.apply_progress.is_stalled;
+        if is_stalled && self.is_leader() && self.node.raft.lead_transferee.is_none() && !self.is_sole_voter() {
+            self.effects.disk_stalled = true;
             self.transfer_leader(None, Waiter::None);
         }
     }
 
     /// Apply has stalled when it has made no progress for a request timeout. A shorter pause may be one large request.
-    fn look_at_apply(&mut self) {
+    fn check_apply_progress(&mut self) {
         let applied = self.applied();
-        if applied >= self.handed_on || applied != self.applying.index {
-            self.applying = Applying { index: applied, since_ticks: self.now_ticks, stalls: false };
+        if applied >= self.dispatched || applied != self.apply_progress.index {
+            self.apply_progress = ApplyProgress { index: applied, since_ticks: self.now_ticks, is_stalled: false };
         }
-        self.applying.stalls = self.now_ticks - self.applying.since_ticks >= self.request_ticks();
+        self.apply_progress.is_stalled = self.now_ticks - self.apply_progress.since_ticks >= self.request_ticks();
     }
 
     /// Refuses reads that would wait for a stalled apply. They would pile up for as long as it stalls.
-    pub(super) fn refuse_reads_if_apply_stands_still(&mut self) {
-        if self.applying.stalls {
-            let applied = self.applying.index;
+    pub(super) fn refuse_reads_if_stalled(&mut self) {
+        if self.apply_progress.is_stalled {
+            let applied = self.apply_progress.index;
             let stuck = self.effects.reads.extract_if(.., |(index, _)| *index > applied);
             self.effects.answers.extend(stuck.map(|(_, waiter)| (waiter, Err(Refusal::Timeout))));
         }
     }
 
     pub(super) fn transfer_leader(&mut self, to: Option<MemberId>, waiter: Waiter) {
-        let refusal = if !self.leads() {
+        let refusal = if !self.is_leader() {
             Some(Refusal::NotLeader)
-        } else if let Some(target) = to.or_else(|| self.successor()) {
+        } else if let Some(target) = to.or_else(|| self.transferee()) {
             if target == self.options.member_id {
                 self.effects.answers.push((waiter, Ok(Reply::Empty)));
                 return;
@@ -223,13 +223,13 @@ impl Driver {
             return;
         }
         let expires_ticks = self.now_ticks + self.options.election_ticks;
-        if let Some(earlier) = self.transfer.replace(Transfer { waiter, expires_ticks }) {
+        if let Some(earlier) = self.transfer.replace(LeaderTransfer { waiter, expires_ticks }) {
             self.effects.answers.push((earlier.waiter, Err(Refusal::TransferTimeout)));
         }
     }
 
     /// The best transferee: the voter with the highest match index, preferring recently active ones.
-    fn successor(&self) -> Option<MemberId> {
+    fn transferee(&self) -> Option<MemberId> {
         let voters = self.node.store().conf_state().get_voters();
         let others = voters.iter().filter(|id| **id != self.options.member_id.0);
         let known = others.filter_map(|id| self.node.raft.prs().get(*id).map(|progress| (progress, *id)));
@@ -237,9 +237,9 @@ impl Driver {
     }
 }
 
-impl Jitter {
-    pub(super) fn new(seed: u64) -> Jitter {
-        Jitter { state: seed, drawn_for: None }
+impl ElectionJitter {
+    pub(super) fn new(seed: u64) -> ElectionJitter {
+        ElectionJitter { state: seed, drawn_for: None }
     }
 
     /// The next number of the sequence (splitmix64, Steele et al., 2014).

@@ -1,17 +1,17 @@
 //! Membership in Raft: applying a ConfChange, when a learner may be promoted, and how a removed leader leaves.
 
-use kuorum_base::sabotage::{Sabotage, is_on};
-use kuorum_state::apply::Answer;
+use kuorum_base::failpoint::{Failpoint, is_enabled};
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Reply;
 use kuorum_state::cluster::{MemberId, Reconfiguration};
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::Index;
 use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
 
-use super::{Driver, LEAVE_AFTER_TICKS};
-use crate::consensus::answers::Waiter;
+use super::{RaftDriver, LEAVE_AFTER_TICKS};
+use crate::consensus::pending::Waiter;
 
-impl Driver {
+impl RaftDriver {
     /// Passes a ConfChange that the state machine has applied on to raft-rs.
     pub(super) fn reconfigure(&mut self, index: Index, reconfiguration: Reconfiguration) {
         let first = self.reconfigurations.pop_front();
@@ -20,7 +20,7 @@ impl Driver {
             return;
         }
         self.advance_applied(index - 1);
-        if is_on(Sabotage::SplitConfChange) && !self.leads() {
+        if is_enabled(Failpoint::SplitConfChange) && !self.is_leader() {
             return;
         }
         let (kind, id) = match reconfiguration {
@@ -28,10 +28,10 @@ impl Driver {
             Reconfiguration::Learner(id) => (ConfChangeType::AddLearnerNode, id),
             // raft-rs panics at the next commit of a leader that has no progress entry. So a removed leader becomes a learner in
             // its own configuration, which takes its vote away too.
-            Reconfiguration::Gone(id) if self.leads() && id == self.options.member_id => {
+            Reconfiguration::Removed(id) if self.is_leader() && id == self.options.member_id => {
                 (ConfChangeType::AddLearnerNode, id)
             }
-            Reconfiguration::Gone(id) => (ConfChangeType::RemoveNode, id),
+            Reconfiguration::Removed(id) => (ConfChangeType::RemoveNode, id),
             Reconfiguration::None => return,
         };
         let mut change = ConfChange::default();
@@ -43,7 +43,7 @@ impl Driver {
                 self.shared_until = Index::new(self.node.raft.raft_log.last_index());
             }
             Err(error) => {
-                self.effects.dead = Some(format!(
+                self.effects.fatal = Some(format!(
                     "Raft refuses the ConfChange at index {index} ({error}): restart this member; if it happens again, \
                      remove it from the cluster and add it anew"
                 ));
@@ -70,13 +70,13 @@ impl Driver {
     fn withheld(&self) -> Option<Index> {
         let in_log = Index::new(self.node.raft.pending_conf_index);
         let withheld = self.withheld.as_ref().map(|withheld| withheld.index);
-        withheld.or((in_log > self.handed_on).then_some(in_log))
+        withheld.or((in_log > self.dispatched).then_some(in_log))
     }
 
     /// Checks that a learner has enough of the log not to hold up the quorum once it votes.
-    pub(super) fn check_caught_up(&self, learner: MemberId) -> Answer {
+    pub(super) fn check_caught_up(&self, learner: MemberId) -> ProposalResult {
         let raft = &self.node.raft;
-        if !self.leads() {
+        if !self.is_leader() {
             return Err(Refusal::NotLeader);
         }
         let matched = raft.prs().get(learner.0).map(|progress| progress.matched).ok_or(Refusal::MemberNotFound)?;
@@ -90,7 +90,7 @@ impl Driver {
     /// because a member that has not applied the removal does not campaign.
     pub(super) fn leave_if_removed(&mut self) {
         let id = self.options.member_id.0;
-        if !self.leads() || self.node.store().conf_state().get_voters().contains(&id) {
+        if !self.is_leader() || self.node.store().conf_state().get_voters().contains(&id) {
             self.removed_ticks = None;
             return;
         }

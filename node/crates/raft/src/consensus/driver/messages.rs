@@ -7,24 +7,24 @@ use kuorum_state::cluster::MemberId;
 use kuorum_wal::Term;
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Driver, UNAPPLIED_BYTES_MAX};
+use super::{RaftDriver, UNAPPLIED_BYTES_MAX};
 
 /// Election timeouts for which a leader must contradict the log before the log counts as wrong. An impostor loses its connection
 /// as soon as the real leader sends its next heartbeat.
 const CONTRADICTED_TIMEOUTS: u64 = 5;
 /// Terms up to this are accepted whatever the wall clock says. One election a second reaches it in 136 years.
-const TERMS_UNQUESTIONED: u64 = 1 << 32;
+const TRUSTED_TERM_MAX: u64 = 1 << 32;
 /// Election timeouts between two log lines about dropped messages. Thousands may come in a second.
-const REMARK_TIMEOUTS: u64 = 10;
+const WARNING_TIMEOUTS: u64 = 10;
 
 /// Claims of other members that contradict this member's log.
 #[derive(Default)]
-pub(super) struct Doubts {
+pub(super) struct Contradictions {
     /// Heartbeats whose commit index is beyond the end of the log.
     commit: Option<Contradiction>,
     /// Appends that differ from the committed entries here.
     entries: Option<Contradiction>,
-    remarked_ticks: Option<u64>,
+    warned_ticks: Option<u64>,
 }
 
 /// A leader whose every such message has contradicted the log since `since_ticks`.
@@ -34,21 +34,21 @@ struct Contradiction {
     since_ticks: u64,
 }
 
-impl Driver {
+impl RaftDriver {
     /// Steps raft-rs with a message, unless the message would make it panic.
     pub(super) fn step(&mut self, message: Message) {
         if message.to != self.options.member_id.0
             || !self.is_plausible(MemberId(message.from), Term::new(message.term))
-            || !self.fits(&message)
+            || !self.is_valid(&message)
         {
             return;
         }
-        let asks_too_early = self.note_vote_request(&message);
+        let candidate_lags = self.note_vote_request(&message);
         // Messages that raft-rs refuses, such as a response from an unknown member, are meant to be dropped.
         self.node.step(message).ok();
         self.draw_election_timeout();
-        if asks_too_early {
-            self.stand_for_election();
+        if candidate_lags {
+            self.campaign();
         }
     }
 
@@ -57,43 +57,43 @@ impl Driver {
     /// exhaust the remaining terms.
     pub(super) fn is_plausible(&mut self, from: MemberId, term: Term) -> bool {
         let unix_ms = self.options.started_unix_ms + self.now_ticks * self.options.tick_ms;
-        if term.get() <= unix_ms.max(TERMS_UNQUESTIONED) {
+        if term.get() <= unix_ms.max(TRUSTED_TERM_MAX) {
             return true;
         }
-        self.remark(|| format!("member {from} claims term {term}, which no member can have reached yet"));
+        self.warn_dropped(|| format!("member {from} claims term {term}, which no member can have reached yet"));
         false
     }
 
-    fn fits(&mut self, message: &Message) -> bool {
+    fn is_valid(&mut self, message: &Message) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         match message.get_msg_type() {
             // raft-rs treats a message without a sender as a local one.
             _ if message.from == 0 || message.from == self.options.member_id.0 => false,
-            MessageType::MsgHeartbeat if message.term >= raft.term => self.fits_commit(message),
+            MessageType::MsgHeartbeat if message.term >= raft.term => self.is_commit_valid(message),
             // raft-rs reports term 0 for an entry that it lacks, so this append would match past the end of any log.
             MessageType::MsgAppend if message.index > 0 && message.log_term == 0 => false,
-            MessageType::MsgAppend if message.term >= raft.term => self.fits_entries(message) && self.has_room(message),
+            MessageType::MsgAppend if message.term >= raft.term => self.are_entries_valid(message) && self.has_capacity(message),
             MessageType::MsgAppendResponse => {
                 message.index <= last && message.reject_hint <= last && message.request_snapshot == 0
             }
             // This member has not requested votes yet. It does so once its log is persisted.
             MessageType::MsgRequestVoteResponse => raft.raft_log.persisted == last,
-            MessageType::MsgTimeoutNow => self.may_stand(),
+            MessageType::MsgTimeoutNow => self.can_campaign(),
             // raft-rs would forward it in the sender's name, which peers refuse. The sender retries with the next leader itself.
-            MessageType::MsgReadIndex => self.leads() && self.may_confirm_reads(),
+            MessageType::MsgReadIndex => self.is_leader() && self.may_confirm_reads(),
             _ => true,
         }
     }
 
     /// Whether the log reaches a heartbeat's commit index, which covers only entries that this member has acknowledged.
-    fn fits_commit(&mut self, message: &Message) -> bool {
+    fn is_commit_valid(&mut self, message: &Message) -> bool {
         let last = self.node.raft.raft_log.last_index();
         if message.commit <= last {
-            self.doubts.commit = None;
+            self.contradictions.commit = None;
             return true;
         }
-        self.contradicted(message, |doubts| &mut doubts.commit, || {
+        self.contradicted(message, |contradictions| &mut contradictions.commit, || {
             format!(
                 "the leader {:x} knows of entry {} that this member acknowledged, but the log here ends at entry {last}",
                 message.from, message.commit
@@ -103,7 +103,7 @@ impl Driver {
     }
 
     /// Whether an append agrees with the entries that are committed here.
-    fn fits_entries(&mut self, message: &Message) -> bool {
+    fn are_entries_valid(&mut self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         let held = message.entries.iter().take_while(|entry| entry.index <= log.committed);
         let differs = held
@@ -111,10 +111,10 @@ impl Driver {
             .find(|entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term))
             .filter(|_| log.match_term(message.index, message.log_term));
         let Some(entry) = differs else {
-            self.doubts.entries = None;
+            self.contradictions.entries = None;
             return true;
         };
-        self.contradicted(message, |doubts| &mut doubts.entries, || {
+        self.contradicted(message, |contradictions| &mut contradictions.entries, || {
             format!(
                 "entry {} that the leader {:x} sent differs from the one committed here: the logs do not belong together",
                 entry.index, message.from
@@ -125,7 +125,7 @@ impl Driver {
 
     /// Whether this member can accept more entries. A dropped append looks like a lost one, which the leader detects at the next
     /// append. An idle member always accepts entries, because only further entries can advance its commit index.
-    fn has_room(&self, message: &Message) -> bool {
+    fn has_capacity(&self, message: &Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_idle = log.persisted == log.last_index() && log.applied == log.committed;
         message.entries.is_empty() || is_idle || self.node.store().unapplied_bytes() <= UNAPPLIED_BYTES_MAX
@@ -135,22 +135,22 @@ impl Driver {
     fn contradicted(
         &mut self,
         message: &Message,
-        place: fn(&mut Doubts) -> &mut Option<Contradiction>,
+        slot: fn(&mut Contradictions) -> &mut Option<Contradiction>,
         what: impl FnOnce() -> String,
     ) {
         let (leader, term) = (MemberId(message.from), Term::new(message.term));
-        let known = place(&mut self.doubts).take_if(|known| (known.leader, known.term) == (leader, term));
+        let known = slot(&mut self.contradictions).take_if(|known| (known.leader, known.term) == (leader, term));
         let since_ticks = known.map_or(self.now_ticks, |known| known.since_ticks);
-        *place(&mut self.doubts) = Some(Contradiction { leader, term, since_ticks });
+        *slot(&mut self.contradictions) = Some(Contradiction { leader, term, since_ticks });
         if self.node.raft.prs().get(leader.0).is_none() {
-            return self.remark(what);
+            return self.warn_dropped(what);
         }
         // The leader is alive. A wrong local log is no reason to campaign.
         self.node.raft.election_elapsed = 0;
         if self.now_ticks - since_ticks < CONTRADICTED_TIMEOUTS * self.options.election_ticks {
-            return self.remark(what);
+            return self.warn_dropped(what);
         }
-        self.effects.dead = Some(format!(
+        self.effects.fatal = Some(format!(
             "{}. The data directory was lost or restored from a copy. If a restart does not fix it, remove this member from \
              the cluster and add it anew",
             what()
@@ -158,11 +158,11 @@ impl Driver {
     }
 
     /// Logs why a message is dropped, at a limited rate.
-    fn remark(&mut self, what: impl FnOnce() -> String) {
-        let pause_ticks = REMARK_TIMEOUTS * self.options.election_ticks;
-        if self.doubts.remarked_ticks.is_none_or(|last| self.now_ticks - last >= pause_ticks) {
-            self.doubts.remarked_ticks = Some(self.now_ticks);
-            self.effects.remarks.push(what());
+    fn warn_dropped(&mut self, what: impl FnOnce() -> String) {
+        let pause_ticks = WARNING_TIMEOUTS * self.options.election_ticks;
+        if self.contradictions.warned_ticks.is_none_or(|last| self.now_ticks - last >= pause_ticks) {
+            self.contradictions.warned_ticks = Some(self.now_ticks);
+            self.effects.warnings.push(what());
         }
     }
 }

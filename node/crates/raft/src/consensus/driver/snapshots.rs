@@ -6,29 +6,29 @@ use kuorum_wal::{HardState, Index, LogEntry, SnapshotMark, Term};
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::{Driver, TAIL_BYTES_MAX};
+use super::{RaftDriver, TAIL_BYTES_MAX};
 use crate::consensus::convert;
-use crate::consensus::effects::{Append, Committed, Release, SendSnapshot};
+use crate::consensus::effects::{WalAppend, CommittedEntry, LogCompaction, SendSnapshot};
 
 /// Payload of one append message. raft-rs batches appends to one member without a bound.
 const APPEND_BYTES_MAX: usize = 4 << 20;
 
 /// A Raft snapshot that is in flight, or whose receiver still lacks the entries after it.
-pub(super) struct Sending {
+pub(super) struct InflightSnapshot {
     /// The index of the snapshot.
     mark: Index,
     has_arrived: bool,
 }
 
 /// The work that waits until a Raft snapshot is installed.
-pub(super) struct Installing {
-    mark: Append,
+pub(super) struct PendingInstall {
+    mark: WalAppend,
     /// The WAL appends that follow the snapshot.
-    pub(super) appends: Vec<Append>,
-    pub(super) committed: Vec<Committed>,
+    pub(super) appends: Vec<WalAppend>,
+    pub(super) committed: Vec<CommittedEntry>,
 }
 
-impl Driver {
+impl RaftDriver {
     /// Reports whether a snapshot is durable at its receiver. `to` is `None` if no member needed it.
     pub(super) fn snapshot_sent(&mut self, to: Option<MemberId>, arrived: bool) {
         self.node.mut_store().prepare(None);
@@ -73,13 +73,13 @@ impl Driver {
         // The snapshot covers the withheld entries, and installing it persists their commit.
         let passed = self.withheld.take_if(|withheld| withheld.index <= index);
         self.effects.committed.extend(passed.into_iter().flat_map(|withheld| withheld.committed));
-        self.proposals.pass_over(index, &mut self.effects);
-        (self.handed_on, self.installed, self.release_asked) = (index, index, index);
+        self.proposals.skip_to(index, &mut self.effects);
+        (self.dispatched, self.installed, self.compaction_requested) = (index, index, index);
         self.appends.outstanding.push_back((number, self.now_ticks));
         let hard_state = hard_state.or(self.appends.commit_unsaved.take());
         let entries = entries.iter().map(convert::from_entry).collect();
-        let mark = Append { number, mark: Some(mark), entries, hard_state, sync: true };
-        self.installing = Some(Installing { mark, appends: Vec::new(), committed: Vec::new() });
+        let mark = WalAppend { number, mark: Some(mark), entries, hard_state, sync: true };
+        self.installing = Some(PendingInstall { mark, appends: Vec::new(), committed: Vec::new() });
         self.effects.install = Some(index);
     }
 
@@ -90,7 +90,7 @@ impl Driver {
     }
 
     /// The snapshot is installed. Records it in the WAL, and releases the work that waited for it.
-    pub(super) fn installed(&mut self, index: Index) {
+    pub(super) fn finish_install(&mut self, index: Index) {
         let Some(done) =
             self.installing.take_if(|installing| installing.mark.mark.as_ref().is_some_and(|mark| mark.index == index))
         else {
@@ -98,7 +98,7 @@ impl Driver {
         };
         self.effects.appends.push(done.mark);
         self.effects.appends.extend(done.appends);
-        done.committed.into_iter().for_each(|committed| self.hand_on(committed));
+        done.committed.into_iter().for_each(|committed| self.dispatch(committed));
     }
 
     /// Whether a message repeats a probe of this tick. raft-rs probes at each heartbeat response, and ReadIndex causes thousands
@@ -118,13 +118,13 @@ impl Driver {
 
     pub(super) fn send(&mut self, mut messages: Vec<Message>) {
         messages.retain(|message| !self.repeats_probe(message));
-        for mut message in messages.into_iter().flat_map(in_parts) {
+        for mut message in messages.into_iter().flat_map(split_append) {
             if message.get_msg_type() != MessageType::MsgSnapshot {
                 if self.withholds_read(&message) {
                     continue;
                 }
                 self.withhold_commit(&mut message);
-                match self.appends.own_term {
+                match self.appends.self_elected {
                     Some(number) => self.appends.hold_back(number, message),
                     None => self.effects.messages.push(message),
                 }
@@ -132,26 +132,26 @@ impl Driver {
             }
             let mark = convert::from_snapshot(message.get_snapshot());
             let to = MemberId(message.to);
-            self.sending.insert(to, Sending { mark: mark.index, has_arrived: false });
+            self.sending.insert(to, InflightSnapshot { mark: mark.index, has_arrived: false });
             self.effects.snapshot = Some(SendSnapshot { to, term: Term::new(message.term), mark });
         }
     }
 
     /// Takes entries that were read from the WAL for a lagging member, and has Raft fetch them again.
-    pub(super) fn take_read(&mut self, entries: Vec<LogEntry>) {
-        if let Some(question) = self.node.mut_store().take_read(entries) {
-            self.node.on_entries_fetched(question);
+    pub(super) fn entries_fetched(&mut self, entries: Vec<LogEntry>) {
+        if let Some(context) = self.node.mut_store().finish_read(entries) {
+            self.node.on_entries_fetched(context);
         }
     }
 
     /// Sets how much memory entries may take before lagging members are served from the WAL.
     #[cfg(any(test, feature = "testing"))]
-    pub fn set_lacked_bytes_max(&mut self, bytes: u64) {
-        self.lacked_bytes_max = bytes;
+    pub fn set_retained_bytes_max(&mut self, bytes: u64) {
+        self.retained_bytes_max = bytes;
     }
 
     /// Compacts the Raft log, given a store that is durable up to `index`.
-    pub(super) fn release(&mut self, index: Index) {
+    pub(super) fn compact_log(&mut self, index: Index) {
         // The WAL must record a snapshot before it can drop the entries that the snapshot covers.
         if self.installing.is_some() {
             return;
@@ -169,45 +169,45 @@ impl Driver {
         let held_bytes = tail.held_bytes();
         // Raft may learn the applied index only later in this round, and campaign before. It then scans for ConfChanges after
         // the applied index that it knows, so those entries must stay.
-        let (unloaded, through) = self.releasable(index.min(self.applied()), held_bytes);
-        self.node.mut_store().unload(unloaded);
-        self.node.mut_store().release(through);
+        let (evicted, through) = self.compaction_bounds(index.min(self.applied()), held_bytes);
+        self.node.mut_store().evict(evicted);
+        self.node.mut_store().compact(through);
         // An earlier compaction may have evicted more.
-        let unloaded = self.node.store().first() - 1;
-        self.effects.release = Some(Release { mark, through, unloaded });
+        let evicted = self.node.store().first() - 1;
+        self.effects.compaction = Some(LogCompaction { mark, through, evicted });
     }
 
     /// Returns up to where entries can leave memory, and up to where they can leave the WAL, with a store durable up to `index`.
     /// The WAL retains what active members lack, and what follows a snapshot in flight. So does memory, within its bound.
     /// A member whose next entry is compacted needs a snapshot anyway, so nothing is retained for it.
-    fn releasable(&mut self, index: Index, held_bytes: u64) -> (Index, Index) {
-        let (leads, now_ticks, raft) = (self.leads(), self.now_ticks, &self.node.raft);
-        let (catch_up_entries, patience_ticks) = (self.options.catch_up_entries, self.request_ticks());
+    fn compaction_bounds(&mut self, index: Index, held_bytes: u64) -> (Index, Index) {
+        let (is_leader, now_ticks, raft) = (self.is_leader(), self.now_ticks, &self.node.raft);
+        let (catch_up_entries, timeout_ticks) = (self.options.catch_up_entries, self.request_ticks());
         let last = raft.raft_log.last_index();
         let progress = |to: &MemberId| raft.prs().get(to.0);
-        let heard = &self.heard;
-        let is_there = |id: u64| heard.get(&id).is_some_and(|heard| now_ticks - heard < patience_ticks);
+        let last_active = &self.last_active;
+        let is_active = |id: u64| last_active.get(&id).is_some_and(|last_active| now_ticks - last_active < timeout_ticks);
         self.sending.retain(|to, sending| {
             // A few entries may be large.
             let is_large = held_bytes > TAIL_BYTES_MAX;
             let lags = || progress(to).is_some_and(|to| is_large || to.matched + catch_up_entries < last);
-            !sending.has_arrived || (leads && is_there(to.0) && lags())
+            !sending.has_arrived || (is_leader && is_active(to.0) && lags())
         });
         let matched = |to| progress(to).map_or(Index::new(0), |to| Index::new(to.matched));
         let sending = self.sending.iter().map(|(to, sending)| sending.mark.max(matched(to))).min().unwrap_or(index);
         let others = raft.prs().iter().filter(|(id, _)| **id != self.options.member_id.0);
         let first = raft.raft_log.first_index();
         let has_next = |progress: &Progress| progress.matched > 0 && progress.matched + 1 >= first;
-        let lacking = others.filter(|(id, progress)| leads && is_there(**id) && has_next(progress));
+        let lacking = others.filter(|(id, progress)| is_leader && is_active(**id) && has_next(progress));
         let matched = lacking.map(|(_, progress)| Index::new(progress.matched)).min().unwrap_or(index);
         let through = if held_bytes > TAIL_BYTES_MAX { index } else { index - catch_up_entries };
         let through = through.min(sending).min(matched);
-        (if held_bytes > self.lacked_bytes_max { index } else { through }, through)
+        (if held_bytes > self.retained_bytes_max { index } else { through }, through)
     }
 }
 
 /// Splits a large append into several. Each may be lost by itself, as on a network.
-fn in_parts(mut message: Message) -> Vec<Message> {
+fn split_append(mut message: Message) -> Vec<Message> {
     let bytes = |entries: &[Entry]| entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     if message.get_msg_type() != MessageType::MsgAppend || bytes(&message.entries) <= APPEND_BYTES_MAX {
         return vec![message];
@@ -233,20 +233,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_appends_go_in_parts_that_follow_each_other() {
+    fn large_appends_are_split_into_consecutive_parts() {
         let mut message = Message { index: 4, log_term: 1, commit: 5, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         let sizes = [0, APPEND_BYTES_MAX, 1, 2 * APPEND_BYTES_MAX, 5];
         for (index, size) in (5..).zip(sizes) {
             message.entries.push(Entry { index, term: 2, data: vec![0; size].into(), ..Entry::default() });
         }
-        let parts = in_parts(message.clone());
+        let parts = split_append(message.clone());
         let shape = |part: &Message| (part.index, part.log_term, part.commit, part.entries.len());
         assert_eq!(
             parts.iter().map(shape).collect::<Vec<_>>(),
             [(4, 1, 5, 2), (6, 2, 5, 1), (7, 2, 5, 1), (8, 2, 5, 1)]
         );
         message.entries.truncate(1);
-        assert_eq!(in_parts(message.clone()), [message]);
+        assert_eq!(split_append(message.clone()), [message]);
     }
 }

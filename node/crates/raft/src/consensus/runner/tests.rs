@@ -5,44 +5,44 @@ use std::path::PathBuf;
 use crossbeam_channel::{Receiver, bounded};
 use kuorum_base::budget::Budget;
 use kuorum_proto::etcdserverpb::PutRequest;
-use kuorum_state::admission::space::Sizes;
+use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::alarm::Alarms;
-use kuorum_state::apply::Answer;
+use kuorum_state::apply::ProposalResult;
 use kuorum_state::apply::Applier;
-use kuorum_state::apply::Compactions;
-use kuorum_state::cluster::{ClusterId, Identity, Members};
-use kuorum_state::command::{Command, Judgement};
+use kuorum_state::apply::CompactionQueue;
+use kuorum_state::cluster::{ClusterId, MemberIdentity, Members};
+use kuorum_state::command::{Command, AdmissionStamp};
 use kuorum_state::lease::Leases;
-use kuorum_state::policy::plugins::Registry;
+use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch;
-use kuorum_store::mvcc::filter::Floor;
+use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, CurrentStore, MvccOptions};
 use kuorum_store::storage::Storage;
-use kuorum_store::storage::memory::Memory;
+use kuorum_store::storage::memory::MemoryEngine;
 use kuorum_wal::{EntryKind, HardState, Index, LogOptions, MemDisk, Metadata, Term};
 
 use super::*;
 use crate::apply_thread;
-use crate::consensus::answers::{PostOffice, Waiter};
-use crate::consensus::driver::Options;
-use crate::consensus::handle::Handle;
-use crate::consensus::inlet::{Inlet, Questions};
-use crate::consensus::proposals::{Payload, Proposal};
-use crate::consensus::tail::Tail;
-use crate::transport::Kind;
+use crate::consensus::pending::{Mailboxes, Waiter};
+use crate::consensus::driver::DriverOptions;
+use crate::consensus::handle::RaftHandle;
+use crate::consensus::peer_handler::{RaftPeerHandler, PeerRpcHandler};
+use crate::consensus::proposals::{ProposalPayload, Proposal};
+use crate::consensus::tail::LogTail;
+use crate::transport::FrameKind;
 
 /// The length of a tick for the driver. Here it passes in a millisecond.
 const TICK_MS: u64 = 1_000;
 const ELECTION_TICKS: u64 = 10;
 const LOG: LogOptions = LogOptions { segment_bytes: 1 << 20, unsafe_no_fsync: false };
 /// The time after which a test counts as hung.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Nobody;
+struct NoRpcs;
 
-impl Questions for Nobody {
-    fn take(&self, _: MemberId, _: Kind, _: &[u8]) -> Result<(), String> {
+impl PeerRpcHandler for NoRpcs {
+    fn handle(&self, _: MemberId, _: FrameKind, _: &[u8]) -> Result<(), String> {
         Err("nobody asks here".to_owned())
     }
 
@@ -50,24 +50,24 @@ impl Questions for Nobody {
 }
 
 /// Member 1 of three, with its WAL on this disk.
-struct Node {
-    inbox: Arc<Inbox<Event>>,
-    handle: Handle,
-    running: Running,
-    room: Room,
+struct TestNode {
+    inbox: Arc<Inbox<RaftEvent>>,
+    handle: RaftHandle,
+    running: RaftThreads,
+    free_space: FreeSpace,
     /// There are no watchers, but the apply thread publishes changes.
-    _watch: (watch::Hub, watch::Turns),
+    _watch: (watch::WatchHub, watch::WatchLoop),
 }
 
-impl Node {
-    fn start(disk: &MemDisk) -> Node {
+impl TestNode {
+    fn start(disk: &MemDisk) -> TestNode {
         let (cluster_id, member_id) = (ClusterId(5), MemberId(1));
-        let facts = Arc::new(Facts::new(cluster_id, member_id));
-        let (shared, inbox) = (Arc::new(Shared::new(Index::new(0), 0)), Arc::new(Inbox::new()));
-        let floor = Floor::new();
-        let storage = Storage::in_memory(&Memory::default(), floor.filters());
+        let header_fields = Arc::new(HeaderFields::new(cluster_id, member_id));
+        let (shared, inbox) = (Arc::new(SharedStatus::new(Index::new(0), 0)), Arc::new(Inbox::new()));
+        let floor = CompactionFloor::new();
+        let storage = Storage::in_memory(&MemoryEngine::default(), floor.filters());
         let (store, writer, applied) = mvcc::open(storage, floor, MvccOptions::new(PathBuf::new(), 1)).unwrap();
-        let options = watch::Options {
+        let options = watch::WatchOptions {
             fragment_bytes: 1 << 20,
             progress_interval_ms: 1_000,
             feed_bytes_max: 1 << 20,
@@ -75,15 +75,15 @@ impl Node {
             stream_bytes_max: 1 << 20,
             budget: Budget::new(1 << 20),
         };
-        let (hub, feed, turns) = watch::in_turns(store.clone(), Arc::clone(&facts), options);
+        let (hub, feed, turns) = watch::without_thread(store.clone(), Arc::clone(&header_fields), options);
         let members = Members::new(Vec::new());
-        let compactions = Compactions::new(store.compacted());
-        let apply = apply_thread::Queue::new(apply_thread::Parts {
-            applier: Applier::new(writer, Leases::new(1), Alarms::default(), members.clone(), Registry::default()),
-            delivery: Delivery::new(PostOffice::new(0)),
+        let compactions = CompactionQueue::new(store.compacted());
+        let apply = apply_thread::ApplyQueue::new(apply_thread::ApplyParts {
+            applier: Applier::new(writer, Leases::new(1), Alarms::default(), members.clone(), PluginRegistry::default()),
+            delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
             feed,
-            tap: kuorum_state::apply::tap::Tap::default(),
+            tap: kuorum_state::apply::tap::BackupTap::default(),
             compactions,
             applied,
             raft: Arc::clone(&inbox),
@@ -91,24 +91,24 @@ impl Node {
             plugins_changed: Box::new(|| ()),
             install: Box::new(|_| unreachable!("nothing arrives here")),
             failed: Box::new(|_| ()),
-            sizes: Sizes::default(),
-            slow: Duration::MAX,
+            sizes: DiskUsage::default(),
+            slow_after: Duration::MAX,
         });
-        let identity = Identity { cluster_id, member_id };
-        let rows = catch_up::Receiver::new(PathBuf::new(), identity, 0, Arc::clone(&shared), Arc::clone(&inbox));
-        let inlet = Arc::new(Inlet::new(Arc::clone(&inbox), Arc::new(Nobody), rows, Box::new(|| false)));
-        let peers = Peers::new(identity, crate::transport::Own::for_tests(0, Vec::new()), members, inlet);
+        let identity = MemberIdentity { cluster_id, member_id };
+        let snapshots = snapshot_transfer::SnapshotReceiver::new(PathBuf::new(), identity, 0, Arc::clone(&shared), Arc::clone(&inbox));
+        let handler = Arc::new(RaftPeerHandler::new(Arc::clone(&inbox), Arc::new(NoRpcs), snapshots, Box::new(|| false)));
+        let peers = Peers::new(identity, crate::transport::LocalMember::for_tests(0, Vec::new()), members, handler);
         let metadata = Metadata { node_id: 1, cluster_id: 5, data_dir: 1 };
-        let room = Room::default();
-        let running = start(Parts {
+        let free_space = FreeSpace::default();
+        let running = start(RunnerParts {
             driver: driver(),
             inbox: Arc::clone(&inbox),
             log: Log::create(Arc::new(disk.clone()), metadata, LOG).unwrap(),
             apply,
-            delivery: Delivery::new(PostOffice::new(0)),
+            delivery: ResultBatch::new(Mailboxes::new(0)),
             shared: Arc::clone(&shared),
-            facts,
-            snapshots: catch_up::Sender::new(
+            header_fields,
+            snapshots: snapshot_transfer::SnapshotSender::new(
                 CurrentStore::new(store),
                 peers.clone(),
                 Arc::clone(&shared),
@@ -116,11 +116,11 @@ impl Node {
             ),
             peers,
             tick: Duration::from_millis(1),
-            room: room.clone(),
-            durability: bounded(1).0,
+            free_space: free_space.clone(),
+            sync_requests: bounded(1).0,
         });
-        let handle = Handle::new(Arc::clone(&inbox), shared);
-        Node { inbox, handle, running: running.unwrap(), room, _watch: (hub, turns) }
+        let handle = RaftHandle::new(Arc::clone(&inbox), shared);
+        TestNode { inbox, handle, running: running.unwrap(), free_space, _watch: (hub, turns) }
     }
 
     /// Member 2 votes for this one until it leads.
@@ -134,22 +134,22 @@ impl Node {
         let mut vote = Message::default();
         vote.set_msg_type(MessageType::MsgRequestVoteResponse);
         (vote.from, vote.to, vote.term) = (2, 1, self.handle.status().term.get().max(1));
-        self.inbox.push(Event::Message(Box::new(vote)));
+        self.inbox.push(RaftEvent::Message(Box::new(vote)));
         std::thread::yield_now();
     }
 
     /// Proposes a put, and waits until the raft thread has taken it.
-    fn propose(&self, number: u64) -> Receiver<Answer> {
+    fn propose(&self, number: u64) -> Receiver<ProposalResult> {
         self.propose_value(number, 0)
     }
 
-    fn propose_value(&self, number: u64, bytes: usize) -> Receiver<Answer> {
+    fn propose_value(&self, request_id: u64, bytes: usize) -> Receiver<ProposalResult> {
         let (sender, answer) = bounded(1);
         let put = PutRequest { value: vec![1; bytes].into(), ..PutRequest::default() };
-        let data = Command::Put(put).encode(number, Judgement::default());
-        let payload = Payload { number, kind: EntryKind::Normal, data };
+        let data = Command::Put(put).encode(request_id, AdmissionStamp::default());
+        let payload = ProposalPayload { request_id, kind: EntryKind::Normal, data };
         let proposal = Proposal { payload, waiter: Waiter::Thread(sender) };
-        assert!(self.inbox.offer(Event::Propose(proposal), 0).is_ok());
+        assert!(self.inbox.offer(RaftEvent::Propose(proposal), 0).is_ok());
         while !self.inbox.is_empty() && answer.is_empty() {
             std::thread::yield_now();
         }
@@ -157,9 +157,9 @@ impl Node {
     }
 }
 
-fn driver() -> Driver {
-    let tail = Tail::new((Index::new(0), Term::new(0)), &HardState::default(), &[1, 2, 3], &[]);
-    let options = Options {
+fn driver() -> RaftDriver {
+    let tail = LogTail::new((Index::new(0), Term::new(0)), &HardState::default(), &[1, 2, 3], &[]);
+    let options = DriverOptions {
         member_id: MemberId(1),
         tick_ms: TICK_MS,
         election_ticks: ELECTION_TICKS,
@@ -172,19 +172,19 @@ fn driver() -> Driver {
         seed: 1,
         started_unix_ms: 0,
     };
-    Driver::new(tail, options).unwrap()
+    RaftDriver::new(tail, options).unwrap()
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_answers_in_time_and_leads_no_more() {
     let disk = MemDisk::new();
-    let node = Node::start(&disk);
+    let node = TestNode::start(&disk);
     node.elect();
     let hanging = disk.hang();
     // Each is an append of its own: far more than the raft thread may wait for.
     let answers: Vec<_> = (1..=200).map(|number| node.propose(number)).collect();
     for answer in answers {
-        assert_eq!(answer.recv_timeout(PATIENCE).expect("an answer"), Err(Refusal::Timeout));
+        assert_eq!(answer.recv_timeout(TIMEOUT).expect("an answer"), Err(Refusal::Timeout));
     }
     assert!(!node.handle.status().is_leader);
     drop(hanging);
@@ -194,14 +194,14 @@ fn a_leader_whose_disk_hangs_answers_in_time_and_leads_no_more() {
 }
 
 #[test]
-fn a_stop_on_a_full_disk_leaves_no_hole_in_the_log() {
+fn a_stop_on_a_full_disk_leaves_no_gap_in_the_wal() {
     let disk = MemDisk::new();
-    let node = Node::start(&disk);
+    let node = TestNode::start(&disk);
     node.elect();
     disk.set_capacity(Some(disk.used_bytes()));
     // This is more than a segment has preallocated. The next proposal would fit.
     let mut large = node.propose_value(1, 2 << 20);
-    while !node.room.log_waits() {
+    while !node.free_space.is_wal_blocked() {
         // Without responses it leads for only some milliseconds. On a busy machine that may end before the proposal arrives.
         node.vote();
         if !large.is_empty() {
@@ -219,7 +219,7 @@ fn a_stop_on_a_full_disk_leaves_no_hole_in_the_log() {
 #[test]
 #[expect(clippy::disallowed_methods, reason = "any instant will do to count from")]
 fn a_heartbeat_is_late_after_twice_its_interval() {
-    let mut pulse = Pulse::new(Duration::from_millis(100));
+    let mut pulse = HeartbeatMonitor::new(Duration::from_millis(100));
     let (begun, ms) = (Instant::now(), Duration::from_millis);
     assert!(!pulse.is_late(2, begun));
     assert!(!pulse.is_late(3, begun + ms(150)), "each member has its own");

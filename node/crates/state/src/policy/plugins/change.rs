@@ -1,7 +1,7 @@
 //! The rules by which plugins change. A change that is refused has changed nothing.
 
 use bytes::Bytes;
-use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
+use kuorum_base::bounds::GRANTS_MAX;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAck, PluginAcknowledge, PluginChange, PluginChunk, PluginCommand, PluginComponent, PluginComponents,
     PluginLoad, PluginMode, PluginRemove, PluginRevision, PluginRollback, PluginSetMode, plugin_command,
@@ -10,33 +10,33 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    CHANGES_MAX, CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, COMPONENTS_ROW, CONFIG_BYTES_MAX,
-    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, Lacking, NAME_BYTES_MAX, PLUGINS_MAX, Refused, SHA256_BYTES,
-    SIGNATURE_BYTES, SOURCE_BYTES_MAX, State, UNUSED_COMPONENTS_MAX, chunk_count, chunk_row, is_whole, plugin_row,
+    CHANGES_MAX, CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, COMPONENTS_KEY, CONFIG_BYTES_MAX,
+    FAILURE_BYTES_MAX, GRANT_BYTES_MAX, GRANTS_MAX, UnreadyVoter, NAME_BYTES_MAX, PLUGINS_MAX, PluginChangeError, SHA256_BYTES,
+    SIGNATURE_BYTES, SOURCE_BYTES_MAX, RegistryState, UNUSED_COMPONENTS_MAX, chunk_count, chunk_key, is_complete, plugin_key,
     revisions_of,
 };
 use crate::cluster::Member;
 
 /// A key in the `sys` keyspace, and its new value. `None` deletes the record.
-type Row = (Vec<u8>, Option<Vec<u8>>);
+type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Changed {
-    pub outcome: Outcome,
+pub struct AppliedChange {
+    pub outcome: ChangeOutcome,
     /// The policy epoch from now on.
     pub epoch: u64,
     /// The records to write, in order.
-    pub rows: Vec<Row>,
+    pub records: Vec<RecordWrite>,
     /// Whether a plugin changed. False if only chunks of a component did.
     pub(crate) concerns_revisions: bool,
     /// The change history entry, which the next `put` adds to the plugin.
     note: Option<PluginChange>,
 }
 
-impl Changed {
+impl AppliedChange {
     /// Notes which revision was changed.
-    fn name_revision(&mut self, number: u64) {
+    fn set_revision(&mut self, number: u64) {
         if let Some(note) = &mut self.note {
             note.revision = number;
         }
@@ -45,24 +45,24 @@ impl Changed {
 
 /// The answer to the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Outcome {
+pub enum ChangeOutcome {
     Done,
-    /// The revision that was loaded. `was_there` says that one with the same content existed already.
+    /// The revision that was loaded. `existed` says that one with the same content existed already.
     Revision {
         number: u64,
-        was_there: bool,
+        existed: bool,
     },
 }
 
 /// Checks that a plugin can have this name. See [`NAME_BYTES_MAX`].
-pub fn check_name(name: &str) -> Result<(), Refused> {
-    let begins = name.starts_with(|letter: char| letter.is_ascii_lowercase());
-    let allowed = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
+pub fn check_name(name: &str) -> Result<(), PluginChangeError> {
+    let begins = name.starts_with(|character: char| character.is_ascii_lowercase());
+    let allowed = |character: u8| character.is_ascii_lowercase() || character.is_ascii_digit() || character == b'-';
     if begins && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
         return Ok(());
     }
     // Truncated, because the error message shows it.
-    Err(Refused::BadName(name.chars().take(NAME_BYTES_MAX + 1).collect()))
+    Err(PluginChangeError::BadName(name.chars().take(NAME_BYTES_MAX + 1).collect()))
 }
 
 /// Checks that a configuration is JSON. The error is a sentence. [`check_load`] checks the length.
@@ -72,51 +72,51 @@ pub fn check_json(config: &str) -> Result<(), String> {
 }
 
 /// Checks the parts of a load that do not depend on the state.
-pub fn check_load(load: &PluginLoad) -> Result<(), Refused> {
+pub fn check_load(load: &PluginLoad) -> Result<(), PluginChangeError> {
     check_name(&load.name)?;
     if load.sha256.len() != SHA256_BYTES {
-        return Err(Refused::BadHash);
+        return Err(PluginChangeError::BadHash);
     }
     if !matches!(load.signature.len(), 0 | SIGNATURE_BYTES) {
-        return Err(Refused::BadSignature(load.signature.len()));
+        return Err(PluginChangeError::BadSignature(load.signature.len()));
     }
     if load.config.len() > CONFIG_BYTES_MAX {
-        return Err(Refused::ConfigTooLarge);
+        return Err(PluginChangeError::ConfigTooLarge);
     }
     if load.source.len() > SOURCE_BYTES_MAX {
-        return Err(Refused::SourceTooLarge);
+        return Err(PluginChangeError::SourceTooLarge);
     }
     if load.kv_read.len() > GRANTS_MAX {
-        return Err(Refused::TooManyGrants);
+        return Err(PluginChangeError::TooManyGrants);
     }
     if load.kv_read.iter().any(|prefix| prefix.len() > GRANT_BYTES_MAX) {
-        return Err(Refused::GrantTooLarge);
+        return Err(PluginChangeError::GrantTooLarge);
     }
     let Some(outside) = &load.outside else { return Ok(()) };
     let texts = outside.http.iter().flat_map(|grant| [&grant.name, &grant.url, &grant.credentials]);
     let mut texts = texts.chain(outside.files.iter().flat_map(|grant| [&grant.name, &grant.directory]));
-    match outside.http.len().max(outside.files.len()) > OUTSIDE_GRANTS_MAX
+    match outside.http.len().max(outside.files.len()) > GRANTS_MAX
         || texts.any(|text| text.len() > GRANT_BYTES_MAX)
     {
-        true => Err(Refused::OutsideTooLarge),
+        true => Err(PluginChangeError::OutsideTooLarge),
         false => Ok(()),
     }
 }
 
-impl State {
+impl RegistryState {
     /// Applies a change. `epoch` and `members` are as of its entry.
     pub(super) fn change(
         &mut self,
         command: &PluginCommand,
         epoch: u64,
         members: &[Member],
-    ) -> Result<Changed, Refused> {
+    ) -> Result<AppliedChange, PluginChangeError> {
         use plugin_command::Change;
         let note = command.note.clone();
-        let mut changed = Changed { outcome: Outcome::Done, epoch, rows: Vec::new(), concerns_revisions: false, note };
-        match command.change.as_ref().ok_or(Refused::Empty)? {
+        let mut changed = AppliedChange { outcome: ChangeOutcome::Done, epoch, records: Vec::new(), concerns_revisions: false, note };
+        match command.change.as_ref().ok_or(PluginChangeError::Empty)? {
             Change::Chunk(chunk) => {
-                self.take_chunk(chunk, &mut changed)?;
+                self.add_chunk(chunk, &mut changed)?;
                 return Ok(changed);
             }
             Change::Load(load) => self.load(load, members, &mut changed)?,
@@ -131,20 +131,20 @@ impl State {
 
     // ---- components
 
-    fn take_chunk(&mut self, chunk: &PluginChunk, changed: &mut Changed) -> Result<(), Refused> {
+    fn add_chunk(&mut self, chunk: &PluginChunk, changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
         check_chunk(chunk)?;
         let known = self.components.iter().position(|component| component.sha256 == chunk.sha256);
-        if known.is_some_and(|place| is_whole(&self.components[place])) {
+        if known.is_some_and(|position| is_complete(&self.components[position])) {
             return Ok(());
         }
-        let place = match known {
-            Some(place) if continues(&self.components[place], chunk) => place,
+        let position = match known {
+            Some(position) if continues(&self.components[position], chunk) => position,
             known if chunk.number == 0 => {
-                self.check_room(chunk.component_bytes)?;
-                if let Some(place) = known {
-                    self.drop_component(place, changed);
+                self.check_capacity(chunk.component_bytes)?;
+                if let Some(position) = known {
+                    self.drop_component(position, changed);
                 }
-                self.make_room(chunk.component_bytes, changed);
+                self.evict_unused(chunk.component_bytes, changed);
                 self.components.push(PluginComponent {
                     sha256: chunk.sha256.clone(),
                     bytes: chunk.component_bytes,
@@ -153,24 +153,24 @@ impl State {
                 });
                 self.components.len() - 1
             }
-            _ => return Err(Refused::UploadReplaced),
+            _ => return Err(PluginChangeError::UploadReplaced),
         };
-        self.components[place].chunks += 1;
-        changed.rows.push((chunk_row(&chunk.sha256, chunk.number), Some(chunk.data.to_vec())));
-        self.keep_components(changed);
+        self.components[position].chunks += 1;
+        changed.records.push((chunk_key(&chunk.sha256, chunk.number), Some(chunk.data.to_vec())));
+        self.save_components(changed);
         Ok(())
     }
 
     /// Checks that another component fits next to the referenced ones.
-    fn check_room(&self, bytes: u64) -> Result<(), Refused> {
+    fn check_capacity(&self, bytes: u64) -> Result<(), PluginChangeError> {
         let used = self.components.iter().filter(|component| self.is_used(&component.sha256));
         let used_bytes: u64 = used.map(|component| component.bytes).sum();
-        if used_bytes + bytes > COMPONENTS_BYTES_MAX { Err(Refused::NoRoom) } else { Ok(()) }
+        if used_bytes + bytes > COMPONENTS_BYTES_MAX { Err(PluginChangeError::ComponentsTooLarge) } else { Ok(()) }
     }
 
-    /// Drops components that no revision refers to, oldest first, until `bytes` more fit. `check_room` made sure that
+    /// Drops components that no revision refers to, oldest first, until `bytes` more fit. `check_capacity` made sure that
     /// they will.
-    fn make_room(&mut self, bytes: u64, changed: &mut Changed) {
+    fn evict_unused(&mut self, bytes: u64, changed: &mut AppliedChange) {
         loop {
             let unused = self.components.iter().filter(|component| !self.is_used(&component.sha256)).count();
             let all: u64 = self.components.iter().map(|component| component.bytes).sum();
@@ -185,14 +185,14 @@ impl State {
         }
     }
 
-    fn drop_component(&mut self, place: usize, changed: &mut Changed) {
-        let component = self.components.remove(place);
-        changed.rows.extend((0..component.chunks).map(|number| (chunk_row(&component.sha256, number), None)));
+    fn drop_component(&mut self, position: usize, changed: &mut AppliedChange) {
+        let component = self.components.remove(position);
+        changed.records.extend((0..component.chunks).map(|number| (chunk_key(&component.sha256, number), None)));
     }
 
-    fn keep_components(&self, changed: &mut Changed) {
-        let row = PluginComponents { components: self.components.clone() }.encode_to_vec();
-        changed.rows.push((COMPONENTS_ROW.to_vec(), Some(row)));
+    fn save_components(&self, changed: &mut AppliedChange) {
+        let record = PluginComponents { components: self.components.clone() }.encode_to_vec();
+        changed.records.push((COMPONENTS_KEY.to_vec(), Some(record)));
     }
 
     fn is_used(&self, sha256: &Bytes) -> bool {
@@ -201,18 +201,18 @@ impl State {
 
     // ---- revisions
 
-    fn load(&mut self, load: &PluginLoad, members: &[Member], changed: &mut Changed) -> Result<(), Refused> {
+    fn load(&mut self, load: &PluginLoad, members: &[Member], changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
         check_load(load)?;
-        let component_bytes = self.component_bytes(&load.sha256).ok_or(Refused::NoComponent)?;
+        let component_bytes = self.component_bytes(&load.sha256).ok_or(PluginChangeError::NoComponent)?;
         let known = self.plugins.get(&load.name);
         if known.is_none() && self.plugins.len() >= PLUGINS_MAX {
-            return Err(Refused::TooManyPlugins);
+            return Err(PluginChangeError::TooManyPlugins);
         }
         let mut plugin = known.cloned().unwrap_or(Plugin { name: load.name.clone(), ..Plugin::default() });
         let kept = [&plugin.candidate, &plugin.current];
         let same = kept.into_iter().flatten().find(|revision| is_same(revision, load, members));
         if let Some(number) = same.map(|same| same.number) {
-            changed.outcome = Outcome::Revision { number, was_there: true };
+            changed.outcome = ChangeOutcome::Revision { number, existed: true };
             let is_current = plugin.current.as_ref().is_some_and(|current| current.number == number);
             if is_current && plugin.candidate.take_if(|candidate| candidate.mode() == PluginMode::Off).is_some() {
                 // Drops the candidate, so that the next activation means the revision that was just loaded.
@@ -236,8 +236,8 @@ impl State {
             outside: load.outside.clone(),
             source: load.source.clone(),
         });
-        changed.outcome = Outcome::Revision { number, was_there: false };
-        changed.name_revision(number);
+        changed.outcome = ChangeOutcome::Revision { number, existed: false };
+        changed.set_revision(number);
         self.put(plugin, changed);
         Ok(())
     }
@@ -246,21 +246,21 @@ impl State {
         &mut self,
         acknowledge: &PluginAcknowledge,
         members: &[Member],
-        changed: &mut Changed,
-    ) -> Result<(), Refused> {
+        changed: &mut AppliedChange,
+    ) -> Result<(), PluginChangeError> {
         let PluginAcknowledge { name, revision: number, identity, ack } = acknowledge;
-        let ack = ack.as_ref().ok_or(Refused::Empty)?;
+        let ack = ack.as_ref().ok_or(PluginChangeError::Empty)?;
         if ack.failure.len().max(ack.unusable.len()) > FAILURE_BYTES_MAX {
-            return Err(Refused::FailureTooLarge);
+            return Err(PluginChangeError::FailureTooLarge);
         }
         let is_member = |id: u64| members.iter().any(|member| member.id.0 == id);
         if !is_member(ack.member_id) {
-            return Err(Refused::NoMember);
+            return Err(PluginChangeError::NoMember);
         }
         let mut plugin = self.plugin(name)?;
         let slots = [&mut plugin.current, &mut plugin.candidate, &mut plugin.previous];
-        let meant = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
-        let revision = meant.ok_or_else(|| Refused::NoRevision { name: name.clone(), revision: *number })?;
+        let target_revision = slots.into_iter().flatten().find(|revision| revision.identity == *identity);
+        let revision = target_revision.ok_or_else(|| PluginChangeError::NoRevision { name: name.clone(), revision: *number })?;
         revision.acks.retain(|known| known.member_id != ack.member_id && is_member(known.member_id));
         revision.acks.push(ack.clone());
         revision.acks.sort_by_key(|ack| ack.member_id);
@@ -268,8 +268,8 @@ impl State {
         Ok(())
     }
 
-    fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut Changed) -> Result<(), Refused> {
-        let mode = PluginMode::try_from(set_mode.mode).map_err(|_| Refused::UnknownMode(set_mode.mode))?;
+    fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
+        let mode = PluginMode::try_from(set_mode.mode).map_err(|_| PluginChangeError::UnknownMode(set_mode.mode))?;
         let mut plugin = self.plugin(&set_mode.name)?;
         check_epoch(set_mode.expected_policy_epoch, changed.epoch)?;
         if mode == PluginMode::Off && set_mode.revision == 0 {
@@ -278,12 +278,12 @@ impl State {
             self.put(plugin, changed);
             return Ok(());
         }
-        let (is_candidate, revision) = meant(&mut plugin, set_mode.revision)?;
+        let (is_candidate, revision) = target_revision(&mut plugin, set_mode.revision)?;
         if mode != PluginMode::Off {
             check_ready(&set_mode.name, revision, members, set_mode.allow_missing_members)?;
         }
         revision.set_mode(mode);
-        changed.name_revision(revision.number);
+        changed.set_revision(revision.number);
         if is_candidate && mode == PluginMode::Enforce {
             plugin.previous = plugin.current.take();
             if let Some(previous) = &mut plugin.previous {
@@ -299,86 +299,86 @@ impl State {
         &mut self,
         rollback: &PluginRollback,
         members: &[Member],
-        changed: &mut Changed,
-    ) -> Result<(), Refused> {
+        changed: &mut AppliedChange,
+    ) -> Result<(), PluginChangeError> {
         let name = &rollback.name;
         let mut plugin = self.plugin(name)?;
         check_epoch(rollback.expected_policy_epoch, changed.epoch)?;
         let (Some(mut current), Some(mut previous)) = (plugin.current.take(), plugin.previous.take()) else {
-            return Err(Refused::NoPrevious(name.clone()));
+            return Err(PluginChangeError::NoPrevious(name.clone()));
         };
         if current.mode() != PluginMode::Off {
             check_ready(name, &previous, members, rollback.allow_missing_members)?;
         }
         previous.set_mode(current.mode());
-        changed.name_revision(previous.number);
+        changed.set_revision(previous.number);
         current.set_mode(PluginMode::Off);
         (plugin.current, plugin.previous) = (Some(previous), Some(current));
         self.put(plugin, changed);
         Ok(())
     }
 
-    fn remove(&mut self, remove: &PluginRemove, changed: &mut Changed) -> Result<(), Refused> {
+    fn remove(&mut self, remove: &PluginRemove, changed: &mut AppliedChange) -> Result<(), PluginChangeError> {
         let plugin = self.plugin(&remove.name)?;
         let is_off = |revision: &PluginRevision| revision.mode() == PluginMode::Off;
         if ![&plugin.current, &plugin.candidate].into_iter().flatten().all(is_off) {
-            return Err(Refused::InUse(remove.name.clone()));
+            return Err(PluginChangeError::InUse(remove.name.clone()));
         }
         self.plugins.remove(&remove.name);
-        changed.rows.push((plugin_row(&remove.name), None));
-        self.drop_left(&plugin, changed);
+        changed.records.push((plugin_key(&remove.name), None));
+        self.drop_unreferenced(&plugin, changed);
         Ok(())
     }
 
     /// Returns a copy of a plugin to change, so that a refusal half way leaves nothing behind.
-    fn plugin(&self, name: &str) -> Result<Plugin, Refused> {
+    fn plugin(&self, name: &str) -> Result<Plugin, PluginChangeError> {
         check_name(name)?;
-        self.plugins.get(name).cloned().ok_or_else(|| Refused::NoPlugin(name.to_owned()))
+        self.plugins.get(name).cloned().ok_or_else(|| PluginChangeError::NoPlugin(name.to_owned()))
     }
 
     /// Replaces a plugin by its changed copy, which gets the note of the change. Raises the epoch if another revision is enforced now.
-    fn put(&mut self, mut plugin: Plugin, changed: &mut Changed) {
+    fn put(&mut self, mut plugin: Plugin, changed: &mut AppliedChange) {
         plugin.changes.extend(changed.note.take());
         let forgotten = plugin.changes.len().saturating_sub(CHANGES_MAX);
         plugin.changes.drain(..forgotten);
-        changed.rows.push((plugin_row(&plugin.name), Some(plugin.encode_to_vec())));
+        changed.records.push((plugin_key(&plugin.name), Some(plugin.encode_to_vec())));
         let now = enforced(&plugin).cloned();
         let before = self.plugins.insert(plugin.name.clone(), plugin);
         if before.as_ref().and_then(enforced) != now.as_ref() {
             changed.epoch += 1;
         }
         if let Some(before) = before {
-            self.drop_left(&before, changed);
+            self.drop_unreferenced(&before, changed);
         }
     }
 
     /// Drops the components that only this earlier form of a plugin referred to.
-    fn drop_left(&mut self, before: &Plugin, changed: &mut Changed) {
+    fn drop_unreferenced(&mut self, before: &Plugin, changed: &mut AppliedChange) {
         let mut dropped = false;
         for (_, revision) in revisions_of(before) {
             let left = self.components.iter().position(|component| component.sha256 == revision.sha256);
-            if let Some(place) = left.filter(|_| !self.is_used(&revision.sha256)) {
-                self.drop_component(place, changed);
+            if let Some(position) = left.filter(|_| !self.is_used(&revision.sha256)) {
+                self.drop_component(position, changed);
                 dropped = true;
             }
         }
         if dropped {
-            self.keep_components(changed);
+            self.save_components(changed);
         }
     }
 }
 
-fn check_chunk(chunk: &PluginChunk) -> Result<(), Refused> {
+fn check_chunk(chunk: &PluginChunk) -> Result<(), PluginChangeError> {
     let PluginChunk { sha256, component_bytes, number, data, .. } = chunk;
     if sha256.len() != SHA256_BYTES {
-        return Err(Refused::BadHash);
+        return Err(PluginChangeError::BadHash);
     }
     if *component_bytes == 0 || *component_bytes > COMPONENT_BYTES_MAX {
-        return Err(Refused::BadComponentSize(*component_bytes));
+        return Err(PluginChangeError::BadComponentSize(*component_bytes));
     }
     let before = u64::from(*number) * CHUNK_BYTES as u64;
     let due = component_bytes.saturating_sub(before).min(CHUNK_BYTES as u64);
-    if due == 0 || data.len() as u64 != due { Err(Refused::BadChunk(*number)) } else { Ok(()) }
+    if due == 0 || data.len() as u64 != due { Err(PluginChangeError::BadChunk(*number)) } else { Ok(()) }
 }
 
 /// Whether a chunk is the next one of the same upload.
@@ -430,50 +430,50 @@ fn enforced(plugin: &Plugin) -> Option<&Bytes> {
 }
 
 /// The revision that a mode change targets, and whether it is the candidate. 0 means the candidate if any, else the current one.
-fn meant(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision), Refused> {
+fn target_revision(plugin: &mut Plugin, number: u64) -> Result<(bool, &mut PluginRevision), PluginChangeError> {
     let name = plugin.name.clone();
     let is = |revision: &PluginRevision| number == 0 || revision.number == number;
     if let Some(previous) = &plugin.previous
         && previous.number == number
     {
-        return Err(Refused::IsPrevious { name, revision: number });
+        return Err(PluginChangeError::IsPrevious { name, revision: number });
     }
     if let Some(candidate) = plugin.candidate.as_mut().filter(|revision| is(revision)) {
         return Ok((true, candidate));
     }
     match plugin.current.as_mut().filter(|revision| is(revision)) {
         Some(current) => Ok((false, current)),
-        None => Err(Refused::NoRevision { name, revision: number }),
+        None => Err(PluginChangeError::NoRevision { name, revision: number }),
     }
 }
 
-fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<(), Refused> {
+fn check_epoch(expected: Option<u64>, epoch: u64) -> Result<(), PluginChangeError> {
     match expected {
-        Some(expected) if expected != epoch => Err(Refused::EpochMoved { expected, epoch }),
+        Some(expected) if expected != epoch => Err(PluginChangeError::EpochMoved { expected, epoch }),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Checks that every voter has prepared the revision. With `allow_missing` one voter is enough.
-fn check_ready(name: &str, revision: &PluginRevision, members: &[Member], allow_missing: bool) -> Result<(), Refused> {
+fn check_ready(name: &str, revision: &PluginRevision, members: &[Member], allow_missing: bool) -> Result<(), PluginChangeError> {
     let voters = || members.iter().filter(|member| !member.is_learner);
     if let Some(ack) = voters().filter_map(|voter| ack_of(revision, voter)).find(|ack| !ack.unusable.is_empty()) {
-        return Err(Refused::Unusable(ack.unusable.clone()));
+        return Err(PluginChangeError::Unusable(ack.unusable.clone()));
     }
-    let (mut ready, mut lacking) = (0, Vec::new());
+    let (mut ready, mut unready) = (0, Vec::new());
     for voter in voters() {
         match ack_of(revision, voter) {
             Some(ack) if ack.failure.is_empty() => ready += 1,
             ack => {
                 let member = if voter.has_started() { voter.name.clone() } else { voter.id.to_string() };
-                lacking.push(Lacking { member, failure: ack.map(|ack| ack.failure.clone()).unwrap_or_default() });
+                unready.push(UnreadyVoter { member, failure: ack.map(|ack| ack.failure.clone()).unwrap_or_default() });
             }
         }
     }
-    if lacking.is_empty() || (allow_missing && ready > 0) {
+    if unready.is_empty() || (allow_missing && ready > 0) {
         return Ok(());
     }
-    Err(Refused::NotReady { name: name.to_owned(), revision: revision.number, lacking })
+    Err(PluginChangeError::NotReady { name: name.to_owned(), revision: revision.number, unready })
 }
 
 #[cfg(test)]
@@ -481,31 +481,31 @@ mod tests {
     use super::*;
     use crate::cluster::MemberId;
 
-    fn hash(letter: u8) -> Bytes {
-        vec![letter; SHA256_BYTES].into()
+    fn hash(character: u8) -> Bytes {
+        vec![character; SHA256_BYTES].into()
     }
 
-    fn carry_out(state: &mut State, change: plugin_command::Change, members: &[Member]) -> Result<Changed, Refused> {
+    fn execute(state: &mut RegistryState, change: plugin_command::Change, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
         state.change(&PluginCommand { change: Some(change), note: None }, 0, members)
     }
 
     /// A state with one plugin for each size, named "a", "b" and so on.
-    fn loaded(sizes: &[u64]) -> State {
-        let mut state = State::default();
-        for (letter, bytes) in (b'a'..).zip(sizes) {
+    fn loaded(sizes: &[u64]) -> RegistryState {
+        let mut state = RegistryState::default();
+        for (character, bytes) in (b'a'..).zip(sizes) {
             let component =
-                PluginComponent { sha256: hash(letter), bytes: *bytes, upload: 1, chunks: chunk_count(*bytes) };
+                PluginComponent { sha256: hash(character), bytes: *bytes, upload: 1, chunks: chunk_count(*bytes) };
             state.components.push(component);
-            let name = char::from(letter).to_string();
-            let load = PluginLoad { name, sha256: hash(letter), ..PluginLoad::default() };
-            carry_out(&mut state, plugin_command::Change::Load(load), &[]).unwrap();
+            let name = char::from(character).to_string();
+            let load = PluginLoad { name, sha256: hash(character), ..PluginLoad::default() };
+            execute(&mut state, plugin_command::Change::Load(load), &[]).unwrap();
         }
         state
     }
 
-    fn first_piece(letter: u8, component_bytes: u64, upload: u64) -> plugin_command::Change {
+    fn first_chunk(character: u8, component_bytes: u64, upload: u64) -> plugin_command::Change {
         let data = vec![0; usize::try_from(component_bytes).unwrap().min(CHUNK_BYTES)].into();
-        plugin_command::Change::Chunk(PluginChunk { sha256: hash(letter), component_bytes, number: 0, data, upload })
+        plugin_command::Change::Chunk(PluginChunk { sha256: hash(character), component_bytes, number: 0, data, upload })
     }
 
     #[test]
@@ -526,26 +526,26 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_without_room_leaves_the_one_that_it_would_replace() {
+    fn a_refused_upload_keeps_the_one_that_it_would_replace() {
         let mut state = loaded(&[COMPONENT_BYTES_MAX, COMPONENT_BYTES_MAX, COMPONENT_BYTES_MAX, 1]);
-        carry_out(&mut state, first_piece(b'x', CHUNK_BYTES as u64 + 1, 1), &[]).unwrap();
+        execute(&mut state, first_chunk(b'x', CHUNK_BYTES as u64 + 1, 1), &[]).unwrap();
         let before = state.clone();
-        let refused = carry_out(&mut state, first_piece(b'x', COMPONENT_BYTES_MAX, 2), &[]);
-        assert!(matches!(refused, Err(Refused::NoRoom)));
+        let refused = execute(&mut state, first_chunk(b'x', COMPONENT_BYTES_MAX, 2), &[]);
+        assert!(matches!(refused, Err(PluginChangeError::ComponentsTooLarge)));
         assert_eq!(state, before);
-        carry_out(&mut state, first_piece(b'x', COMPONENT_BYTES_MAX - 1, 2), &[]).unwrap();
+        execute(&mut state, first_chunk(b'x', COMPONENT_BYTES_MAX - 1, 2), &[]).unwrap();
     }
 
     #[test]
-    fn what_a_removed_member_said_does_not_count() {
+    fn acks_of_removed_members_do_not_count() {
         let member = |id| Member::unstarted(MemberId(id), Vec::new(), false);
         let mut state = loaded(&[1]);
         let identity = state.plugins["a"].candidate.as_ref().unwrap().identity.clone();
         for (member_id, failure, unusable) in [(1, "", ""), (2, "", "unknown kind"), (3, "no room", "")] {
             let ack = PluginAck { member_id, failure: failure.to_owned(), unusable: unusable.to_owned() };
-            let said =
+            let acknowledge =
                 PluginAcknowledge { name: "a".to_owned(), revision: 1, identity: identity.clone(), ack: Some(ack) };
-            carry_out(&mut state, plugin_command::Change::Acknowledge(said), &[1, 2, 3].map(member)).unwrap();
+            execute(&mut state, plugin_command::Change::Acknowledge(acknowledge), &[1, 2, 3].map(member)).unwrap();
         }
         let enforce = || {
             let set_mode =
@@ -556,13 +556,13 @@ mod tests {
             let load = PluginLoad { name: "a".to_owned(), sha256: hash(b'a'), ..PluginLoad::default() };
             plugin_command::Change::Load(load)
         };
-        let was_there = |loaded: Result<Changed, Refused>| {
-            matches!(loaded, Ok(Changed { outcome: Outcome::Revision { was_there: true, .. }, .. }))
+        let existed = |loaded: Result<AppliedChange, PluginChangeError>| {
+            matches!(loaded, Ok(AppliedChange { outcome: ChangeOutcome::Revision { existed: true, .. }, .. }))
         };
-        let unusable = carry_out(&mut state, enforce(), &[1, 2, 3].map(member));
-        assert!(matches!(unusable, Err(Refused::Unusable(_))));
-        assert!(!was_there(carry_out(&mut state.clone(), load(), &[1, 2, 3].map(member))));
-        assert!(was_there(carry_out(&mut state, load(), &[1].map(member))));
-        carry_out(&mut state, enforce(), &[1].map(member)).unwrap();
+        let unusable = execute(&mut state, enforce(), &[1, 2, 3].map(member));
+        assert!(matches!(unusable, Err(PluginChangeError::Unusable(_))));
+        assert!(!existed(execute(&mut state.clone(), load(), &[1, 2, 3].map(member))));
+        assert!(existed(execute(&mut state, load(), &[1].map(member))));
+        execute(&mut state, enforce(), &[1].map(member)).unwrap();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use kuorum_base::bounds::OUTSIDE_GRANTS_MAX;
+use kuorum_base::bounds::GRANTS_MAX;
 
 use super::{
     CHUNK_BYTES, COMPONENT_BYTES_MAX, COMPONENTS_BYTES_MAX, CONFIG_BYTES_MAX, FAILURE_BYTES_MAX, GRANT_BYTES_MAX,
@@ -14,7 +14,7 @@ const FAILURE_SHOWN_CHARS_MAX: usize = 200;
 
 /// A voter that has not prepared a revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Lacking {
+pub struct UnreadyVoter {
     /// The member's name, or its id while it has no name.
     pub member: String,
     /// Why the member could not prepare the revision. Empty if it has not answered.
@@ -22,7 +22,7 @@ pub struct Lacking {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum PluginChangeError {
     // The request itself.
     BadName(String),
     BadHash,
@@ -53,7 +53,7 @@ pub enum Refused {
     NoComponent,
     UploadReplaced,
     TooManyPlugins,
-    NoRoom,
+    ComponentsTooLarge,
     NoMember,
     EpochMoved {
         expected: u64,
@@ -62,7 +62,7 @@ pub enum Refused {
     NotReady {
         name: String,
         revision: u64,
-        lacking: Vec<Lacking>,
+        unready: Vec<UnreadyVoter>,
     },
     InUse(String),
     /// The members have prepared the revision, but this release does not call plugins of its kind.
@@ -70,87 +70,87 @@ pub enum Refused {
 }
 
 /// Lists the members that have not prepared a revision, and why.
-fn members_of(lacking: &[Lacking]) -> String {
-    let one = |lacking: &Lacking| match lacking.failure.as_str() {
-        "" => format!("{} has not answered", lacking.member),
+fn members_of(unready: &[UnreadyVoter]) -> String {
+    let one = |unready: &UnreadyVoter| match unready.failure.as_str() {
+        "" => format!("{} has not answered", unready.member),
         failure => {
             let cut: String = failure.chars().take(FAILURE_SHOWN_CHARS_MAX).collect();
-            format!("{}: {cut}", lacking.member)
+            format!("{}: {cut}", unready.member)
         }
     };
-    lacking.iter().map(one).collect::<Vec<_>>().join("; ")
+    unready.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for PluginChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refused::BadName(name) => write!(
+            PluginChangeError::BadName(name) => write!(
                 f,
                 "{name:?} is not a valid plugin name: a lowercase letter, then lowercase letters, digits and hyphens, \
                  {NAME_BYTES_MAX} at most"
             ),
-            Refused::BadHash => write!(f, "the SHA-256 of a component has 32 bytes"),
-            Refused::BadSignature(bytes) => {
+            PluginChangeError::BadHash => write!(f, "the SHA-256 of a component has 32 bytes"),
+            PluginChangeError::BadSignature(bytes) => {
                 write!(f, "an Ed25519 signature has {SIGNATURE_BYTES} bytes; this one has {bytes}")
             }
-            Refused::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
-            Refused::SourceTooLarge => write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes"),
-            Refused::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
-            Refused::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
-            Refused::OutsideTooLarge => write!(
+            PluginChangeError::ConfigTooLarge => write!(f, "the configuration is longer than {CONFIG_BYTES_MAX} bytes"),
+            PluginChangeError::SourceTooLarge => write!(f, "the source of the component is longer than {SOURCE_BYTES_MAX} bytes"),
+            PluginChangeError::TooManyGrants => write!(f, "more than {GRANTS_MAX} prefixes are granted"),
+            PluginChangeError::GrantTooLarge => write!(f, "a prefix that is granted is longer than {GRANT_BYTES_MAX} bytes"),
+            PluginChangeError::OutsideTooLarge => write!(
                 f,
-                "up to {OUTSIDE_GRANTS_MAX} servers and {OUTSIDE_GRANTS_MAX} directories can be granted, each in texts of \
+                "up to {GRANTS_MAX} servers and {GRANTS_MAX} directories can be granted, each in texts of \
                  up to {GRANT_BYTES_MAX} bytes"
             ),
-            Refused::BadComponentSize(bytes) => {
+            PluginChangeError::BadComponentSize(bytes) => {
                 write!(f, "a component has 1 to {COMPONENT_BYTES_MAX} bytes; this one has {bytes}")
             }
-            Refused::BadChunk(number) => {
+            PluginChangeError::BadChunk(number) => {
                 write!(
                     f,
                     "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
                 )
             }
-            Refused::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
-            Refused::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
-            Refused::Empty => write!(f, "a change of the plugins that this version does not know"),
-            Refused::NoPlugin(name) => write!(f, "there is no plugin {name}"),
-            Refused::NoRevision { name, revision: 0 } => {
+            PluginChangeError::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
+            PluginChangeError::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
+            PluginChangeError::Empty => write!(f, "a change of the plugins that this version does not know"),
+            PluginChangeError::NoPlugin(name) => write!(f, "there is no plugin {name}"),
+            PluginChangeError::NoRevision { name, revision: 0 } => {
                 write!(f, "plugin {name} has no current or candidate revision")
             }
-            Refused::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
-            Refused::IsPrevious { name, revision } => write!(
+            PluginChangeError::NoRevision { name, revision } => write!(f, "plugin {name} has no revision {revision}"),
+            PluginChangeError::IsPrevious { name, revision } => write!(
                 f,
                 "revision {revision} of plugin {name} is the one before the current one: roll back to it, or load it anew"
             ),
-            Refused::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
-            Refused::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
-            Refused::UploadReplaced => {
+            PluginChangeError::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
+            PluginChangeError::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
+            PluginChangeError::UploadReplaced => {
                 write!(f, "another upload of the same component, or newer ones, replaced this one: start again")
             }
-            Refused::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
-            Refused::NoRoom => write!(
+            PluginChangeError::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
+            PluginChangeError::ComponentsTooLarge => write!(
                 f,
                 "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin first"
             ),
-            Refused::NoMember => write!(f, "the acknowledgement is not from a member"),
-            Refused::EpochMoved { expected, epoch } => write!(
+            PluginChangeError::NoMember => write!(f, "the acknowledgement is not from a member"),
+            PluginChangeError::EpochMoved { expected, epoch } => write!(
                 f,
                 "the policy epoch is {epoch}, not {expected}: somebody changed the policies; check them again"
             ),
-            Refused::NotReady { name, revision, lacking } => {
+            PluginChangeError::NotReady { name, revision, unready } => {
                 write!(
                     f,
                     "revision {revision} of plugin {name} is not ready on every voter ({})",
-                    members_of(lacking)
+                    members_of(unready)
                 )?;
-                match lacking.iter().all(|lacking| lacking.failure.is_empty()) {
+                match unready.iter().all(|unready| unready.failure.is_empty()) {
                     true => f.write_str("; --allow-missing-members goes on without them"),
                     false => Ok(()),
                 }
             }
-            Refused::Unusable(reason) => f.write_str(reason),
-            Refused::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
+            PluginChangeError::Unusable(reason) => f.write_str(reason),
+            PluginChangeError::InUse(name) => write!(f, "plugin {name} is not off; `kuorum plugin off {name}` ends it"),
         }
     }
 }

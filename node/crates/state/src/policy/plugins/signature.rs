@@ -12,7 +12,7 @@ use ed25519_dalek::{Signature, VerifyingKey};
 const PEM_BEGIN: &str = "-----BEGIN PUBLIC KEY-----";
 const PEM_END: &str = "-----END PUBLIC KEY-----";
 /// The fixed DER prefix before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
-const DER_HEAD: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+const DER_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
 /// The keys that a member trusts. A member without keys accepts every component. Cheap to clone.
 #[derive(Clone, Default)]
@@ -50,14 +50,14 @@ impl TrustedKeys {
 pub fn keys_of_pem(text: &str) -> Result<Vec<VerifyingKey>, String> {
     let mut keys = Vec::new();
     let mut rest = text;
-    while let Some((_, behind)) = rest.split_once(PEM_BEGIN) {
-        let (body, behind) = behind.split_once(PEM_END).ok_or("a public key has no end")?;
-        let letters: String = body.split_whitespace().collect();
-        let der = STANDARD.decode(letters).map_err(|error| format!("a public key is not base64: {error}"))?;
-        let bytes = der.strip_prefix(&DER_HEAD).and_then(|bytes| <&[u8; 32]>::try_from(bytes).ok());
+    while let Some((_, after)) = rest.split_once(PEM_BEGIN) {
+        let (body, after) = after.split_once(PEM_END).ok_or("a public key has no end")?;
+        let encoded: String = body.split_whitespace().collect();
+        let der = STANDARD.decode(encoded).map_err(|error| format!("a public key is not base64: {error}"))?;
+        let bytes = der.strip_prefix(&DER_PREFIX).and_then(|bytes| <&[u8; 32]>::try_from(bytes).ok());
         let key = bytes.and_then(|bytes| VerifyingKey::from_bytes(bytes).ok());
         keys.push(key.filter(|key| !key.is_weak()).ok_or("a public key is not an Ed25519 key")?);
-        rest = behind;
+        rest = after;
     }
     if keys.is_empty() { Err(format!("there is no \"{PEM_BEGIN}\" in it")) } else { Ok(keys) }
 }
@@ -95,15 +95,15 @@ mod tests {
         assert!(refused(OTHER_PEM, COMPONENT, &signature()).contains("by none of the 1 keys"));
         assert!(refused(PEM, b"another component", &signature()).contains("of another file"));
         assert_eq!(refused(PEM, COMPONENT, &signature()[..63]), "an Ed25519 signature has 64 bytes; this one has 63");
-        let mut turned = signature();
-        turned[10] ^= 1;
-        assert!(refused(PEM, COMPONENT, &turned).contains("by none"));
-        turned[63] = 0xff;
-        assert!(refused(PEM, COMPONENT, &turned).contains("by none"));
+        let mut flipped = signature();
+        flipped[10] ^= 1;
+        assert!(refused(PEM, COMPONENT, &flipped).contains("by none"));
+        flipped[63] = 0xff;
+        assert!(refused(PEM, COMPONENT, &flipped).contains("by none"));
     }
 
     #[test]
-    fn a_file_that_holds_no_key_is_told() {
+    fn a_file_without_a_key_is_refused() {
         let problem = |text: &str| keys_of_pem(text).unwrap_err();
         assert_eq!(problem(""), "there is no \"-----BEGIN PUBLIC KEY-----\" in it");
         assert_eq!(problem(PEM.split_once("-----END").unwrap().0), "a public key has no end");

@@ -6,19 +6,19 @@
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
-use kuorum_base::budget::Use;
+use kuorum_base::budget::BudgetUse;
 use kuorum_base::error;
 use kuorum_proto::etcdserverpb::WatchResponse;
 use kuorum_store::mvcc::query;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{HistoryLimit, ReadError};
 
-use super::Core;
-use crate::watch::excerpt::Excerpt;
-use crate::watch::groups::Groups;
-use crate::watch::outbox::ALWAYS_BYTES;
-use crate::watch::recent::Recorded;
-use crate::watch::stream::Stream;
+use super::WatchCore;
+use crate::watch::excerpt::GroupChanges;
+use crate::watch::groups::WatcherGroups;
+use crate::watch::outbox::GUARANTEED_BYTES;
+use crate::watch::recent::CachedChange;
+use crate::watch::stream::WatchStream;
 use crate::watch::watcher::SyncState;
 
 /// How many unsynced watchers one turn advances. Tests use small bounds here and below, so that they reach them.
@@ -26,21 +26,21 @@ const WATCHERS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 4 } e
 /// How many revisions one read of the history covers (etcd: watchBatchMaxRevs).
 pub(super) const REVISIONS_PER_TURN: usize = if cfg!(any(test, feature = "testing")) { 16 } else { 1_000 };
 /// How many changes one read of the history scans. That takes about 5 ms, and everyone else waits.
-pub(super) const ROWS_PER_TURN: usize = 10_000;
+pub(super) const RECORDS_PER_TURN: usize = 10_000;
 /// Bytes of one read of the history, and of one response. The bound splits a thousand large values.
 pub(super) const BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes encoded in one turn for watchers with different options. That takes a few milliseconds. Once they are used
-/// up, the other watchers get [`ALWAYS_BYTES`] each.
+/// up, the other watchers get [`GUARANTEED_BYTES`] each.
 const ENCODED_BYTES_PER_TURN: usize = 4 << 20;
 /// The backoff after a failed read of the store. Each try costs a read and a log line, and every write would otherwise cause one.
-const UNREADABLE_PAUSE_MS: u64 = 1_000;
+const READ_BACKOFF_MS: u64 = 1_000;
 
 /// Changes in order, and the revision after the last one covered.
-type Span = (Vec<Rc<Recorded>>, Revision);
+type ChangeSpan = (Vec<Rc<CachedChange>>, Revision);
 
 /// The round robin in which streams are synced.
 #[derive(Default)]
-pub(super) struct Rounds {
+pub(super) struct SyncQueue {
     /// Streams with unsynced watchers whose clients read. May hold a few other streams too.
     due: BTreeSet<u64>,
     /// The number in `due` from which the next turn begins.
@@ -48,13 +48,13 @@ pub(super) struct Rounds {
     /// How many turns there were so far.
     turns: usize,
     /// No watcher is advanced before this time.
-    from_ms: u64,
+    resume_ms: u64,
 }
 
-impl Rounds {
+impl SyncQueue {
     /// Gives the stream a turn if it has unsynced watchers and its client reads.
-    pub(super) fn add(&mut self, id: u64, stream: &Stream) {
-        if !stream.full && !stream.behind.is_empty() {
+    pub(super) fn add(&mut self, id: u64, stream: &WatchStream) {
+        if !stream.full && !stream.unsynced.is_empty() {
             self.due.insert(id);
         }
     }
@@ -63,7 +63,7 @@ impl Rounds {
         self.due.remove(&id);
     }
 
-    fn take_turn(&mut self) -> Vec<u64> {
+    fn next_streams(&mut self) -> Vec<u64> {
         let from_next = self.due.range(self.next..).chain(self.due.range(..self.next));
         let streams: Vec<u64> = from_next.copied().take(WATCHERS_PER_TURN).collect();
         self.next = streams.last().map_or(0, |last| last + 1);
@@ -83,28 +83,28 @@ impl Rounds {
     }
 }
 
-impl Core {
+impl WatchCore {
     /// Advances some unsynced watchers. Returns true if there is more to do at once, and false during the backoff.
-    pub(in crate::watch) fn catch_up(&mut self) -> bool {
-        if self.now_ms < self.rounds.from_ms {
+    pub(in crate::watch) fn sync_watchers(&mut self) -> bool {
+        if self.now_ms < self.sync_queue.resume_ms {
             return false;
         }
-        let streams = self.rounds.take_turn();
+        let streams = self.sync_queue.next_streams();
         let share = (WATCHERS_PER_TURN / streams.len().max(1)).max(1);
         let mut watchers = Vec::new();
         for id in &streams {
             let stream = self.streams.get_mut(id).expect("a closed stream has no turns");
             if !stream.full {
-                watchers.extend(stream.next_behind(share));
+                watchers.extend(stream.next_unsynced(share));
             }
         }
-        let caught_up = self.catch_up_with(watchers);
+        let caught_up = self.sync_batch(watchers);
         streams.into_iter().for_each(|id| self.end_turn(id));
         match caught_up {
-            Ok(()) => !self.rounds.due.is_empty(),
+            Ok(()) => !self.sync_queue.due.is_empty(),
             Err(error) => {
                 error!("the history for watchers can't be read", error = error.to_string());
-                self.rounds.from_ms = self.now_ms + UNREADABLE_PAUSE_MS;
+                self.sync_queue.resume_ms = self.now_ms + READ_BACKOFF_MS;
                 false
             }
         }
@@ -112,24 +112,24 @@ impl Core {
 
     fn end_turn(&mut self, id: u64) {
         let stream = self.streams.get_mut(&id).expect("no stream closes within a turn");
-        let is_in_step = stream.behind.is_empty();
-        if is_in_step || stream.full {
-            self.rounds.remove(id);
+        let is_synced = stream.unsynced.is_empty();
+        if is_synced || stream.full {
+            self.sync_queue.remove(id);
         }
-        if std::mem::take(&mut stream.asks_progress) && is_in_step {
+        if std::mem::take(&mut stream.progress_requested) && is_synced {
             self.answer_progress(id);
         }
         self.end_if_over(id);
     }
 
-    fn catch_up_with(&mut self, watchers: Vec<u64>) -> Result<(), ReadError> {
+    fn sync_batch(&mut self, watchers: Vec<u64>) -> Result<(), ReadError> {
         let (mut near, mut far) = (Vec::new(), Vec::new());
         for number in watchers {
             let watcher = &self.watchers[&number];
-            let SyncState::Behind { next } = watcher.state else { continue };
+            let SyncState::Unsynced { next } = watcher.state else { continue };
             // As in etcd, a compaction does not cancel a watcher that only reads slowly, if its changes are still in memory.
-            let was_in_step = next > watcher.created && self.recent.reaches(next);
-            if next < self.compacted && !was_in_step {
+            let was_synced = next > watcher.created && self.recent.reaches(next);
+            if next < self.compacted && !was_synced {
                 self.cancel_compacted(number);
             } else if self.recent.reaches(next) {
                 near.push((next, number));
@@ -137,14 +137,14 @@ impl Core {
                 far.push((next, number));
             }
         }
-        if let Some(from) = self.rounds.start(&near) {
+        if let Some(from) = self.sync_queue.start(&near) {
             let (changes, next) = self.recent_since(from);
-            self.bring_forward(&self.group(from, &near), &changes, next);
+            self.advance_groups(&self.group(from, &near), &changes, next);
         }
-        if let Some(from) = self.rounds.start(&far) {
+        if let Some(from) = self.sync_queue.start(&far) {
             let groups = self.group(from, &far);
             if let Some((changes, next)) = self.history_since(from, &groups)? {
-                self.bring_forward(&groups, &changes, next);
+                self.advance_groups(&groups, &changes, next);
             }
         }
         Ok(())
@@ -155,7 +155,7 @@ impl Core {
         let watcher = &self.watchers[&number];
         let stream = self.streams.get_mut(&watcher.stream).expect("only watchers of open streams get turns");
         let canceled = WatchResponse {
-            header: Some(self.facts.header(0)),
+            header: Some(self.header_fields.header(0)),
             watch_id: watcher.id.0,
             canceled: true,
             compact_revision: self.compacted.0,
@@ -167,8 +167,8 @@ impl Core {
     }
 
     /// Groups the watchers by their keys. Skips watchers that need changes from before `from`.
-    fn group(&self, from: Revision, watchers: &[(Revision, u64)]) -> Groups {
-        let mut groups = Groups::default();
+    fn group(&self, from: Revision, watchers: &[(Revision, u64)]) -> WatcherGroups {
+        let mut groups = WatcherGroups::default();
         for (_, number) in watchers.iter().filter(|(next, _)| *next >= from) {
             groups.insert(*number, &self.watchers[number].watched);
         }
@@ -176,42 +176,42 @@ impl Core {
     }
 
     /// Sends the watchers their parts of the changes below `next`.
-    fn bring_forward(&mut self, groups: &Groups, changes: &[Rc<Recorded>], next: Revision) {
+    fn advance_groups(&mut self, groups: &WatcherGroups, changes: &[Rc<CachedChange>], next: Revision) {
         let budget = &self.options.budget;
-        let has_room = budget.held_bytes() < budget.mark(Use::Events);
-        let mut left = if has_room { ENCODED_BYTES_PER_TURN } else { 0 };
-        let mut excerpts = groups.excerpts(changes);
+        let has_budget = budget.reserved_bytes() < budget.limit(BudgetUse::Events);
+        let mut left = if has_budget { ENCODED_BYTES_PER_TURN } else { 0 };
+        let mut excerpts = groups.changes_by_group(changes);
         for (group, watchers) in groups.all() {
             let mut excerpt = excerpts.remove(&group).unwrap_or_default();
             for number in watchers {
-                let bytes_max = left.saturating_sub(excerpt.encoded_bytes).clamp(ALWAYS_BYTES, BYTES_PER_TURN);
-                self.bring_one_forward(*number, &mut excerpt, bytes_max, next);
+                let bytes_max = left.saturating_sub(excerpt.encoded_bytes).clamp(GUARANTEED_BYTES, BYTES_PER_TURN);
+                self.advance_watcher(*number, &mut excerpt, bytes_max, next);
             }
             left = left.saturating_sub(excerpt.encoded_bytes);
         }
-        self.counted = HashMap::new();
+        self.charged = HashMap::new();
     }
 
-    fn bring_one_forward(&mut self, number: u64, excerpt: &mut Excerpt, bytes_max: usize, next: Revision) {
+    fn advance_watcher(&mut self, number: u64, excerpt: &mut GroupChanges, bytes_max: usize, next: Revision) {
         let watcher = &self.watchers[&number];
-        let SyncState::Behind { next: wanted } = watcher.state else { return };
+        let SyncState::Unsynced { next: wanted } = watcher.state else { return };
         if self.streams[&watcher.stream].full {
             return;
         }
         let rest = excerpt.first_from(wanted);
-        let rest = rest.and_then(|first| self.tell(number, excerpt, (first, next), bytes_max));
+        let rest = rest.and_then(|first| self.send_events(number, excerpt, (first, next), bytes_max));
         let next = rest.unwrap_or(next).max(wanted);
         let watcher = self.watchers.get_mut(&number).expect("looked up above");
         if next <= self.revision {
-            watcher.state = SyncState::Behind { next };
+            watcher.state = SyncState::Unsynced { next };
             return;
         }
         watcher.state = SyncState::Synced(self.synced.insert(number, &watcher.watched));
-        self.streams.get_mut(&watcher.stream).expect("looked up above").behind.remove(&number);
+        self.streams.get_mut(&watcher.stream).expect("looked up above").unsynced.remove(&number);
     }
 
     /// Recent changes from `from` on, and the revision after the last one covered.
-    fn recent_since(&self, from: Revision) -> Span {
+    fn recent_since(&self, from: Revision) -> ChangeSpan {
         let mut changes = Vec::new();
         let mut revisions = 0;
         let mut last = Revision(0);
@@ -230,17 +230,17 @@ impl Core {
 
     /// Stored changes from `from` on that any of the watchers wants, and the revision after the last one covered.
     /// `None` when a compaction overtook the read. The next try then knows of it.
-    fn history_since(&mut self, from: Revision, groups: &Groups) -> Result<Option<Span>, ReadError> {
+    fn history_since(&mut self, from: Revision, groups: &WatcherGroups) -> Result<Option<ChangeSpan>, ReadError> {
         let limit =
-            HistoryLimit { revisions_max: REVISIONS_PER_TURN, bytes_max: BYTES_PER_TURN, rows_max: ROWS_PER_TURN };
+            HistoryLimit { revisions_max: REVISIONS_PER_TURN, bytes_max: BYTES_PER_TURN, records_max: RECORDS_PER_TURN };
         let mut keep = |key: &[u8]| {
             let mut is_watched = false;
-            groups.at(key, &mut |_| is_watched = true);
+            groups.matching(key, &mut |_| is_watched = true);
             is_watched
         };
         match self.store.history(from, self.revision, limit, &mut keep) {
             Ok(history) => {
-                let changes = history.changes.into_iter().map(|change| Rc::new(Recorded::new(change))).collect();
+                let changes = history.changes.into_iter().map(|change| Rc::new(CachedChange::new(change))).collect();
                 Ok(Some((changes, history.next)))
             }
             Err(ReadError::Refused(query::BadRevision::Compacted { compacted })) => {

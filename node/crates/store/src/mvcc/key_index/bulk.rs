@@ -3,12 +3,12 @@
 
 use std::fmt;
 
-use super::inner::{CHILDREN_MAX, Inner};
+use super::inner::{CHILDREN_MAX, InnerNode};
 use super::key_order::shortest_separator;
-use super::leaf::{Entry, Leaf};
+use super::leaf::{LeafEntry, Leaf};
 use super::separators::Separators;
 use super::{KeyIndex, KeyState};
-use crate::mvcc::row;
+use crate::mvcc::record;
 
 #[cfg(test)]
 impl KeyIndex {
@@ -41,12 +41,12 @@ impl KeyIndexBuilder {
     }
 
     /// Adds a key. It must be above all keys so far.
-    pub fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), OutOfOrder> {
+    pub fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), UnsortedKey> {
         if self.len > 0 && key <= self.last_key.as_slice() {
-            return Err(OutOfOrder { key_number: self.len });
+            return Err(UnsortedKey { key_number: self.len });
         }
         let value = state.pack();
-        let entry = Entry { key, value: value.as_slice(), bytes: state.pair_bytes(row::escapes(key)) };
+        let entry = LeafEntry { key, value: value.as_slice(), bytes: state.pair_bytes(record::escapes(key)) };
         let leaf = self.leaves.last_mut().expect("there is a leaf from the start");
         if !leaf.insert(leaf.len(), entry) {
             leaf.shrink_to_fit();
@@ -60,18 +60,18 @@ impl KeyIndexBuilder {
     }
 
     /// Adds a whole leaf. It must have keys, and they must be above all keys so far.
-    pub(super) fn push_leaf(&mut self, leaf: Leaf) -> Result<(), OutOfOrder> {
+    pub(super) fn push_leaf(&mut self, leaf: Leaf) -> Result<(), UnsortedKey> {
         let first_key = leaf.key(0);
         if self.len == 0 {
             self.leaves.clear();
         } else if first_key <= self.last_key {
-            return Err(OutOfOrder { key_number: self.len });
+            return Err(UnsortedKey { key_number: self.len });
         } else {
             self.separators.push(Box::from(shortest_separator(&self.last_key, &first_key)));
         }
         self.last_key = leaf.last_key();
         if self.last_key < first_key {
-            return Err(OutOfOrder { key_number: self.len });
+            return Err(UnsortedKey { key_number: self.len });
         }
         self.len += leaf.len();
         self.leaves.push(leaf);
@@ -79,9 +79,9 @@ impl KeyIndexBuilder {
     }
 
     pub fn finish(self) -> KeyIndex {
-        let (mut nodes, mut separators) = group(self.leaves, self.separators, Inner::of_leaves);
+        let (mut nodes, mut separators) = group(self.leaves, self.separators, InnerNode::of_leaves);
         while nodes.len() > 1 {
-            (nodes, separators) = group(nodes, separators, Inner::of_nodes);
+            (nodes, separators) = group(nodes, separators, InnerNode::of_nodes);
         }
         let root = nodes.pop().expect("a level has at least one node");
         KeyIndex { root, len: self.len }
@@ -92,8 +92,8 @@ impl KeyIndexBuilder {
 fn group<C>(
     children: Vec<C>,
     separators: Vec<Box<[u8]>>,
-    node: impl Fn(Separators, Vec<C>) -> Inner,
-) -> (Vec<Inner>, Vec<Box<[u8]>>) {
+    node: impl Fn(Separators, Vec<C>) -> InnerNode,
+) -> (Vec<InnerNode>, Vec<Box<[u8]>>) {
     let (mut nodes, mut between) = (Vec::new(), Vec::new());
     let (mut children, mut separators) = (children.into_iter(), separators.into_iter());
     loop {
@@ -109,15 +109,15 @@ fn group<C>(
 
 /// The error for a key that is not above the one before it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OutOfOrder {
+pub struct UnsortedKey {
     /// The number of the key in the input, counted from 0.
     pub(crate) key_number: usize,
 }
 
-impl fmt::Display for OutOfOrder {
+impl fmt::Display for UnsortedKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key number {} is not above the key before it", self.key_number)
     }
 }
 
-impl std::error::Error for OutOfOrder {}
+impl std::error::Error for UnsortedKey {}

@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::KeyIndex;
-use super::bulk::{KeyIndexBuilder, OutOfOrder};
+use super::bulk::{KeyIndexBuilder, UnsortedKey};
 use super::leaf::Leaf;
 use crate::mvcc::revision::Revision;
 
@@ -38,7 +38,7 @@ const BLOCK_BYTES_MAX: usize = 1 << 20;
 
 /// The state of the store when the checkpoint was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DumpHeader {
+pub struct CheckpointHeader {
     /// The store's revision. The index holds every change up to it.
     pub revision: Revision,
     /// The store's compact revision at that time.
@@ -47,8 +47,8 @@ pub struct DumpHeader {
 
 impl KeyIndex {
     #[cfg(test)]
-    pub fn dump(&self, w: &mut (impl Write + Seek), header: &DumpHeader) -> io::Result<()> {
-        let mut dump = DumpWriter::new(w)?;
+    pub fn write_checkpoint(&self, w: &mut (impl Write + Seek), header: &CheckpointHeader) -> io::Result<()> {
+        let mut dump = CheckpointWriter::new(w)?;
         while dump.fill_block(self) {
             dump.write_block()?;
         }
@@ -56,7 +56,7 @@ impl KeyIndex {
     }
 
     /// Reads a checkpoint. It must end where `r` ends.
-    pub fn load(r: &mut impl Read) -> Result<(DumpHeader, KeyIndex), DumpError> {
+    pub fn load(r: &mut impl Read) -> Result<(CheckpointHeader, KeyIndex), CheckpointError> {
         let mut bytes = [0; HEADER_BYTES];
         read_whole(r, &mut bytes, 0)?;
         let (header, keys) = decode_header(&bytes)?;
@@ -69,24 +69,24 @@ impl KeyIndex {
             }
             let mut leaves = block.as_slice();
             while !leaves.is_empty() {
-                let leaf = Leaf::load(&mut leaves).ok_or(DumpError::Malformed { offset })?;
-                builder.push_leaf(leaf).map_err(|OutOfOrder { .. }| DumpError::OutOfOrder { offset })?;
+                let leaf = Leaf::decode_from(&mut leaves).ok_or(CheckpointError::Malformed { offset })?;
+                builder.push_leaf(leaf).map_err(|UnsortedKey { .. }| CheckpointError::OutOfOrder { offset })?;
             }
             offset += (BLOCK_HEADER_BYTES + block.len()) as u64;
         }
         let index = builder.finish();
         let loaded = index.len as u64;
         if loaded != keys {
-            return Err(DumpError::Count { announced: keys, found: loaded });
+            return Err(CheckpointError::Count { declared: keys, found: loaded });
         }
         if r.take(1).read_to_end(&mut Vec::new())? > 0 {
-            return Err(DumpError::Trailing);
+            return Err(CheckpointError::Trailing);
         }
         Ok((header, index))
     }
 }
 
-fn encode_header(header: &DumpHeader, keys: usize) -> [u8; HEADER_BYTES] {
+fn encode_header(header: &CheckpointHeader, keys: usize) -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -98,18 +98,18 @@ fn encode_header(header: &DumpHeader, keys: usize) -> [u8; HEADER_BYTES] {
     bytes
 }
 
-fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<(DumpHeader, u64), DumpError> {
+fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<(CheckpointHeader, u64), CheckpointError> {
     if bytes[..8] != MAGIC {
-        return Err(DumpError::NotADump);
+        return Err(CheckpointError::BadMagic);
     }
     let version = u32::from_le_bytes(field(bytes, 8));
     if version != FORMAT_VERSION {
-        return Err(DumpError::Version(version));
+        return Err(CheckpointError::Version(version));
     }
     if crc32c::crc32c(&bytes[..36]) != u32::from_le_bytes(field(bytes, 36)) {
-        return Err(DumpError::Damaged { offset: 0 });
+        return Err(CheckpointError::Corrupt { offset: 0 });
     }
-    let header = DumpHeader {
+    let header = CheckpointHeader {
         revision: Revision(i64::from_le_bytes(field(bytes, 12))),
         compacted: Revision(i64::from_le_bytes(field(bytes, 20))),
     };
@@ -121,7 +121,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 /// Writes a checkpoint block by block. The index may change between two blocks.
-pub struct DumpWriter<W> {
+pub struct CheckpointWriter<W> {
     out: W,
     keys: usize,
     /// The current block: its number and its leaves.
@@ -131,20 +131,20 @@ pub struct DumpWriter<W> {
     next_key: Vec<u8>,
 }
 
-impl<W: Write + Seek> DumpWriter<W> {
+impl<W: Write + Seek> CheckpointWriter<W> {
     pub fn new(mut out: W) -> io::Result<Self> {
         // A placeholder for the header. An unfinished file so has no magic number.
         out.write_all(&[0; HEADER_BYTES])?;
-        Ok(DumpWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
+        Ok(CheckpointWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
     }
 
-    /// Copies the next keys into the block, without I/O. Returns true when [`DumpWriter::write_block`] is due, false at the end.
+    /// Copies the next keys into the block, without I/O. Returns true when [`CheckpointWriter::write_block`] is due, false at the end.
     pub(crate) fn fill_block(&mut self, index: &KeyIndex) -> bool {
         let start = std::mem::take(&mut self.next_key);
         let mut copy = |leaf: &Leaf| {
             let first = leaf.rank(&start);
             if first < leaf.len() {
-                leaf.dump(first, &mut self.leaves);
+                leaf.encode_into(first, &mut self.leaves);
                 self.keys += leaf.len() - first;
             }
             if self.leaves.len() < BLOCK_BYTES {
@@ -171,7 +171,7 @@ impl<W: Write + Seek> DumpWriter<W> {
     }
 
     /// Finishes the checkpoint. The caller syncs.
-    pub fn finish(mut self, header: &DumpHeader) -> io::Result<()> {
+    pub fn finish(mut self, header: &CheckpointHeader) -> io::Result<()> {
         if !self.leaves.is_empty() {
             self.write_block()?;
         }
@@ -184,74 +184,74 @@ impl<W: Write + Seek> DumpWriter<W> {
 }
 
 /// Reads a block, and checks its checksum.
-fn read_block(r: &mut impl Read, (number, offset): (u64, u64), leaves: &mut Vec<u8>) -> Result<(), DumpError> {
+fn read_block(r: &mut impl Read, (number, offset): (u64, u64), leaves: &mut Vec<u8>) -> Result<(), CheckpointError> {
     let mut header = [0; BLOCK_HEADER_BYTES];
     read_whole(r, &mut header, offset)?;
     let len = u32::from_le_bytes(field(&header, 0)) as usize;
     if len > BLOCK_BYTES_MAX {
-        return Err(DumpError::Damaged { offset });
+        return Err(CheckpointError::Corrupt { offset });
     }
     leaves.resize(len, 0);
     read_whole(r, leaves, offset)?;
     if xxh3_64_with_seed(leaves, number) != u64::from_le_bytes(field(&header, 4)) {
-        return Err(DumpError::Damaged { offset });
+        return Err(CheckpointError::Corrupt { offset });
     }
     Ok(())
 }
 
-fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), DumpError> {
+fn read_whole(r: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result<(), CheckpointError> {
     r.read_exact(bytes).map_err(|error| match error.kind() {
-        ErrorKind::UnexpectedEof => DumpError::Truncated { offset },
-        _ => DumpError::Io(error),
+        ErrorKind::UnexpectedEof => CheckpointError::Truncated { offset },
+        _ => CheckpointError::Io(error),
     })
 }
 
 /// Why a checkpoint is not usable. An offset is the start of the header or of a block in the file.
 #[derive(Debug)]
-pub enum DumpError {
+pub enum CheckpointError {
     Io(io::Error),
-    NotADump,
+    BadMagic,
     Version(u32),
     Truncated { offset: u64 },
-    Damaged { offset: u64 },
+    Corrupt { offset: u64 },
     Malformed { offset: u64 },
     OutOfOrder { offset: u64 },
-    Count { announced: u64, found: u64 },
+    Count { declared: u64, found: u64 },
     Trailing,
 }
 
-impl fmt::Display for DumpError {
+impl fmt::Display for CheckpointError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            DumpError::Io(error) => write!(f, "reading the index checkpoint: {error}"),
-            DumpError::NotADump => write!(f, "the file is not an index checkpoint"),
-            DumpError::Version(version) => {
+            CheckpointError::Io(error) => write!(f, "reading the index checkpoint: {error}"),
+            CheckpointError::BadMagic => write!(f, "the file is not an index checkpoint"),
+            CheckpointError::Version(version) => {
                 write!(f, "the index checkpoint has format {version}, and this build reads format {FORMAT_VERSION}")
             }
-            DumpError::Truncated { offset } => write!(f, "the index checkpoint is truncated after offset {offset}"),
-            DumpError::Damaged { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
-            DumpError::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
-            DumpError::OutOfOrder { offset } => write!(f, "the index checkpoint has unsorted keys at offset {offset}"),
-            DumpError::Count { announced, found } => {
-                write!(f, "the index checkpoint declares {announced} keys and holds {found}")
+            CheckpointError::Truncated { offset } => write!(f, "the index checkpoint is truncated after offset {offset}"),
+            CheckpointError::Corrupt { offset } => write!(f, "the index checkpoint is corrupt at offset {offset}"),
+            CheckpointError::Malformed { offset } => write!(f, "the index checkpoint is malformed at offset {offset}"),
+            CheckpointError::OutOfOrder { offset } => write!(f, "the index checkpoint has unsorted keys at offset {offset}"),
+            CheckpointError::Count { declared, found } => {
+                write!(f, "the index checkpoint declares {declared} keys and holds {found}")
             }
-            DumpError::Trailing => write!(f, "the index checkpoint has trailing bytes"),
+            CheckpointError::Trailing => write!(f, "the index checkpoint has trailing bytes"),
         }
     }
 }
 
-impl std::error::Error for DumpError {
+impl std::error::Error for CheckpointError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            DumpError::Io(error) => Some(error),
+            CheckpointError::Io(error) => Some(error),
             _ => None,
         }
     }
 }
 
-impl From<io::Error> for DumpError {
+impl From<io::Error> for CheckpointError {
     fn from(error: io::Error) -> Self {
-        DumpError::Io(error)
+        CheckpointError::Io(error)
     }
 }
 
@@ -264,11 +264,11 @@ mod tests {
     use crate::mvcc::key_range::KeyRange;
     use crate::mvcc::revision::ChangeId;
 
-    const HEADER: DumpHeader = DumpHeader { revision: Revision(907), compacted: Revision(12) };
+    const HEADER: CheckpointHeader = CheckpointHeader { revision: Revision(907), compacted: Revision(12) };
 
     fn state(main: i64) -> KeyState {
         let modified = ChangeId { main: Revision(main), sub: 0 };
-        KeyState { modified, created: Revision(2), version: 3, lease: main % 2, row_bytes: 90 }
+        KeyState { modified, created: Revision(2), version: 3, lease: main % 2, record_bytes: 90 }
     }
 
     fn index(keys: i64) -> KeyIndex {
@@ -277,11 +277,11 @@ mod tests {
 
     fn dump(index: &KeyIndex) -> Vec<u8> {
         let mut bytes = Vec::new();
-        index.dump(&mut io::Cursor::new(&mut bytes), &HEADER).unwrap();
+        index.write_checkpoint(&mut io::Cursor::new(&mut bytes), &HEADER).unwrap();
         bytes
     }
 
-    fn load_error(bytes: &[u8]) -> DumpError {
+    fn load_error(bytes: &[u8]) -> CheckpointError {
         match KeyIndex::load(&mut &bytes[..]) {
             Ok((_, index)) => panic!("loaded {} keys", index.len()),
             Err(error) => error,
@@ -300,7 +300,7 @@ mod tests {
     /// Makes a checkpoint of these blocks. Everything is correct except the content of the blocks.
     fn crafted(keys: usize, blocks: &[&[u8]]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let mut writer = DumpWriter::new(io::Cursor::new(&mut bytes)).unwrap();
+        let mut writer = CheckpointWriter::new(io::Cursor::new(&mut bytes)).unwrap();
         for block in blocks {
             writer.leaves.extend_from_slice(block);
             writer.write_block().unwrap();
@@ -312,13 +312,13 @@ mod tests {
 
     /// The block of an index with these keys.
     fn block_of(keys: &[&str]) -> Vec<u8> {
-        let mut writer = DumpWriter::new(io::Cursor::new(Vec::new())).unwrap();
+        let mut writer = CheckpointWriter::new(io::Cursor::new(Vec::new())).unwrap();
         assert!(!writer.fill_block(&KeyIndex::bulk_build(keys.iter().map(|key| (key, state(7))))));
         writer.leaves
     }
 
     #[test]
-    fn dump_and_load_give_the_same_index() {
+    fn a_checkpoint_round_trips() {
         for keys in [0, 1, 2, 30_000] {
             let index = index(keys);
             let (header, loaded) = KeyIndex::load(&mut dump(&index).as_slice()).unwrap();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_60_kib_survive_a_dump() {
+    fn keys_of_60_kib_round_trip() {
         let keys = (0..5).map(|n| ([vec![b'k'; 60 << 10], vec![n]].concat(), state(9)));
         let index = KeyIndex::bulk_build(keys);
         let (_, loaded) = KeyIndex::load(&mut dump(&index).as_slice()).unwrap();
@@ -337,21 +337,21 @@ mod tests {
     }
 
     #[test]
-    fn key_larger_than_a_block_is_refused_when_dumping() {
+    fn key_larger_than_a_block_is_refused_when_writing() {
         let mut index = KeyIndex::new();
         index.insert(&vec![0; BLOCK_BYTES_MAX], state(2));
-        let error = index.dump(&mut io::Cursor::new(Vec::new()), &HEADER).unwrap_err();
+        let error = index.write_checkpoint(&mut io::Cursor::new(Vec::new()), &HEADER).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidInput);
     }
 
     #[test]
-    fn any_damaged_byte_is_refused() {
+    fn any_corrupt_byte_is_refused() {
         let bytes = dump(&index(12));
         for at in 0..bytes.len() {
             for flip in 1..=255 {
-                let mut damaged = bytes.clone();
-                damaged[at] ^= flip;
-                load_error(&damaged);
+                let mut corrupted = bytes.clone();
+                corrupted[at] ^= flip;
+                load_error(&corrupted);
             }
         }
     }
@@ -360,10 +360,10 @@ mod tests {
     fn any_truncation_and_any_addition_is_refused() {
         let mut bytes = dump(&index(12));
         for end in 0..bytes.len() {
-            assert!(matches!(load_error(&bytes[..end]), DumpError::Truncated { .. }), "at {end}");
+            assert!(matches!(load_error(&bytes[..end]), CheckpointError::Truncated { .. }), "at {end}");
         }
         bytes.push(0);
-        assert!(matches!(load_error(&bytes), DumpError::Trailing));
+        assert!(matches!(load_error(&bytes), CheckpointError::Trailing));
     }
 
     #[test]
@@ -373,19 +373,19 @@ mod tests {
         let mut bytes = crafted(2, &[&a, &b]);
         let block = BLOCK_HEADER_BYTES + a.len();
         bytes[HEADER_BYTES..HEADER_BYTES + 2 * block].rotate_left(block);
-        assert!(matches!(load_error(&bytes), DumpError::Damaged { offset: 40 }));
+        assert!(matches!(load_error(&bytes), CheckpointError::Corrupt { offset: 40 }));
     }
 
     #[test]
-    fn leaves_that_lie_are_refused() {
+    fn malformed_leaves_are_refused() {
         let good = block_of(&["b", "d"]);
         for end in 1..good.len() {
-            assert!(matches!(load_error(&crafted(2, &[&good[..end]])), DumpError::Malformed { offset: 40 }), "{end}");
+            assert!(matches!(load_error(&crafted(2, &[&good[..end]])), CheckpointError::Malformed { offset: 40 }), "{end}");
         }
         for key in ["a", "c", "d"] {
-            assert!(matches!(load_error(&crafted(3, &[&good, &block_of(&[key])])), DumpError::OutOfOrder { .. }));
+            assert!(matches!(load_error(&crafted(3, &[&good, &block_of(&[key])])), CheckpointError::OutOfOrder { .. }));
         }
-        assert!(matches!(load_error(&crafted(3, &[&good])), DumpError::Count { announced: 3, found: 2 }));
+        assert!(matches!(load_error(&crafted(3, &[&good])), CheckpointError::Count { declared: 3, found: 2 }));
     }
 
     #[test]
@@ -413,9 +413,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(16))]
         #[test]
-        fn keys_that_stay_are_dumped_once_while_leaves_merge(stays_one_in in 2..40_usize) {
+        fn remaining_keys_are_written_once_while_leaves_merge(stays_one_in in 2..40_usize) {
             let (mut index, mut bytes) = (index(10_000), io::Cursor::new(Vec::new()));
-            let mut writer = DumpWriter::new(&mut bytes).unwrap();
+            let mut writer = CheckpointWriter::new(&mut bytes).unwrap();
             assert!(writer.fill_block(&index));
             writer.write_block().unwrap();
             let mut expected = Vec::new();

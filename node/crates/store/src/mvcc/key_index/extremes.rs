@@ -8,32 +8,32 @@ use crate::mvcc::revision::{ChangeId, Revision};
 
 /// The minimum and maximum of each field. The values may come from different keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Extremes {
-    pub least: KeyState,
-    pub greatest: KeyState,
+pub struct FieldBounds {
+    pub min: KeyState,
+    pub max: KeyState,
 }
 
-impl Extremes {
+impl FieldBounds {
     /// Merges two sets of bounds.
-    pub fn and(self, others: Extremes) -> Extremes {
-        Extremes {
-            least: each(&self.least, &others.least, i64::min, u32::min),
-            greatest: each(&self.greatest, &others.greatest, i64::max, u32::max),
+    pub fn merge(self, others: FieldBounds) -> FieldBounds {
+        FieldBounds {
+            min: combine_fields(&self.min, &others.min, i64::min, u32::min),
+            max: combine_fields(&self.max, &others.max, i64::max, u32::max),
         }
     }
 
-    pub(super) fn of_all(parts: impl Iterator<Item = Extremes>) -> Option<Extremes> {
-        parts.reduce(Extremes::and)
+    pub(super) fn merge_all(parts: impl Iterator<Item = FieldBounds>) -> Option<FieldBounds> {
+        parts.reduce(FieldBounds::merge)
     }
 }
 
-impl From<KeyState> for Extremes {
-    fn from(state: KeyState) -> Extremes {
-        Extremes { least: state, greatest: state }
+impl From<KeyState> for FieldBounds {
+    fn from(state: KeyState) -> FieldBounds {
+        FieldBounds { min: state, max: state }
     }
 }
 
-fn each(a: &KeyState, b: &KeyState, number: fn(i64, i64) -> i64, size: fn(u32, u32) -> u32) -> KeyState {
+fn combine_fields(a: &KeyState, b: &KeyState, number: fn(i64, i64) -> i64, size: fn(u32, u32) -> u32) -> KeyState {
     let revision = |a: Revision, b: Revision| Revision(number(a.0, b.0));
     KeyState {
         modified: ChangeId {
@@ -43,6 +43,6 @@ fn each(a: &KeyState, b: &KeyState, number: fn(i64, i64) -> i64, size: fn(u32, u
         created: revision(a.created, b.created),
         version: number(a.version, b.version),
         lease: number(a.lease, b.lease),
-        row_bytes: size(a.row_bytes, b.row_bytes),
+        record_bytes: size(a.record_bytes, b.record_bytes),
     }
 }

@@ -13,11 +13,11 @@ use std::iter::Sum;
 use std::ops::{AddAssign, ControlFlow};
 use std::sync::OnceLock;
 
-use super::extremes::Extremes;
+use super::field_bounds::FieldBounds;
 use super::key_order::shortest_separator;
-use super::leaf::{Entry, Leaf};
+use super::leaf::{LeafEntry, Leaf};
 use super::separators::Separators;
-use super::state::{Held, KeyState};
+use super::state::{SizedState, KeyState};
 use crate::mvcc::usage::Usage;
 
 /// The most children of a node. Two levels of inner nodes then hold 16,000 leaves, which is about 2 million keys. The
@@ -27,12 +27,12 @@ pub(super) const CHILDREN_MAX: usize = 128;
 /// Two neighbours with at most this many children together are merged.
 pub(super) const CHILDREN_MERGE_MAX: usize = CHILDREN_MAX / 4 * 3;
 
-pub(super) struct Inner {
+pub(super) struct InnerNode {
     separators: Separators,
-    children: Children,
+    children: NodeChildren,
 }
 
-enum Children {
+enum NodeChildren {
     Leaves(Vec<Leaf>),
     Branches(Vec<Branch>),
 }
@@ -42,52 +42,52 @@ struct Branch {
     count: usize,
     /// The bytes of these keys and their values in the store.
     bytes: u64,
-    node: Box<Inner>,
+    node: Box<InnerNode>,
     /// The extremes of the keys below `node`. Computed on the first call.
-    extremes: OnceLock<Option<Extremes>>,
+    field_bounds: OnceLock<Option<FieldBounds>>,
 }
 
 impl Branch {
-    fn new(node: Inner) -> Branch {
-        Branch { count: node.count(), bytes: node.bytes(), node: Box::new(node), extremes: OnceLock::new() }
+    fn new(node: InnerNode) -> Branch {
+        Branch { count: node.count(), bytes: node.bytes(), node: Box::new(node), field_bounds: OnceLock::new() }
     }
 
     /// Borrows the node for a change, and invalidates its cached extremes.
-    fn node_mut(&mut self) -> &mut Inner {
-        self.extremes.take();
+    fn node_mut(&mut self) -> &mut InnerNode {
+        self.field_bounds.take();
         &mut self.node
     }
 }
 
-impl Inner {
-    pub(super) fn empty() -> Inner {
-        Inner::of_leaves(Separators::default(), vec![Leaf::default()])
+impl InnerNode {
+    pub(super) fn empty() -> InnerNode {
+        InnerNode::of_leaves(Separators::default(), vec![Leaf::default()])
     }
 
-    pub(super) fn of_leaves(separators: Separators, leaves: Vec<Leaf>) -> Inner {
+    pub(super) fn of_leaves(separators: Separators, leaves: Vec<Leaf>) -> InnerNode {
         assert!(separators.len() + 1 == leaves.len(), "{} separators", separators.len());
-        Inner { separators, children: Children::Leaves(leaves) }
+        InnerNode { separators, children: NodeChildren::Leaves(leaves) }
     }
 
-    pub(super) fn of_nodes(separators: Separators, nodes: impl IntoIterator<Item = Inner>) -> Inner {
+    pub(super) fn of_nodes(separators: Separators, nodes: impl IntoIterator<Item = InnerNode>) -> InnerNode {
         let branches: Vec<_> = nodes.into_iter().map(Branch::new).collect();
         assert!(separators.len() + 1 == branches.len(), "{} separators", separators.len());
-        Inner { separators, children: Children::Branches(branches) }
+        InnerNode { separators, children: NodeChildren::Branches(branches) }
     }
 
     /// The number of keys below this node.
     pub(super) fn count(&self) -> usize {
         match &self.children {
-            Children::Leaves(leaves) => leaves.iter().map(Leaf::len).sum(),
-            Children::Branches(branches) => branches.iter().map(|branch| branch.count).sum(),
+            NodeChildren::Leaves(leaves) => leaves.iter().map(Leaf::len).sum(),
+            NodeChildren::Branches(branches) => branches.iter().map(|branch| branch.count).sum(),
         }
     }
 
     /// The bytes of the keys below this node and their values.
     pub(super) fn bytes(&self) -> u64 {
         match &self.children {
-            Children::Leaves(leaves) => leaves.iter().map(Leaf::bytes).sum(),
-            Children::Branches(branches) => branches.iter().map(|branch| branch.bytes).sum(),
+            NodeChildren::Leaves(leaves) => leaves.iter().map(Leaf::bytes).sum(),
+            NodeChildren::Branches(branches) => branches.iter().map(|branch| branch.bytes).sum(),
         }
     }
 
@@ -96,11 +96,11 @@ impl Inner {
         loop {
             let at = node.separators.route(key);
             match &node.children {
-                Children::Leaves(leaves) => {
+                NodeChildren::Leaves(leaves) => {
                     let leaf = &leaves[at];
                     return leaf.search(key).ok().map(|slot| leaf.state(slot));
                 }
-                Children::Branches(branches) => node = &branches[at].node,
+                NodeChildren::Branches(branches) => node = &branches[at].node,
             }
         }
     }
@@ -128,12 +128,12 @@ impl Inner {
         loop {
             let at = node.separators.route(key);
             match &node.children {
-                Children::Leaves(leaves) => {
+                NodeChildren::Leaves(leaves) => {
                     before += leaves[..at].iter().map(leaf).sum::<T>();
                     before += part(&leaves[at], leaves[at].rank(key));
                     return before;
                 }
-                Children::Branches(branches) => {
+                NodeChildren::Branches(branches) => {
                     before += branches[..at].iter().map(&branch).sum::<T>();
                     node = &branches[at].node;
                 }
@@ -142,21 +142,21 @@ impl Inner {
     }
 
     /// The extremes of the keys from `start` up to but not including `end`.
-    pub(super) fn extremes(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<Extremes> {
+    pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
         let first = start.map_or(0, |start| self.separators.route(start));
         let last = end.map_or(self.len() - 1, |end| self.separators.route(end));
-        Extremes::of_all((first..=last).filter_map(|at| {
+        FieldBounds::merge_all((first..=last).filter_map(|at| {
             // Only the children at the edges of the range have keys outside it.
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             match &self.children {
-                Children::Leaves(leaves) => leaves[at].extremes(start, end),
-                Children::Branches(branches) if start.is_some() || end.is_some() => {
-                    branches[at].node.extremes(start, end)
+                NodeChildren::Leaves(leaves) => leaves[at].field_bounds(start, end),
+                NodeChildren::Branches(branches) if start.is_some() || end.is_some() => {
+                    branches[at].node.field_bounds(start, end)
                 }
-                Children::Branches(branches) => {
-                    let Branch { node, extremes, .. } = &branches[at];
-                    *extremes.get_or_init(|| node.extremes(None, None))
+                NodeChildren::Branches(branches) => {
+                    let Branch { node, field_bounds, .. } = &branches[at];
+                    *field_bounds.get_or_init(|| node.field_bounds(None, None))
                 }
             }
         }))
@@ -177,13 +177,13 @@ impl Inner {
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             match &self.children {
-                Children::Leaves(leaves) => {
+                NodeChildren::Leaves(leaves) => {
                     let leaf = &leaves[at];
                     let from = start.map_or(0, |start| leaf.rank(start));
                     let to = end.map_or(leaf.len(), |end| leaf.rank(end));
                     leaf.visit(from..to, key, f)?;
                 }
-                Children::Branches(branches) => branches[at].node.visit(start, end, key, f)?,
+                NodeChildren::Branches(branches) => branches[at].node.visit(start, end, key, f)?,
             }
         }
         ControlFlow::Continue(())
@@ -193,21 +193,21 @@ impl Inner {
     pub(super) fn visit_leaves(&self, start: &[u8], f: &mut impl FnMut(&Leaf) -> ControlFlow<()>) -> ControlFlow<()> {
         let first = self.separators.route(start);
         match &self.children {
-            Children::Leaves(leaves) => leaves[first..].iter().try_for_each(f),
-            Children::Branches(branches) => {
+            NodeChildren::Leaves(leaves) => leaves[first..].iter().try_for_each(f),
+            NodeChildren::Branches(branches) => {
                 branches[first..].iter().try_for_each(|branch| branch.node.visit_leaves(start, f))
             }
         }
     }
 
     /// Sets the state of a key. Returns its old state. The caller must split the node if it is overfull afterwards.
-    pub(super) fn insert(&mut self, entry: Entry<'_>) -> Option<Held> {
+    pub(super) fn insert(&mut self, entry: LeafEntry<'_>) -> Option<SizedState> {
         let at = self.separators.route(entry.key);
         let branches = match &mut self.children {
-            Children::Leaves(leaves) => {
+            NodeChildren::Leaves(leaves) => {
                 return LeafParent { separators: &mut self.separators, leaves }.insert(entry);
             }
-            Children::Branches(branches) => branches,
+            NodeChildren::Branches(branches) => branches,
         };
         let branch = &mut branches[at];
         let previous = branch.node_mut().insert(entry);
@@ -232,26 +232,26 @@ impl Inner {
     }
 
     /// Keeps the first children. Returns the others and the separator before them. `key` is the last inserted key.
-    pub(super) fn split(&mut self, key: &[u8]) -> (Box<[u8]>, Inner) {
+    pub(super) fn split(&mut self, key: &[u8]) -> (Box<[u8]>, InnerNode) {
         let last = self.len() - 1;
         // Ascending keys leave full nodes behind, just as they leave full leaves.
         let at = if self.separators.route(key) == last { last.min(CHILDREN_MAX) } else { self.len() / 2 };
         let (separator, separators) = self.separators.split(at - 1);
         let children = match &mut self.children {
-            Children::Leaves(leaves) => Children::Leaves(leaves.split_off(at)),
-            Children::Branches(branches) => Children::Branches(branches.split_off(at)),
+            NodeChildren::Leaves(leaves) => NodeChildren::Leaves(leaves.split_off(at)),
+            NodeChildren::Branches(branches) => NodeChildren::Branches(branches.split_off(at)),
         };
-        (separator, Inner { separators, children })
+        (separator, InnerNode { separators, children })
     }
 
     /// Removes `key`. Returns its state. The node may have no child afterwards.
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Held> {
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<SizedState> {
         let at = self.separators.route(key);
         let branches = match &mut self.children {
-            Children::Leaves(leaves) => {
+            NodeChildren::Leaves(leaves) => {
                 return LeafParent { separators: &mut self.separators, leaves }.remove(at, key);
             }
-            Children::Branches(branches) => branches,
+            NodeChildren::Branches(branches) => branches,
         };
         let branch = &mut branches[at];
         let previous = branch.node_mut().remove(key)?;
@@ -275,7 +275,7 @@ impl Inner {
             let start = start.filter(|_| at == first);
             let end = end.filter(|_| at == last);
             let left = match &mut self.children {
-                Children::Leaves(leaves) => {
+                NodeChildren::Leaves(leaves) => {
                     let leaf = &mut leaves[at];
                     let from = start.map_or(0, |start| leaf.rank(start));
                     let to = end.map_or(leaf.len(), |end| leaf.rank(end));
@@ -288,15 +288,15 @@ impl Inner {
                     removed += Usage { keys: (to - from) as u64, bytes };
                     left
                 }
-                Children::Branches(branches) => {
+                NodeChildren::Branches(branches) => {
                     let branch = &mut branches[at];
-                    let gone = match (start, end) {
+                    let dropped = match (start, end) {
                         (None, None) => Usage { keys: branch.count as u64, bytes: branch.bytes },
                         (start, end) => branch.node_mut().remove_range(start, end),
                     };
-                    removed += gone;
-                    branch.count -= usize::try_from(gone.keys).expect("no more keys are removed than exist");
-                    branch.bytes -= gone.bytes;
+                    removed += dropped;
+                    branch.count -= usize::try_from(dropped.keys).expect("no more keys are removed than exist");
+                    branch.bytes -= dropped.bytes;
                     branch.count
                 }
             };
@@ -313,26 +313,26 @@ impl Inner {
     /// Removes a child without keys. Keeps it if it is the only leaf.
     fn remove_child(&mut self, at: usize) {
         match &mut self.children {
-            Children::Leaves(leaves) if leaves.len() == 1 => leaves[at] = Leaf::default(),
-            Children::Leaves(leaves) => drop(leaves.remove(at)),
-            Children::Branches(branches) => drop(branches.remove(at)),
+            NodeChildren::Leaves(leaves) if leaves.len() == 1 => leaves[at] = Leaf::default(),
+            NodeChildren::Leaves(leaves) => drop(leaves.remove(at)),
+            NodeChildren::Branches(branches) => drop(branches.remove(at)),
         }
-        self.separators.remove_beside(at);
+        self.separators.remove_for_child(at);
     }
 
     /// Merges the child at `at` with a neighbour if they fit together.
     fn merge_child(&mut self, at: usize) {
         match &mut self.children {
-            Children::Leaves(leaves) => LeafParent { separators: &mut self.separators, leaves }.merge(at),
-            Children::Branches(_) => self.merge_branch(at),
+            NodeChildren::Leaves(leaves) => LeafParent { separators: &mut self.separators, leaves }.merge(at),
+            NodeChildren::Branches(_) => self.merge_branch(at),
         }
     }
 
     /// Takes out the only child if it is a node. It can then replace this node.
-    pub(super) fn take_only_node(&mut self) -> Option<Inner> {
+    pub(super) fn take_only_node(&mut self) -> Option<InnerNode> {
         match &mut self.children {
-            Children::Branches(branches) if branches.len() == 1 => branches.pop().map(|branch| *branch.node),
-            Children::Branches(_) | Children::Leaves(_) => None,
+            NodeChildren::Branches(branches) if branches.len() == 1 => branches.pop().map(|branch| *branch.node),
+            NodeChildren::Branches(_) | NodeChildren::Leaves(_) => None,
         }
     }
 
@@ -340,13 +340,13 @@ impl Inner {
     #[cfg(test)]
     pub(super) fn resident_bytes(&self) -> usize {
         let children = match &self.children {
-            Children::Leaves(leaves) => {
+            NodeChildren::Leaves(leaves) => {
                 let pages: usize = leaves.iter().map(Leaf::resident_bytes).sum();
                 leaves.capacity() * size_of::<Leaf>() + pages
             }
-            Children::Branches(branches) => {
+            NodeChildren::Branches(branches) => {
                 let nodes: usize = branches.iter().map(|branch| branch.node.resident_bytes()).sum();
-                branches.capacity() * size_of::<Branch>() + branches.len() * size_of::<Inner>() + nodes
+                branches.capacity() * size_of::<Branch>() + branches.len() * size_of::<InnerNode>() + nodes
             }
         };
         self.separators.resident_bytes() + children
@@ -354,14 +354,14 @@ impl Inner {
 
     fn len(&self) -> usize {
         match &self.children {
-            Children::Leaves(leaves) => leaves.len(),
-            Children::Branches(branches) => branches.len(),
+            NodeChildren::Leaves(leaves) => leaves.len(),
+            NodeChildren::Branches(branches) => branches.len(),
         }
     }
 
     /// Merges the branch at `at` with a neighbour if they fit one node.
     fn merge_branch(&mut self, at: usize) {
-        let Children::Branches(branches) = &mut self.children else {
+        let NodeChildren::Branches(branches) = &mut self.children else {
             unreachable!("a node with leaves has no branch to merge");
         };
         let fits = |left: &usize| {
@@ -379,12 +379,12 @@ impl Inner {
     }
 
     /// Appends `separator` and the children of `right`, which must have the same height.
-    fn append(&mut self, separator: &[u8], right: Inner) {
+    fn append(&mut self, separator: &[u8], right: InnerNode) {
         self.separators.append(separator, &right.separators);
         match (&mut self.children, right.children) {
-            (Children::Leaves(left), Children::Leaves(right)) => left.extend(right),
-            (Children::Branches(left), Children::Branches(right)) => left.extend(right),
-            (Children::Leaves(_), Children::Branches(_)) | (Children::Branches(_), Children::Leaves(_)) => {
+            (NodeChildren::Leaves(left), NodeChildren::Leaves(right)) => left.extend(right),
+            (NodeChildren::Branches(left), NodeChildren::Branches(right)) => left.extend(right),
+            (NodeChildren::Leaves(_), NodeChildren::Branches(_)) | (NodeChildren::Branches(_), NodeChildren::Leaves(_)) => {
                 unreachable!("neighbours have the same height")
             }
         }
@@ -398,7 +398,7 @@ struct LeafParent<'a> {
 }
 
 impl LeafParent<'_> {
-    fn insert(&mut self, entry: Entry<'_>) -> Option<Held> {
+    fn insert(&mut self, entry: LeafEntry<'_>) -> Option<SizedState> {
         // Each round either ends here or splits a leaf of two keys or more, so the key fits in the end.
         loop {
             let at = self.separators.route(entry.key);
@@ -415,7 +415,7 @@ impl LeafParent<'_> {
                     if leaf.insert(slot, entry) || self.insert_at_edge(at, slot, entry) {
                         return None;
                     }
-                    let place = self.leaves[at].split_place(slot);
+                    let place = self.leaves[at].split_slot(slot);
                     self.split(at, place);
                 }
             }
@@ -423,7 +423,7 @@ impl LeafParent<'_> {
     }
 
     /// Inserts a key next to the full leaf `at`. Works only if the key belongs before or after all its keys.
-    fn insert_at_edge(&mut self, at: usize, slot: usize, entry: Entry<'_>) -> bool {
+    fn insert_at_edge(&mut self, at: usize, slot: usize, entry: LeafEntry<'_>) -> bool {
         let key = entry.key;
         if slot == self.leaves[at].len() {
             let last = self.leaves[at].last_key();
@@ -459,7 +459,7 @@ impl LeafParent<'_> {
         self.leaves.insert(at + 1, right);
     }
 
-    fn remove(&mut self, at: usize, key: &[u8]) -> Option<Held> {
+    fn remove(&mut self, at: usize, key: &[u8]) -> Option<SizedState> {
         let leaf = &mut self.leaves[at];
         let slot = leaf.search(key).ok()?;
         let previous = leaf.remove(slot);
@@ -467,7 +467,7 @@ impl LeafParent<'_> {
             self.merge(at);
         } else if self.leaves.len() > 1 {
             self.leaves.remove(at);
-            self.separators.remove_beside(at);
+            self.separators.remove_for_child(at);
         }
         Some(previous)
     }
@@ -489,21 +489,21 @@ impl LeafParent<'_> {
 }
 
 #[cfg(test)]
-impl Inner {
+impl InnerNode {
     /// Checks the node and all below it. Returns its height, its first key and its last key.
     pub(super) fn check(&self) -> (usize, Vec<u8>, Vec<u8>) {
         assert!(self.len() <= CHILDREN_MAX);
         assert_eq!(self.separators.len() + 1, self.len());
         self.separators.check();
         let children: Vec<_> = match &self.children {
-            Children::Leaves(leaves) => leaves
+            NodeChildren::Leaves(leaves) => leaves
                 .iter()
                 .map(|leaf| {
                     let (first, last) = leaf.check();
                     (0, first, last)
                 })
                 .collect(),
-            Children::Branches(branches) => {
+            NodeChildren::Branches(branches) => {
                 assert!(branches.iter().all(|branch| branch.count == branch.node.count()));
                 assert!(branches.iter().all(|branch| branch.bytes == branch.node.bytes()));
                 branches.iter().map(|branch| branch.node.check()).collect()

@@ -10,7 +10,7 @@
 //! a splice and a scan runs straight through the page. The offsets serve the binary search. They come last, because
 //! an append then moves only them.
 //!
-//! Index checkpoints hold the pages as they are. A change of their layout must raise the format version in `dump`.
+//! Index checkpoints hold the pages as they are. A change of their layout must raise the format version in `encode_into`.
 //!
 //! Invariant: a leaf of two keys or more is at most [`UPDATE_BYTES_MAX`] long. A key too large for that has a leaf to
 //! itself, so an offset always fits 16 bits. A full leaf refuses the change and stays unchanged. `inner` then splits it.
@@ -19,11 +19,11 @@ use std::cmp::Ordering;
 use std::ops::{ControlFlow, Range};
 use std::sync::OnceLock;
 
-use super::extremes::Extremes;
+use super::field_bounds::FieldBounds;
 use super::key_order::{common_prefix_len, head, head_within};
-use super::state::{Held, KeyState, has_lease};
+use super::state::{SizedState, KeyState, has_lease};
 use super::varint;
-use crate::mvcc::row;
+use crate::mvcc::record;
 
 /// The size up to which a leaf takes further keys. It is one page of the operating system. Larger leaves make each
 /// splice more expensive, and smaller ones repeat the prefix and the separators more often.
@@ -47,7 +47,7 @@ const OFFSET_BYTES: usize = size_of::<u16>();
 
 /// A key to insert into a leaf.
 #[derive(Clone, Copy)]
-pub(super) struct Entry<'a> {
+pub(super) struct LeafEntry<'a> {
     pub(super) key: &'a [u8],
     /// The packed state.
     pub(super) value: &'a [u8],
@@ -67,13 +67,13 @@ pub(super) struct Leaf {
     /// False only if no key here has a lease.
     may_have_leases: bool,
     /// The extremes of all keys in the leaf. Computed on the first call.
-    extremes: OnceLock<Option<Box<Extremes>>>,
+    field_bounds: OnceLock<Option<Box<FieldBounds>>>,
 }
 
 impl Leaf {
-    pub(super) fn single(entry: Entry<'_>) -> Leaf {
-        let Entry { key, value, bytes } = entry;
-        let mut builder = Builder::new(key, key.len() + value.len() + 1 + OFFSET_BYTES);
+    pub(super) fn single(entry: LeafEntry<'_>) -> Leaf {
+        let LeafEntry { key, value, bytes } = entry;
+        let mut builder = LeafBuilder::new(key, key.len() + value.len() + 1 + OFFSET_BYTES);
         builder.push(&[], &[], value);
         builder.finish(bytes)
     }
@@ -91,10 +91,10 @@ impl Leaf {
     }
 
     /// Appends the keys from index `first` on to a block of a checkpoint. There must be at least one.
-    pub(super) fn dump(&self, first: usize, block: &mut Vec<u8>) {
+    pub(super) fn encode_into(&self, first: usize, block: &mut Vec<u8>) {
         if first > 0 {
             let rest = first..self.len();
-            return self.part(rest.clone(), self.prefix_len(), self.bytes_of(rest)).dump(0, block);
+            return self.part(rest.clone(), self.prefix_len(), self.bytes_of(rest)).encode_into(0, block);
         }
         for number in [self.page.len(), self.prefix_len(), self.len(), usize::from(self.may_have_leases)] {
             varint::push(block, number);
@@ -104,7 +104,7 @@ impl Leaf {
     }
 
     /// Decodes a leaf from the start of a checkpoint's block. `None` if there is none. Checks only its first and last entry.
-    pub(super) fn load(block: &mut &[u8]) -> Option<Leaf> {
+    pub(super) fn decode_from(block: &mut &[u8]) -> Option<Leaf> {
         let mut at = 0;
         let mut number = || varint::read(block, &mut at);
         let (page_len, prefix_len, len, leases) = (number()?, number()?, number()?, number()?);
@@ -145,9 +145,9 @@ impl Leaf {
         while low < high {
             let middle = low.midpoint(high);
             let start = usize::from(u16::from_le_bytes(offsets[middle]));
-            let (len, behind) = suffix_len_at(entries, start);
-            let other = head_within(behind, len);
-            let order = other.cmp(&head).then_with(|| behind[..len].cmp(suffix));
+            let (len, tail_bytes) = suffix_len_at(entries, start);
+            let other = head_within(tail_bytes, len);
+            let order = other.cmp(&head).then_with(|| tail_bytes[..len].cmp(suffix));
             match order {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return Ok(middle),
@@ -168,10 +168,10 @@ impl Leaf {
 
     /// The bytes of the keys at `range` and their values.
     pub(super) fn bytes_of(&self, range: Range<usize>) -> u64 {
-        let escapes = row::escapes(self.prefix());
+        let escapes = record::escapes(self.prefix());
         let of = |at| {
             let (suffix, value) = self.entry(at);
-            unpack(value).pair_bytes(escapes + row::escapes(suffix))
+            unpack(value).pair_bytes(escapes + record::escapes(suffix))
         };
         range.map(of).sum()
     }
@@ -186,10 +186,10 @@ impl Leaf {
     }
 
     /// The extremes of the keys from `start` up to but not including `end`.
-    pub(super) fn extremes(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<Extremes> {
-        let of = |range: Range<usize>| Extremes::of_all(range.map(|at| self.state(at).into()));
+    pub(super) fn field_bounds(&self, start: Option<&[u8]>, end: Option<&[u8]>) -> Option<FieldBounds> {
+        let of = |range: Range<usize>| FieldBounds::merge_all(range.map(|at| self.state(at).into()));
         if start.is_none() && end.is_none() {
-            return self.extremes.get_or_init(|| of(0..self.len()).map(Box::new)).as_deref().copied();
+            return self.field_bounds.get_or_init(|| of(0..self.len()).map(Box::new)).as_deref().copied();
         }
         of(start.map_or(0, |start| self.rank(start))..end.map_or(self.len(), |end| self.rank(end)))
     }
@@ -214,12 +214,12 @@ impl Leaf {
 
     /// Inserts a key at the index from [`Leaf::search`]. Returns false and changes nothing when the leaf is full.
     #[must_use]
-    pub(super) fn insert(&mut self, at: usize, entry: Entry<'_>) -> bool {
+    pub(super) fn insert(&mut self, at: usize, entry: LeafEntry<'_>) -> bool {
         if self.len == 0 {
             *self = Leaf::single(entry);
             return true;
         }
-        let Entry { key, value, bytes } = entry;
+        let LeafEntry { key, value, bytes } = entry;
         let prefix_len = match key.starts_with(self.prefix()) {
             true => self.prefix_len(),
             false => common_prefix_len(self.prefix(), key),
@@ -239,11 +239,11 @@ impl Leaf {
 
     /// Replaces the state at `at`. Returns the old one. Returns `None` and changes nothing when the leaf is full.
     #[must_use]
-    pub(super) fn replace(&mut self, at: usize, entry: Entry<'_>) -> Option<Held> {
-        let Entry { key, value, bytes } = entry;
+    pub(super) fn replace(&mut self, at: usize, entry: LeafEntry<'_>) -> Option<SizedState> {
+        let LeafEntry { key, value, bytes } = entry;
         let previous = self.state(at);
-        let previous = Held { state: previous, bytes: previous.pair_bytes(row::escapes(key)) };
-        self.extremes.take();
+        let previous = SizedState { state: previous, bytes: previous.pair_bytes(record::escapes(key)) };
+        self.field_bounds.take();
         let end = self.position(at + 1);
         let old_len = self.entry(at).1.len();
         let start = end - old_len;
@@ -257,7 +257,7 @@ impl Leaf {
             self.page.copy_within(end..page_len, end + grown);
         } else {
             self.page.drain(start + value.len()..end);
-            self.give_back();
+            self.shrink_spare();
         }
         self.page[start..start + value.len()].copy_from_slice(value);
         self.shift_offsets(at + 1, value.len(), old_len);
@@ -267,9 +267,9 @@ impl Leaf {
     }
 
     /// Removes the key at `at`. Returns its state.
-    pub(super) fn remove(&mut self, at: usize) -> Held {
-        let removed = Held { state: self.state(at), bytes: self.bytes_of(at..at + 1) };
-        self.extremes.take();
+    pub(super) fn remove(&mut self, at: usize) -> SizedState {
+        let removed = SizedState { state: self.state(at), bytes: self.bytes_of(at..at + 1) };
+        self.field_bounds.take();
         let (start, end) = (self.position(at), self.position(at + 1));
         let offset = self.offsets_start() + OFFSET_BYTES * at;
         self.shift_offsets(at + 1, 0, end - start);
@@ -278,21 +278,21 @@ impl Leaf {
         self.len -= 1;
         self.run_end = 0;
         self.bytes -= removed.bytes;
-        self.give_back();
+        self.shrink_spare();
         removed
     }
 
     /// The index at which a full leaf is split for a key at `slot`. This is `slot` if the key continues an ascending
     /// run, which then leaves full leaves behind. Otherwise it is the middle.
-    pub(super) fn split_place(&self, slot: usize) -> usize {
+    pub(super) fn split_slot(&self, slot: usize) -> usize {
         if slot > 0 && slot == usize::from(self.run_end) { slot } else { self.middle() }
     }
 
     /// The first key of the upper half of the bytes. If the leaf has two keys or more, neither half is empty.
     pub(super) fn middle(&self) -> usize {
         let middle = self.prefix_len().midpoint(self.offsets_start());
-        let mut places = 1..self.len() - 1;
-        places.find(|&at| self.position(at) >= middle).unwrap_or(self.len() - 1)
+        let mut slots = 1..self.len() - 1;
+        slots.find(|&at| self.position(at) >= middle).unwrap_or(self.len() - 1)
     }
 
     /// Keeps the keys before `at` and returns the others. Both parts must have keys.
@@ -314,7 +314,7 @@ impl Leaf {
         if len > MERGE_BYTES_MAX {
             return None;
         }
-        let mut builder = Builder::new(&left.prefix()[..prefix_len], len);
+        let mut builder = LeafBuilder::new(&left.prefix()[..prefix_len], len);
         builder.copy(left, 0..left.len());
         builder.copy(right, 0..right.len());
         Some(builder.finish(left.bytes + right.bytes))
@@ -368,7 +368,7 @@ impl Leaf {
     fn part(&self, range: Range<usize>, prefix_len: usize, bytes: u64) -> Leaf {
         let body = self.position(range.end) - self.position(range.start);
         let capacity = prefix_len + self.part_len(range.len(), body, prefix_len);
-        let mut builder = Builder::new(&self.key(range.start)[..prefix_len], capacity);
+        let mut builder = LeafBuilder::new(&self.key(range.start)[..prefix_len], capacity);
         builder.copy(self, range);
         builder.finish(bytes)
     }
@@ -388,12 +388,12 @@ impl Leaf {
 
     /// The suffix and the packed state at `at`.
     fn entry(&self, at: usize) -> (&[u8], &[u8]) {
-        let (len, behind) = suffix_len_at(&self.page[..self.position(at + 1)], self.position(at));
-        behind.split_at(len)
+        let (len, tail_bytes) = suffix_len_at(&self.page[..self.position(at + 1)], self.position(at));
+        tail_bytes.split_at(len)
     }
 
     fn splice_in(&mut self, at: usize, suffix: &[u8], value: &[u8], entry_len: usize) {
-        self.extremes.take();
+        self.field_bounds.take();
         let start = self.position(at);
         let offset = u16::try_from(start - self.prefix_len()).expect("a leaf that takes another key is a few KiB long");
         let page_len = self.page.len();
@@ -420,7 +420,7 @@ impl Leaf {
         self.page.resize(len, 0);
     }
 
-    fn give_back(&mut self) {
+    fn shrink_spare(&mut self) {
         if self.page.capacity() > self.page.len() + SPARE_BYTES_MAX {
             self.page.shrink_to(self.page.len() + GROWTH_BYTES);
         }
@@ -453,18 +453,18 @@ fn unpack(value: &[u8]) -> KeyState {
 }
 
 /// Builds a new page.
-struct Builder {
+struct LeafBuilder {
     page: Vec<u8>,
     prefix_len: usize,
     offsets: Vec<u16>,
     has_leases: bool,
 }
 
-impl Builder {
-    fn new(prefix: &[u8], capacity: usize) -> Builder {
+impl LeafBuilder {
+    fn new(prefix: &[u8], capacity: usize) -> LeafBuilder {
         let mut page = Vec::with_capacity(capacity);
         page.extend_from_slice(prefix);
-        Builder { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
+        LeafBuilder { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
     }
 
     /// Appends an entry. Its suffix comes in two pieces.
@@ -499,7 +499,7 @@ impl Builder {
             len: u16::try_from(self.offsets.len()).expect("an entry takes at least 4 bytes"),
             run_end: 0,
             may_have_leases: self.has_leases,
-            extremes: OnceLock::new(),
+            field_bounds: OnceLock::new(),
         }
     }
 }

@@ -69,7 +69,7 @@ impl Separators {
     }
 
     /// Removes a separator of child `at`, because that child is removed too.
-    pub(super) fn remove_beside(&mut self, at: usize) {
+    pub(super) fn remove_for_child(&mut self, at: usize) {
         if self.len() > 0 {
             self.remove(at.saturating_sub(1));
         }
@@ -83,7 +83,7 @@ impl Separators {
     /// Keeps the separators before `at`. Returns the one at `at` and those after it.
     pub(super) fn split(&mut self, at: usize) -> (Box<[u8]>, Separators) {
         let separator = Box::from(self.get(at));
-        let right = (at + 1..self.len()).map(|behind| self.get(behind)).collect();
+        let right = (at + 1..self.len()).map(|later| self.get(later)).collect();
         self.bytes.truncate(self.start(at));
         self.ends.truncate(at);
         self.rebuild_heads();

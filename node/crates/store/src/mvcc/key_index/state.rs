@@ -6,7 +6,7 @@
 
 use super::varint::{self, VARINT_BYTES_MAX};
 use crate::mvcc::revision::{ChangeId, Revision};
-use crate::mvcc::row::{self, PutFacts};
+use crate::mvcc::record::{self, PutMetadata};
 
 /// The current version of a live key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,12 +17,12 @@ pub struct KeyState {
     /// 0 when the key has no lease.
     pub lease: i64,
     /// The size of the key's stored record in bytes, for space accounting.
-    pub row_bytes: u32,
+    pub record_bytes: u32,
 }
 
 /// A state that was replaced or removed, with the bytes of the key and its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Held {
+pub(super) struct SizedState {
     pub(super) state: KeyState,
     pub(super) bytes: u64,
 }
@@ -38,12 +38,12 @@ const FLAGS: u8 = HAS_SUB | HAS_AGE | HAS_VERSION | HAS_LEASE;
 const PACKED_BYTES_MAX: usize = 1 + 6 * VARINT_BYTES_MAX;
 
 /// A packed [`KeyState`].
-pub(super) struct Packed {
+pub(super) struct PackedState {
     bytes: [u8; PACKED_BYTES_MAX],
     len: usize,
 }
 
-impl Packed {
+impl PackedState {
     pub(super) fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -56,14 +56,14 @@ pub(super) fn has_lease(packed: &[u8]) -> bool {
 
 impl KeyState {
     /// The bytes of the key and its value. They follow from the record's size, so the index need not store them.
-    /// `escapes` is the key's escape count, see [`row::escapes`].
+    /// `escapes` is the key's escape count, see [`record::escapes`].
     pub(crate) fn pair_bytes(&self, escapes: usize) -> u64 {
-        let KeyState { created, version, lease, row_bytes, .. } = *self;
-        row::pair_bytes(row_bytes, escapes, PutFacts { created, version, lease })
+        let KeyState { created, version, lease, record_bytes, .. } = *self;
+        record::pair_bytes(record_bytes, escapes, PutMetadata { created, version, lease })
     }
 
-    pub(super) fn pack(&self) -> Packed {
-        let KeyState { modified, created, version, lease, row_bytes } = *self;
+    pub(super) fn pack(&self) -> PackedState {
+        let KeyState { modified, created, version, lease, record_bytes } = *self;
         let mut bytes = [0; PACKED_BYTES_MAX];
         let mut len = 1;
         varint::write(&mut bytes, &mut len, modified.main.0.cast_unsigned());
@@ -81,8 +81,8 @@ impl KeyState {
                 varint::write(&mut bytes, &mut len, value);
             }
         }
-        varint::write(&mut bytes, &mut len, u64::from(row_bytes));
-        Packed { bytes, len }
+        varint::write(&mut bytes, &mut len, u64::from(record_bytes));
+        PackedState { bytes, len }
     }
 
     /// Reads the packed state at `*at` and advances `*at` past it. `None` when the bytes are not a packed state.
@@ -101,13 +101,13 @@ impl KeyState {
         let age = optional(HAS_AGE, 0)?.cast_signed();
         let version = optional(HAS_VERSION, 1)?.cast_signed();
         let lease = optional(HAS_LEASE, 0)?.cast_signed();
-        let row_bytes = u32::try_from(varint::read(bytes, at)?).ok()?;
+        let record_bytes = u32::try_from(varint::read(bytes, at)?).ok()?;
         Some(KeyState {
             modified: ChangeId { main: Revision(main), sub },
             created: Revision(main.wrapping_sub(age)),
             version,
             lease,
-            row_bytes,
+            record_bytes,
         })
     }
 }
@@ -131,7 +131,7 @@ mod tests {
 
     fn state(main: i64, sub: u32, created: i64, version: i64, lease: i64) -> KeyState {
         let modified = ChangeId { main: Revision(main), sub };
-        KeyState { modified, created: Revision(created), version, lease, row_bytes: 300 }
+        KeyState { modified, created: Revision(created), version, lease, record_bytes: 300 }
     }
 
     #[test]

@@ -25,12 +25,12 @@ fn state(seed: i64) -> KeyState {
     let modified = ChangeId { main: Revision(seed), sub: u32::try_from(seed % 3).unwrap() };
     let lease = if seed % 5 == 0 { seed << 32 } else { 0 };
     let created = Revision(seed - seed % 1000);
-    KeyState { modified, created, version: 1 + seed % 7, lease, row_bytes: 100 + u32::try_from(seed % 900).unwrap() }
+    KeyState { modified, created, version: 1 + seed % 7, lease, record_bytes: 100 + u32::try_from(seed % 900).unwrap() }
 }
 
 fn fresh(main: i64) -> KeyState {
     let modified = ChangeId { main: Revision(main), sub: 0 };
-    KeyState { modified, created: modified.main, version: 1, lease: 0, row_bytes: 300 }
+    KeyState { modified, created: modified.main, version: 1, lease: 0, record_bytes: 300 }
 }
 
 fn contents(index: &KeyIndex, range: KeyRange<'_>) -> Vec<(Vec<u8>, KeyState)> {
@@ -51,10 +51,10 @@ fn check_range(index: &KeyIndex, model: &Model, range: KeyRange<'_>) {
     };
     assert_eq!(index.count(range), expected.len(), "{range:?}");
     assert!(contents(index, range) == expected, "{range:?}");
-    let bytes = expected.iter().map(|(key, state)| state.pair_bytes(row::escapes(key))).sum();
+    let bytes = expected.iter().map(|(key, state)| state.pair_bytes(record::escapes(key))).sum();
     assert_eq!(index.usage(range), Usage { keys: expected.len() as u64, bytes }, "{range:?}");
-    let extremes = expected.iter().map(|(_, state)| Extremes::from(*state)).reduce(Extremes::and);
-    assert_eq!(index.extremes(range), extremes, "{range:?}");
+    let extremes = expected.iter().map(|(_, state)| FieldBounds::from(*state)).reduce(FieldBounds::merge);
+    assert_eq!(index.field_bounds(range), extremes, "{range:?}");
 }
 
 #[derive(Clone, Debug)]

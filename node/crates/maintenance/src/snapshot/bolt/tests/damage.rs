@@ -5,34 +5,34 @@ use std::fs::File;
 use super::*;
 
 /// The key, the value and the kind of an entry.
-type Entry<'a> = (&'a str, Vec<u8>, Content);
+type Entry<'a> = (&'a str, Vec<u8>, EntryContent);
 
-fn page(kind: Kind, id: u64, entries: &[Entry<'_>]) -> Vec<u8> {
-    let (mut draft, mut out) = (Draft::default(), Vec::new());
+fn page(kind: PageKind, id: u64, entries: &[Entry<'_>]) -> Vec<u8> {
+    let (mut draft, mut out) = (PageBuilder::default(), Vec::new());
     entries.iter().for_each(|(key, value, content)| draft.add(key.as_bytes(), value, *content));
-    draft.take(kind, id, &mut out);
+    draft.encode_into(kind, id, &mut out);
     out
 }
 
 fn value(key: &str) -> Entry<'_> {
-    (key, b"value".to_vec(), Content::Value)
+    (key, b"value".to_vec(), EntryContent::Value)
 }
 
 fn bucket_at(name: &str, root: u64) -> Entry<'_> {
-    (name, [root, 0].map(u64::to_le_bytes).concat(), Content::Bucket)
+    (name, [root, 0].map(u64::to_le_bytes).concat(), EntryContent::Bucket)
 }
 
 fn child(key: &str, page: u64) -> Entry<'_> {
-    (key, Vec::new(), Content::Child(page))
+    (key, Vec::new(), EntryContent::Child(page))
 }
 
 /// Makes a file of these pages. The first one is the list of buckets and has number 2.
-fn assembled(page_bytes: u32, pages: &[(Kind, Vec<Entry<'_>>)]) -> Vec<u8> {
+fn assembled(page_bytes: u32, pages: &[(PageKind, Vec<Entry<'_>>)]) -> Vec<u8> {
     let count = HEADER_PAGES + pages.len() as u64;
     let mut file = Vec::new();
     for transaction in [6, 7] {
-        file.extend_from_slice(&[0; PAGE_HEAD_BYTES]);
-        file.extend_from_slice(&Header { page_bytes, root: HEADER_PAGES, pages: count, transaction }.encode());
+        file.extend_from_slice(&[0; PAGE_HEADER_BYTES]);
+        file.extend_from_slice(&BoltHeader { page_bytes, root: HEADER_PAGES, pages: count, transaction }.encode());
         file.resize(file.len().next_multiple_of(page_bytes as usize), 0);
     }
     for (id, (kind, entries)) in (HEADER_PAGES..).zip(pages) {
@@ -43,10 +43,10 @@ fn assembled(page_bytes: u32, pages: &[(Kind, Vec<Entry<'_>>)]) -> Vec<u8> {
 }
 
 /// Reads everything, including nested buckets. Returns the number of records.
-fn read_all(file: File) -> Result<u64, ReadError> {
-    fn read(bucket: &Bucket<'_>) -> Result<u64, ReadError> {
+fn read_all(file: File) -> Result<u64, BoltReadError> {
+    fn read(bucket: &BoltBucket<'_>) -> Result<u64, BoltReadError> {
         let mut count = 0;
-        for row in bucket.rows() {
+        for row in bucket.records() {
             row?;
             count += 1;
         }
@@ -55,7 +55,7 @@ fn read_all(file: File) -> Result<u64, ReadError> {
         }
         Ok(count)
     }
-    read(&Reader::open(file)?.root()?)
+    read(&BoltReader::open(file)?.root()?)
 }
 
 fn refusal(bytes: &[u8]) -> String {
@@ -65,21 +65,21 @@ fn refusal(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn pages_of_other_sizes_are_read_and_buckets_inside_rows_and_buckets() {
+fn other_page_sizes_and_inline_and_nested_buckets_are_read() {
     for page_bytes in [1_024, 4_096, 16_384, 65_536] {
-        let inside = [vec![0; BUCKET_BYTES], page(Kind::Leaf, 0, &[value("a"), value("b")])].concat();
+        let inside = [vec![0; BUCKET_BYTES], page(PageKind::Leaf, 0, &[value("a"), value("b")])].concat();
         let file = assembled(
             page_bytes,
             &[
-                (Kind::Leaf, vec![bucket_at("far", 3), ("near", inside, Content::Bucket), value("row")]),
-                (Kind::Branch, vec![child("a", 4), child("m", 5)]),
-                (Kind::Leaf, vec![value("a"), bucket_at("b", 6)]),
-                (Kind::Leaf, vec![value("n")]),
-                (Kind::Leaf, vec![value("deep")]),
+                (PageKind::Leaf, vec![bucket_at("far", 3), ("near", inside, EntryContent::Bucket), value("row")]),
+                (PageKind::Branch, vec![child("a", 4), child("m", 5)]),
+                (PageKind::Leaf, vec![value("a"), bucket_at("b", 6)]),
+                (PageKind::Leaf, vec![value("n")]),
+                (PageKind::Leaf, vec![value("deep")]),
             ],
         );
         let reader = opened(&file);
-        let keys = |bucket: &Bucket<'_>| rows_of(bucket).into_iter().map(|row| row.0).collect::<Vec<_>>();
+        let keys = |bucket: &BoltBucket<'_>| records_of(bucket).into_iter().map(|row| row.0).collect::<Vec<_>>();
         assert_eq!(keys(&reader.root().unwrap()), [b"row"]);
         assert_eq!(keys(&bucket(&reader, "near")), [b"a", b"b"]);
         let far = bucket(&reader, "far");
@@ -92,19 +92,19 @@ fn pages_of_other_sizes_are_read_and_buckets_inside_rows_and_buckets() {
 }
 
 #[test]
-fn the_newer_header_counts_if_it_is_whole() {
-    let content = |root| vec![(Kind::Leaf, vec![value("a")]), (Kind::Leaf, vec![value(root)])];
-    let keys = |file: &[u8]| rows_of(&opened(file).root().unwrap()).remove(0).0;
-    let header = |root, transaction| Header { page_bytes: 16_384, root, pages: 4, transaction }.encode();
+fn the_newer_header_counts_if_it_is_valid() {
+    let content = |root| vec![(PageKind::Leaf, vec![value("a")]), (PageKind::Leaf, vec![value(root)])];
+    let keys = |file: &[u8]| records_of(&opened(file).root().unwrap()).remove(0).0;
+    let header = |root, transaction| BoltHeader { page_bytes: 16_384, root, pages: 4, transaction }.encode();
     let mut file = assembled(16_384, &content("b"));
-    let place = |page: usize| page * 16_384 + PAGE_HEAD_BYTES..page * 16_384 + PAGE_HEAD_BYTES + Header::BYTES;
-    file[place(0)].copy_from_slice(&header(3, 8));
+    let header_range = |page: usize| page * 16_384 + PAGE_HEADER_BYTES..page * 16_384 + PAGE_HEADER_BYTES + BoltHeader::BYTES;
+    file[header_range(0)].copy_from_slice(&header(3, 8));
     assert_eq!(keys(&file), b"b");
-    file[place(1)].copy_from_slice(&header(2, 9));
+    file[header_range(1)].copy_from_slice(&header(2, 9));
     assert_eq!(keys(&file), b"a");
-    file[place(1).start + 50] ^= 1;
+    file[header_range(1).start + 50] ^= 1;
     assert_eq!(keys(&file), b"b");
-    file[place(1)].copy_from_slice(&header(2, 9));
+    file[header_range(1)].copy_from_slice(&header(2, 9));
     file[..100].fill(0);
     assert_eq!(keys(&file), b"a");
 }
@@ -117,7 +117,7 @@ fn files_that_are_no_database_of_this_kind_are_refused() {
     assert_eq!(refusal(&file[..file.len() - 1]), "the file is cut short: it has 24575 bytes of 24576");
     let with = |at: usize, byte| {
         let mut file = file.clone();
-        [at, at + PAGE_BYTES].into_iter().for_each(|at| file[at + PAGE_HEAD_BYTES] = byte);
+        [at, at + PAGE_BYTES].into_iter().for_each(|at| file[at + PAGE_HEADER_BYTES] = byte);
         refusal(&file)
     };
     assert_eq!(with(4, 3), "the file has version 3 of bbolt's format, and only 2 is known");
@@ -126,7 +126,7 @@ fn files_that_are_no_database_of_this_kind_are_refused() {
 
 #[test]
 fn pages_that_contradict_themselves_are_refused() {
-    let rows: Rows = (0..100).map(|number| (key_of(number, 10), vec![1; 100])).collect();
+    let rows: Records = (0..100).map(|number| (key_of(number, 10), vec![1; 100])).collect();
     let file = written(&[("a", rows)]);
     let with = |at: usize, bytes: &[u8]| {
         let mut file = file.clone();
@@ -146,19 +146,19 @@ fn pages_that_contradict_themselves_are_refused() {
 
 #[test]
 fn pages_that_lead_in_circles_are_refused() {
-    let list = || (Kind::Leaf, vec![bucket_at("a", 3)]);
-    let file = |pages: Vec<(Kind, Vec<Entry<'_>>)>| refusal(&assembled(4_096, &[vec![list()], pages].concat()));
+    let list = || (PageKind::Leaf, vec![bucket_at("a", 3)]);
+    let file = |pages: Vec<(PageKind, Vec<Entry<'_>>)>| refusal(&assembled(4_096, &[vec![list()], pages].concat()));
     assert_eq!(file(vec![]), "page 2 leads to page 3, and the file has 3");
-    assert_eq!(file(vec![(Kind::Branch, vec![child("a", 3)])]), "page 3 leads to page 3, which is referenced twice");
+    assert_eq!(file(vec![(PageKind::Branch, vec![child("a", 3)])]), "page 3 leads to page 3, which is referenced twice");
     assert_eq!(
-        file(vec![(Kind::Branch, vec![child("a", 4), child("b", 4)]), (Kind::Leaf, vec![])]),
+        file(vec![(PageKind::Branch, vec![child("a", 4), child("b", 4)]), (PageKind::Leaf, vec![])]),
         "page 3 leads to page 4, which is referenced twice"
     );
     assert_eq!(
-        file(vec![(Kind::Branch, vec![child("b", 4)]), (Kind::Leaf, vec![value("a")])]),
+        file(vec![(PageKind::Branch, vec![child("b", 4)]), (PageKind::Leaf, vec![value("a")])]),
         "page 4 has key 0 out of order with other pages"
     );
-    assert_eq!(file(vec![(Kind::Leaf, vec![bucket_at("b", 3)])]), "page 3 has a bucket b inside too many others");
-    let chain = (4..40).map(|page| (Kind::Branch, vec![child("a", page)])).collect();
+    assert_eq!(file(vec![(PageKind::Leaf, vec![bucket_at("b", 3)])]), "page 3 has a bucket b inside too many others");
+    let chain = (4..40).map(|page| (PageKind::Branch, vec![child("a", page)])).collect();
     assert_eq!(file(chain), "page 22 lies below 20 branches, which is too deep");
 }

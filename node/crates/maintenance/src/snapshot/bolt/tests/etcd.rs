@@ -44,7 +44,7 @@ fn revision(main: u64, sub: u64) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes()].concat()
 }
 
-/// The record of a put: the revision, and the encoded `KeyValue`.
+/// The record of a put: the revision, and the encoded `EncodedKeyValue`.
 fn put(at: (u64, u64), key: &str, value: &[u8], created: u64, version: u64, lease: u64) -> (Vec<u8>, Vec<u8>) {
     let message = Message::default().bytes(1, key.as_bytes()).number(2, created).number(3, at.0).number(4, version);
     (revision(at.0, at.1), message.bytes(5, value).number(6, lease).0)
@@ -55,8 +55,8 @@ const LAST_REVISION: u64 = 3_008;
 const MEMBER: u64 = 0x8e9e_05c5_2164_694d;
 
 /// A history that was compacted at revision 3. The first version of `a` is gone.
-fn keys() -> Rows {
-    let mut rows = vec![
+fn keys() -> Records {
+    let mut records = vec![
         put((3, 0), "a", b"second", 2, 2, 0),
         put((4, 0), "b", b"leased", 4, 1, LEASE),
         put((5, 0), "c", b"one txn", 5, 1, 0),
@@ -70,13 +70,13 @@ fn keys() -> Rows {
         let value = vec![b'm'; usize::try_from(if at < 1_000 { 200 } else { at }).unwrap()];
         put((at, 0), &format!("many/{at}"), &value, at, 1, 0)
     });
-    rows.extend(many);
-    rows
+    records.extend(many);
+    records
 }
 
 /// All buckets of etcd 3.7.
-fn buckets() -> Vec<(&'static str, Rows)> {
-    let row = |key: &str, value: &[u8]| (key.as_bytes().to_vec(), value.to_vec());
+fn buckets() -> Vec<(&'static str, Records)> {
+    let record = |key: &str, value: &[u8]| (key.as_bytes().to_vec(), value.to_vec());
     let lease = Message::default().number(1, LEASE).number(2, 5_000).0;
     let alarm = Message::default().number(1, MEMBER).number(2, 1).0;
     let user = Message::default().bytes(1, b"root").bytes(2, b"hash").bytes(3, b"root").0;
@@ -88,31 +88,31 @@ fn buckets() -> Vec<(&'static str, Rows)> {
         (
             "meta",
             vec![
-                row("confState", format!(r#"{{"voters":[{MEMBER}],"auto_leave":false}}"#).as_bytes()),
-                row("consistent_index", &4_000_u64.to_be_bytes()),
-                row("finishedCompactRev", &revision(3, 0)),
-                row("scheduledCompactRev", &revision(3, 0)),
-                row("storageVersion", b"3.7.0"),
-                row("term", &5_u64.to_be_bytes()),
+                record("confState", format!(r#"{{"voters":[{MEMBER}],"auto_leave":false}}"#).as_bytes()),
+                record("consistent_index", &4_000_u64.to_be_bytes()),
+                record("finishedCompactRev", &revision(3, 0)),
+                record("scheduledCompactRev", &revision(3, 0)),
+                record("storageVersion", b"3.7.0"),
+                record("term", &5_u64.to_be_bytes()),
             ],
         ),
         ("lease", vec![(LEASE.to_be_bytes().to_vec(), lease)]),
         ("alarm", vec![(alarm, Vec::new())]),
-        ("auth", vec![row("authEnabled", &[0]), row("authRevision", &7_u64.to_be_bytes())]),
-        ("authUsers", vec![row("root", &user)]),
-        ("authRoles", vec![row("reader", &role)]),
-        ("members", vec![row(&format!("{MEMBER:x}"), member.as_bytes())]),
-        ("members_removed", vec![row("1f", b"removed")]),
+        ("auth", vec![record("authEnabled", &[0]), record("authRevision", &7_u64.to_be_bytes())]),
+        ("authUsers", vec![record("root", &user)]),
+        ("authRoles", vec![record("reader", &role)]),
+        ("members", vec![record(&format!("{MEMBER:x}"), member.as_bytes())]),
+        ("members_removed", vec![record("1f", b"removed")]),
         (
             "cluster",
-            vec![row("clusterVersion", b"3.7.0"), row("downgrade", br#"{"target-version":"","enabled":false}"#)],
+            vec![record("clusterVersion", b"3.7.0"), record("downgrade", br#"{"target-version":"","enabled":false}"#)],
         ),
     ]
 }
 
 /// The binaries of a real etcd, and their working directory.
 struct Oracle {
-    programs: PathBuf,
+    binaries: PathBuf,
     directory: tempfile::TempDir,
     client_url: String,
     peer_url: String,
@@ -121,12 +121,12 @@ struct Oracle {
 impl Oracle {
     fn find() -> Option<Oracle> {
         let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../target/oracle");
-        let programs = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
+        let binaries = std::env::var_os("KUORUM_ORACLE_DIR").map_or(default, PathBuf::from);
         // Both listeners stay open until both ports are known, or the ports could be equal.
         let listeners = [(), ()].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [client_url, peer_url] = listeners.map(|listener| format!("http://{}", listener.local_addr().unwrap()));
         let directory = tempfile::tempdir().unwrap();
-        programs.join("etcd").exists().then_some(Oracle { programs, directory, client_url, peer_url })
+        binaries.join("etcd").exists().then_some(Oracle { binaries, directory, client_url, peer_url })
     }
 
     fn path(&self, name: &str) -> String {
@@ -134,10 +134,10 @@ impl Oracle {
     }
 
     /// Runs a binary. Returns its stdout, or its stderr if it failed.
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(self.programs.join(program));
+    fn run(&self, binary: &str, args: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(self.binaries.join(binary));
         command.args(args).env("ETCD_VERIFY", "all");
-        if program == "etcdctl" {
+        if binary == "etcdctl" {
             command.args(["--endpoints", &self.client_url]);
         }
         let output = command.output().unwrap();
@@ -153,14 +153,14 @@ impl Oracle {
         let peer_url = &self.peer_url;
         let cluster = format!("default={peer_url}");
         let data = self.path("data");
-        let place = ["--data-dir", &data, "--initial-cluster", &cluster, "--initial-advertise-peer-urls", peer_url];
-        self.run("etcdutl", &[&["snapshot", "restore", snapshot][..], &place].concat()).unwrap();
+        let flags = ["--data-dir", &data, "--initial-cluster", &cluster, "--initial-advertise-peer-urls", peer_url];
+        self.run("etcdutl", &[&["snapshot", "restore", snapshot][..], &flags].concat()).unwrap();
     }
 
     fn start(&self) -> Server {
         let log = File::create(self.path("log")).unwrap();
         let (clients, peers) = (&self.client_url, &self.peer_url);
-        let server = Command::new(self.programs.join("etcd"))
+        let server = Command::new(self.binaries.join("etcd"))
             .args(["--data-dir", &self.path("data"), "--listen-peer-urls", peers])
             .args(["--listen-client-urls", clients, "--advertise-client-urls", clients])
             .env("ETCD_VERIFY", "all")
@@ -183,15 +183,15 @@ impl Drop for Server {
     }
 }
 
-fn open(path: &str) -> Result<Reader, ReadError> {
-    Reader::open(File::open(path).unwrap())
+fn open(path: &str) -> Result<BoltReader, BoltReadError> {
+    BoltReader::open(File::open(path).unwrap())
 }
 
 #[test]
-fn etcd_lives_on_our_file_and_we_read_its_own() {
+fn etcd_runs_on_our_file_and_we_read_its_own() {
     let Some(oracle) = Oracle::find() else { return };
     let snapshot = oracle.path("snapshot");
-    let mut file = Hashed::new(File::create(&snapshot).unwrap());
+    let mut file = HashingWriter::new(File::create(&snapshot).unwrap());
     file.write_all(&written(&buckets())).unwrap();
     let (mut file, hash) = file.finish();
     file.write_all(&hash).unwrap();
@@ -202,11 +202,11 @@ fn etcd_lives_on_our_file_and_we_read_its_own() {
     oracle.restore(&snapshot);
     let server = oracle.start();
     answers_from_the_file(&oracle);
-    goes_on_writing(&oracle);
+    keeps_writing(&oracle);
 
     let (theirs, database) = (oracle.path("theirs"), oracle.path("data/member/snap/db"));
     oracle.ctl(&format!("snapshot save {theirs}")).unwrap();
-    assert!(matches!(open(&database), Err(ReadError::InUse)));
+    assert!(matches!(open(&database), Err(BoltReadError::InUse)));
     drop(server);
     for (path, has_hash) in [(theirs, true), (database, false)] {
         let reader = open(&path).unwrap();
@@ -216,7 +216,7 @@ fn etcd_lives_on_our_file_and_we_read_its_own() {
         expected.sort_unstable();
         assert_eq!(names, expected);
         // Untouched records are as we wrote them, and `new` is there.
-        let found = rows_of(&bucket(&reader, "key"));
+        let found = records_of(&bucket(&reader, "key"));
         assert_eq!(found[..5], [&keys()[1..4], &keys()[5..7]].concat());
         assert_eq!(found[5], put((LAST_REVISION + 1, 0), "new", b"value", LAST_REVISION + 1, 1, 0));
         assert_eq!(
@@ -243,7 +243,7 @@ fn answers_from_the_file(oracle: &Oracle) {
 }
 
 /// Changes and deletes most of the file's content.
-fn goes_on_writing(oracle: &Oracle) {
+fn keeps_writing(oracle: &Oracle) {
     let answer = |command: &str| oracle.ctl(command).unwrap();
     assert!(oracle.ctl("put new value").unwrap_err().contains("space exceeded"));
     answer("alarm disarm");

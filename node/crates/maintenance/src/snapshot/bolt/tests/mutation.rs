@@ -46,45 +46,45 @@ impl Drop for Round {
 }
 
 /// A file that is corrupted and repaired in each round.
-struct Subject {
-    whole: Vec<u8>,
+struct MutatedFile {
+    original: Vec<u8>,
     file: File,
 }
 
-impl Subject {
-    fn new(whole: Vec<u8>) -> Subject {
+impl MutatedFile {
+    fn new(original: Vec<u8>) -> MutatedFile {
         let file = tempfile::tempfile().unwrap();
-        file.write_all_at(&whole, 0).unwrap();
-        Subject { whole, file }
+        file.write_all_at(&original, 0).unwrap();
+        MutatedFile { original, file }
     }
 
     /// Writes the bytes at this offset, up to the end of the file.
     fn put(&self, at: usize, bytes: &[u8]) -> Range<usize> {
-        let end = self.whole.len().min(at + bytes.len());
+        let end = self.original.len().min(at + bytes.len());
         self.file.write_all_at(&bytes[..end - at], at as u64).unwrap();
         at..end
     }
 
-    fn damage(&self, random: &mut Random) -> Range<usize> {
-        let pages = self.whole.len() / PAGE_BYTES;
+    fn corrupt(&self, random: &mut Random) -> Range<usize> {
+        let pages = self.original.len() / PAGE_BYTES;
         let page = random.below(pages) * PAGE_BYTES;
         match random.below(10) {
             0 => {
                 let page_bytes = random.pick(&[1_024, 4_096, 4_096, 4_096, 4_096, 16_384, 65_536]);
                 let (root, count) = (random.below(pages + 2) as u64, random.pick(&[pages, pages, 3, pages + 1]) as u64);
-                let header = Header { page_bytes, root, pages: count, transaction: random.next() };
-                self.put(random.below(2) * PAGE_BYTES + PAGE_HEAD_BYTES, &header.encode())
+                let header = BoltHeader { page_bytes, root, pages: count, transaction: random.next() };
+                self.put(random.below(2) * PAGE_BYTES + PAGE_HEADER_BYTES, &header.encode())
             }
             // Replaces a page by another one, but keeps its number.
             1 => {
                 let other = random.below(pages) * PAGE_BYTES;
-                self.put(page + 8, &self.whole[other + 8..other + PAGE_BYTES])
+                self.put(page + 8, &self.original[other + 8..other + PAGE_BYTES])
             }
             2 => {
-                self.file.set_len(self.whole.len() as u64 / 2).unwrap();
-                self.whole.len() / 2..self.whole.len()
+                self.file.set_len(self.original.len() as u64 / 2).unwrap();
+                self.original.len() / 2..self.original.len()
             }
-            3 => self.put(random.below(self.whole.len()), &[random.pick(&[0, 1, 0x7f, 0xff])]),
+            3 => self.put(random.below(self.original.len()), &[random.pick(&[0, 1, 0x7f, 0xff])]),
             // Corrupts the header or the entry table of a page.
             _ => {
                 let reach = random.pick(&[16, 32, 64, 1_024]);
@@ -97,8 +97,8 @@ impl Subject {
     }
 
     /// Reads all buckets, one level of inner buckets, and some random keys.
-    fn read(&self, random: &mut Random) -> Result<(), ReadError> {
-        let reader = Reader::open(self.file.try_clone().unwrap())?;
+    fn read(&self, random: &mut Random) -> Result<(), BoltReadError> {
+        let reader = BoltReader::open(self.file.try_clone().unwrap())?;
         if random.below(100) == 0 {
             drop(reader.check_hash());
         }
@@ -115,42 +115,42 @@ impl Subject {
         Ok(())
     }
 
-    fn read_bucket(&self, bucket: &Bucket<'_>) -> Result<(), ReadError> {
+    fn read_bucket(&self, bucket: &BoltBucket<'_>) -> Result<(), BoltReadError> {
         let mut bytes = 0;
-        for row in bucket.rows() {
+        for row in bucket.records() {
             let row = row?;
             bytes += row.key.len() + row.value.len();
         }
-        assert!(bytes <= self.whole.len(), "{bytes} bytes were read");
+        assert!(bytes <= self.original.len(), "{bytes} bytes were read");
         Ok(())
     }
 }
 
 #[test]
-fn random_damage_is_survived() {
+fn random_corruption_is_survived() {
     let number = |number: &str| number.parse::<u64>().expect("KUORUM_BOLT_ROUNDS is not like 0..1000");
     let rounds = std::env::var("KUORUM_BOLT_ROUNDS").map_or(ROUNDS, |rounds| {
         let (first, end) = rounds.split_once("..").expect("KUORUM_BOLT_ROUNDS is not like 0..1000");
         number(first)..number(end)
     });
-    let short = |count: usize, key: usize, value: usize| -> Rows {
+    let short = |count: usize, key: usize, value: usize| -> Records {
         (0..count).map(|number| (key_of(number, key), vec![7; value])).collect()
     };
     let mut subjects =
-        vec![Subject::new(written(&[("a", short(30, 900, 300)), ("b", short(9, 9, 6_000)), ("c", vec![])]))];
+        vec![MutatedFile::new(written(&[("a", short(30, 900, 300)), ("b", short(9, 9, 6_000)), ("c", vec![])]))];
     if let Some(directory) = std::env::var_os("KUORUM_BOLT_FILES") {
         let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-        subjects.extend(files.map(|path| Subject::new(std::fs::read(path).unwrap())));
+        subjects.extend(files.map(|path| MutatedFile::new(std::fs::read(path).unwrap())));
     }
     let mut refused = 0;
     for round in rounds.clone() {
-        let _said = Round(round);
+        let _guard = Round(round);
         let mut random = Random(round);
         let subject = &subjects[random.below(subjects.len())];
-        let damaged: Vec<Range<usize>> = (0..=random.below(3)).map(|_| subject.damage(&mut random)).collect();
+        let corrupted: Vec<Range<usize>> = (0..=random.below(3)).map(|_| subject.corrupt(&mut random)).collect();
         refused += u64::from(subject.read(&mut random).is_err());
-        for range in damaged {
-            subject.put(range.start, &subject.whole[range]);
+        for range in corrupted {
+            subject.put(range.start, &subject.original[range]);
         }
     }
     let count = rounds.end - rounds.start;

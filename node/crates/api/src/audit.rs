@@ -54,20 +54,20 @@ struct SampledRule {
 
 /// A call that has ended, or a watch that has begun.
 pub struct AuditEntry<'a> {
-    pub method: Method,
-    pub remote: SocketAddr,
-    pub user: Option<&'a str>,
+    pub(crate) method: Method,
+    pub(crate) remote: SocketAddr,
+    pub(crate) user: Option<&'a str>,
     /// The common name of the client certificate.
-    pub certificate: Option<&'a str>,
+    pub(crate) certificate: Option<&'a str>,
     /// The encoded request, or the first message of a stream. May be truncated.
-    pub request: &'a [u8],
+    pub(crate) request: &'a [u8],
     /// Whether `request` is truncated.
-    pub is_truncated: bool,
+    pub(crate) is_truncated: bool,
     /// The name of a gRPC code.
-    pub code: &'a str,
+    pub(crate) code: &'a str,
     pub(crate) is_refused: bool,
     /// `None` for a watch that has begun.
-    pub took: Option<Duration>,
+    pub(crate) took: Option<Duration>,
 }
 
 #[derive(Serialize)]
@@ -105,7 +105,7 @@ impl AuditLog {
         Ok(AuditLog(Arc::new(Inner { rules: config.rules.iter().map(rule).collect(), queue, counts })))
     }
 
-    pub fn record(&self, entry: &AuditEntry<'_>) {
+    pub(crate) fn record(&self, entry: &AuditEntry<'_>) {
         let Inner { rules, queue, counts } = &*self.0;
         let mut matching = rules.iter().filter(|rule| rule.matches_call(entry)).peekable();
         if !rules.is_empty() && matching.peek().is_none() {
@@ -143,7 +143,7 @@ impl AuditLog {
     }
 
     /// Waits a bounded time until all queued lines are written.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         let (done, is_done) = crossbeam_channel::bounded(1);
         self.0.queue.send(WriterMessage::Finish(done)).ok();
         // A hung disk must not block shutdown.

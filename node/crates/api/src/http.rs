@@ -224,7 +224,7 @@ pub(crate) fn forbidden(foreign: &ForeignOrigin) -> Response<Body> {
 }
 
 /// The response when too many requests are in flight.
-pub fn busy() -> Response<Body> {
+pub(crate) fn busy() -> Response<Body> {
     error(StatusCode::SERVICE_UNAVAILABLE, "Too Many Requests Under Way")
 }
 

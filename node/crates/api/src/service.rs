@@ -136,12 +136,12 @@ pub fn admission_pool(cores: u16) -> std::io::Result<AdmissionPool> {
 
 impl Node {
     /// The sizes of the store, including plugin components.
-    pub fn sizes(&self) -> StoreSizes {
+    pub(crate) fn sizes(&self) -> StoreSizes {
         self.store.get().sizes().plus_in_use(self.plugins.chunk_bytes())
     }
 
     /// Waits until the budget has capacity for a response, at most for the request timeout.
-    pub async fn wait_for_budget(&self, of: BudgetUse) -> Result<(), Refusal> {
+    pub(crate) async fn wait_for_budget(&self, of: BudgetUse) -> Result<(), Refusal> {
         if !self.budget.is_full(of) {
             return Ok(());
         }
@@ -159,7 +159,7 @@ impl Node {
         *header = Some(if revision == 0 { self.header() } else { self.facts.header(revision) });
     }
 
-    pub fn is_learner(&self) -> bool {
+    pub(crate) fn is_learner(&self) -> bool {
         self.members.is_learner(self.facts.member_id)
     }
 
@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// The quota as Status and metrics show it; -1 when it is off, as in etcd.
-    pub fn quota_bytes(&self) -> i64 {
+    pub(crate) fn quota_bytes(&self) -> i64 {
         self.admitter.quota_bytes().map_or(-1, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
     }
 }

@@ -8,7 +8,7 @@ pub const GRANTS_MAX: usize = 16;
 /// The most prefixes that may have a limit.
 pub(crate) const PREFIX_LIMITS_MAX: usize = 256;
 /// The longest prefix that may have a limit, in bytes.
-pub const PREFIX_BYTES_MAX: usize = 1_024;
+pub(crate) const PREFIX_BYTES_MAX: usize = 1_024;
 
 /// Checks the number and the length of the prefixes that have limits. The error is a message for the operator.
 pub fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {

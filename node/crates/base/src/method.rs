@@ -187,7 +187,7 @@ impl Method {
     }
 
     /// The method's index in [`Method::ALL`].
-    pub fn index(self) -> usize {
+    pub(crate) fn index(self) -> usize {
         self as usize
     }
 

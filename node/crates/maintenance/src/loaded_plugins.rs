@@ -84,8 +84,8 @@ pub enum Readiness<'a> {
 
 /// An active plugin, with its local state.
 pub struct ActivePlugin {
-    pub name: String,
-    pub revision: u64,
+    pub(crate) name: String,
+    pub(crate) revision: u64,
     pub(crate) enforcement: Enforcement,
     state: RevisionState,
 }
@@ -110,7 +110,7 @@ impl ActivePlugin {
     }
 
     /// Whether requests pass when the plugin can't check them. They do not while its manifest is unknown.
-    pub fn fails_open(&self) -> bool {
+    pub(crate) fn fails_open(&self) -> bool {
         self.state.scope.as_ref().is_some_and(|scope| scope.fails_open())
     }
 
@@ -231,7 +231,7 @@ impl LoadedPlugins {
     }
 
     /// Forgets all revisions but those for which `is_saved` returns true.
-    pub fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
+    pub(crate) fn retain(&self, is_kept: impl Fn(&Bytes) -> bool) {
         let mut removed = Vec::new();
         {
             let mut state = self.0.state.lock();

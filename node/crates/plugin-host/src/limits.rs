@@ -43,11 +43,11 @@ pub(super) const MEMORIES_MAX: u32 = 8;
 #[serde(deny_unknown_fields)]
 pub struct RequestedLimits {
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fuel: Option<u64>,
+    pub(crate) fuel: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory_bytes: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub deadline_ms: Option<u32>,
+    pub(crate) deadline_ms: Option<u32>,
 }
 
 impl RequestedLimits {

@@ -35,18 +35,18 @@ pub struct Manifest {
     #[serde(default)]
     pub admission: Option<AdmissionManifest>,
     #[serde(default)]
-    pub quota: Option<QuotaManifest>,
+    pub(crate) quota: Option<QuotaManifest>,
     /// Prefixes that the plugin asks to read.
     #[serde(default)]
     pub kv_read: Vec<ManifestKey>,
     /// Servers that the plugin asks to reach.
     #[serde(default)]
-    pub http: Vec<RequestedServer>,
+    pub(crate) http: Vec<RequestedServer>,
     /// Directories that the plugin asks for.
     #[serde(default)]
     pub files: Vec<RequestedDirectory>,
     #[serde(default)]
-    pub limits: RequestedLimits,
+    pub(crate) limits: RequestedLimits,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -55,7 +55,7 @@ pub struct AdmissionManifest {
     #[serde(rename = "match")]
     pub rules: Vec<MatchRule>,
     #[serde(default)]
-    pub value: InlineValue,
+    pub(crate) value: InlineValue,
     #[serde(default)]
     pub on_failure: OnFailure,
 }
@@ -64,7 +64,7 @@ pub struct AdmissionManifest {
 #[serde(deny_unknown_fields)]
 pub struct QuotaManifest {
     /// Prefixes whose usage is passed to the plugin.
-    pub prefixes: Vec<ManifestKey>,
+    pub(crate) prefixes: Vec<ManifestKey>,
 }
 
 /// A rule that selects the operations that a plugin is called for.
@@ -165,7 +165,7 @@ impl<'de> Deserialize<'de> for ManifestKey {
 
 impl Manifest {
     /// Reads and checks the text of the section. The error is one sentence for the author.
-    pub fn parse(bytes: &[u8]) -> Result<Manifest, String> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest, String> {
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(format!("the manifest has {} bytes, {MANIFEST_BYTES_MAX} at most", bytes.len()));
         }

@@ -188,7 +188,7 @@ impl Peers {
     }
 
     /// Whether `id` is still a member.
-    pub fn is_member(&self, id: MemberId) -> bool {
+    pub(crate) fn is_member(&self, id: MemberId) -> bool {
         self.0.members.get(id).is_some()
     }
 
@@ -268,7 +268,7 @@ impl Peers {
     ///
     /// # Errors
     /// Why no connection could be opened.
-    pub fn open_transfer(&self, to: MemberId) -> std::io::Result<TransferConnection> {
+    pub(crate) fn open_transfer(&self, to: MemberId) -> std::io::Result<TransferConnection> {
         let urls = {
             let links = self.0.links.read();
             let links = links.get(&to).ok_or_else(|| std::io::Error::other(format!("member {to} is not known")))?;

@@ -229,7 +229,7 @@ impl Members {
     }
 
     /// Replaces everything here by the content of another list.
-    pub fn replace(&self, other: &Members) {
+    pub(crate) fn replace(&self, other: &Members) {
         let other = other.0.read();
         let (members, removed, versions) = (other.members.clone(), other.removed.clone(), other.versions);
         *self.0.write() = MemberList { members, removed, versions };
@@ -287,7 +287,7 @@ impl HeaderFields {
         self.raft_term.store(term.get(), Ordering::Release);
     }
 
-    pub fn raft_term(&self) -> Term {
+    pub(crate) fn raft_term(&self) -> Term {
         Term::new(self.raft_term.load(Ordering::Acquire))
     }
 

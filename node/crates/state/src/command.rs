@@ -45,17 +45,17 @@ const ID_KEY: u8 = 1 << 3;
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct AdmissionStamp {
     /// The policy epoch. 0 if no policy was ever active, and for commands that no plugin checks.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The keys that plugins read, with their mod revisions at that time.
     pub read_set: Vec<ReadSetEntry>,
     /// The requesting user.
-    pub author: Author,
+    pub(crate) author: Author,
 }
 
 #[cfg(test)]
 impl AdmissionStamp {
     /// A stamp with this epoch and an empty read set.
-    pub fn with_epoch(epoch: u64) -> AdmissionStamp {
+    pub(crate) fn with_epoch(epoch: u64) -> AdmissionStamp {
         AdmissionStamp { epoch, ..AdmissionStamp::default() }
     }
 }
@@ -167,7 +167,7 @@ impl Command {
     }
 
     /// The kind of the command's log entry.
-    pub fn kind(&self) -> EntryKind {
+    pub(crate) fn kind(&self) -> EntryKind {
         match self {
             Command::Membership(_) => EntryKind::ConfChange,
             _ => EntryKind::Normal,
@@ -175,7 +175,7 @@ impl Command {
     }
 
     /// The name that etcd's metrics have for the command. Kuorum's own commands have names of their own.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Command::Put(_) => "Put",
             Command::DeleteRange(_) => "DeleteRange",
@@ -298,7 +298,7 @@ fn take_request_id(payload: &mut Bytes) -> Result<Option<u64>, DecodeError> {
 ///
 /// # Errors
 /// Returns `Malformed` when the bytes are no transaction or nest deeper.
-pub fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
+pub(crate) fn decode_txn(bytes: Bytes) -> Result<TxnRequest, DecodeError> {
     decode_txn_at(bytes, 1)
 }
 

@@ -145,7 +145,7 @@ impl Leases {
     }
 
     /// Revokes a lease. Returns its attached keys, in key order.
-    pub fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRecord), Refusal> {
+    pub(crate) fn revoke(&self, id: LeaseId) -> Result<(Vec<Bytes>, LeaseRecord), Refusal> {
         let mut lessor = self.0.lock();
         let lease = lessor.leases.remove(&id).ok_or(Refusal::LeaseNotFound)?;
         lessor.unstarted.remove(&lease.start);
@@ -166,12 +166,12 @@ impl Leases {
         Some(record(id, Some((lease.ttl_seconds, remaining_ttl_seconds))))
     }
 
-    pub fn exists(&self, id: LeaseId) -> bool {
+    pub(crate) fn exists(&self, id: LeaseId) -> bool {
         self.0.lock().leases.contains_key(&id)
     }
 
     /// Whether any key is attached to a lease.
-    pub fn has_keys(&self, id: LeaseId) -> bool {
+    pub(crate) fn has_keys(&self, id: LeaseId) -> bool {
         self.0.lock().leases.get(&id).is_some_and(|lease| !lease.keys.is_empty())
     }
 
@@ -203,7 +203,7 @@ impl Leases {
     // ---- recovery
 
     /// Forgets every lease.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         let mut lessor = self.0.lock();
         let term = lessor.term;
         *lessor = Lessor { term, ..Lessor::new(lessor.ttl_seconds_min, lessor.checkpoint_interval_ms) };

@@ -77,9 +77,9 @@ use crate::storage::{BLOCK_CACHE_BYTES, StorageError};
 #[derive(Clone, Debug)]
 pub struct MvccOptions {
     /// The file of the index checkpoint.
-    pub checkpoint_path: PathBuf,
+    pub(crate) checkpoint_path: PathBuf,
     /// Records that a compaction removes between two pauses (etcd: --compaction-batch-limit).
-    pub compaction_records_max: usize,
+    pub(crate) compaction_records_max: usize,
     /// The size of the cache for current values of hot keys.
     pub value_cache_bytes: u64,
     /// The size of the engine's block cache, in a store made by [`import`].

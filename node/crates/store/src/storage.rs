@@ -125,7 +125,7 @@ impl Storage {
 
     /// Creates a store from records that are sorted by [`Keyspace::ALL`] and then by key. Durable on return.
     /// Returns `Damaged` for unsorted records. After any error, the directory is unusable.
-    pub fn bulk_load(
+    pub(crate) fn bulk_load(
         path: &Path,
         make_filter: FilterFactory,
         block_cache_bytes: u64,
@@ -141,7 +141,7 @@ impl Storage {
     }
 
     /// A view of all keyspaces as of the last commit. Drop it soon, since it keeps old tables alive.
-    pub fn view(&self) -> StorageView {
+    pub(crate) fn view(&self) -> StorageView {
         StorageView(dispatch!(Engine => EngineView, &self.0, |engine| engine.view()))
     }
 
@@ -151,7 +151,7 @@ impl Storage {
     }
 
     /// The newest value under this key.
-    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub(crate) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > RECORD_KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -169,7 +169,7 @@ impl Storage {
     }
 
     /// Runs a major compaction, which leaves at most `live_bytes` of records. Reads and writes go on meanwhile.
-    pub fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
+    pub(crate) fn rewrite(&self, live_bytes: u64) -> Result<(), StorageError> {
         dispatch!(Engine, &self.0, |engine| engine.rewrite(live_bytes))
     }
 
@@ -179,32 +179,32 @@ impl Storage {
     }
 
     /// The bytes of all tables and memtables. The journal does not count: it has its own limit, and users can't shrink it.
-    pub fn allocated_bytes(&self) -> u64 {
+    pub(crate) fn allocated_bytes(&self) -> u64 {
         dispatch!(Engine, &self.0, |engine| engine.allocated_bytes())
     }
 
     /// Fails if the disk has less free space than this. fjall takes no more writes once one has met a full disk.
-    pub fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
+    pub(crate) fn check_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.check_free_space(needed_bytes))
     }
 
     /// Verifies all tables, and calls `pause` with the bytes read since the last call. Returns `CorruptFile` for a corrupt table.
-    pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
+    pub(crate) fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.fjall().map_or(Ok(()), |engine| engine.check_tables(pause))
     }
 
     /// Whether a read met corruption since the last call.
-    pub fn take_corruption_flag(&self) -> bool {
+    pub(crate) fn take_corruption_flag(&self) -> bool {
         self.fjall().is_some_and(|engine| engine.saw_corruption.swap(false, Ordering::Relaxed))
     }
 
     /// The number of the running commit, if there is one.
-    pub fn running_commit(&self) -> Option<u64> {
+    pub(crate) fn running_commit(&self) -> Option<u64> {
         self.fjall()?.running_commit()
     }
 
     /// Frees flushed memtables and replaced tables. Returns the number of memtables. Called ten times a second.
-    pub fn free_memtables(&self) -> usize {
+    pub(crate) fn free_memtables(&self) -> usize {
         self.fjall().map_or(0, |engine| engine.free_memtables())
     }
 
@@ -241,7 +241,7 @@ impl WriteBatch {
 pub struct StorageView(EngineView);
 
 impl StorageView {
-    pub fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub(crate) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > RECORD_KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -249,12 +249,12 @@ impl StorageView {
     }
 
     /// All records of a keyspace, in key order. The iterator outlives the view. Unlike the view, it pins no later writes.
-    pub fn all(&self, keyspace: Keyspace) -> Box<dyn Iterator<Item = Result<Record, StorageError>> + Send> {
+    pub(crate) fn all(&self, keyspace: Keyspace) -> Box<dyn Iterator<Item = Result<Record, StorageError>> + Send> {
         dispatch!(EngineView, &self.0, |view| Box::new(view.all(keyspace)))
     }
 
     /// The records between the bounds, in key order. Bounds may be longer than any record key.
-    pub fn scan(
+    pub(crate) fn scan(
         &self,
         keyspace: Keyspace,
         bounds: KeyBounds<'_>,
@@ -301,7 +301,7 @@ pub mod tests {
     pub struct Noise(pub u32);
 
     impl Noise {
-        pub fn bytes(&mut self, count: usize) -> Bytes {
+        pub(crate) fn bytes(&mut self, count: usize) -> Bytes {
             let next = || {
                 self.0 = self.0.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
                 self.0.to_be_bytes()[0]

@@ -109,9 +109,9 @@ fn descriptor(method: Method) -> Option<MethodDescriptor> {
 pub struct ErrorBody<'a> {
     /// A gRPC status code.
     #[serde(skip_serializing_if = "is_ok")]
-    pub code: i32,
+    pub(crate) code: i32,
     #[serde(skip_serializing_if = "str::is_empty")]
-    pub message: &'a str,
+    pub(crate) message: &'a str,
 }
 
 fn is_ok(code: &i32) -> bool {
@@ -120,7 +120,7 @@ fn is_ok(code: &i32) -> bool {
 
 impl ErrorBody<'_> {
     /// The error as the last line of a stream, in place of a result.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         format!("{{\"error\":{}}}\n", self.text())
     }
 
@@ -128,7 +128,7 @@ impl ErrorBody<'_> {
         serde_json::to_string(self).expect("a number and a text are always JSON")
     }
 
-    pub fn response(&self) -> Response<Body> {
+    pub(crate) fn response(&self) -> Response<Body> {
         let mut response = json_response(self.status(), self.text());
         if self.status() == StatusCode::UNAUTHORIZED
             && let Ok(message) = HeaderValue::from_str(self.message)
@@ -139,7 +139,7 @@ impl ErrorBody<'_> {
     }
 
     /// The HTTP status for the gRPC code.
-    pub fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         let status = match self.code {
             0 => 200,
             1 => 499,
@@ -166,7 +166,7 @@ pub(crate) fn refuse_certificate() -> Response<Body> {
 }
 
 /// A response with a JSON body.
-pub fn json_response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
+pub(crate) fn json_response(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, JSON);

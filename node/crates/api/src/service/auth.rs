@@ -80,7 +80,7 @@ changes! {
     role_revoke_permission: AuthRoleRevokePermissionRequest -> AuthRoleRevokePermissionResponse, AuthChange::RevokePermission;
 }
 
-pub async fn status(
+pub(crate) async fn status(
     node: Arc<Node>,
     caller: Arc<Caller>,
     _request: AuthStatusRequest,

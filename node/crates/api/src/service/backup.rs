@@ -16,7 +16,7 @@ use super::caller::Caller;
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Takes a backup. It continues if the caller cancels.
-pub async fn take(
+pub(crate) async fn take(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: BackupTakeRequest,
@@ -37,7 +37,7 @@ pub async fn take(
     Ok(BackupTakeResponse { backup: Some(backup), location })
 }
 
-pub async fn list(
+pub(crate) async fn list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: BackupListRequest,

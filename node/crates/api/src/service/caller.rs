@@ -22,15 +22,15 @@ const PASSWORD_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Caller {
     /// The address that the connection comes from.
-    pub peer: SocketAddr,
+    pub(crate) peer: SocketAddr,
     /// The name of the user; `None` for a request without one.
-    pub user: Option<String>,
+    pub(crate) user: Option<String>,
     /// The roles of the user.
-    pub roles: Vec<String>,
+    pub(crate) roles: Vec<String>,
     /// The request's auth token. It is resolved to a user only when needed.
-    pub token: Option<String>,
+    pub(crate) token: Option<String>,
     /// The common name of the client certificate, which may be empty. `None` without a certificate.
-    pub certificate: Option<String>,
+    pub(crate) certificate: Option<String>,
     /// Set for cleanup that this member does after a caller has gone. No request can set it.
     has_cluster_rights: bool,
     /// Shared by all requests of a connection.

@@ -43,7 +43,7 @@ pub struct MembershipRules {
     pub learners_max: usize,
 }
 
-pub async fn member_list(
+pub(crate) async fn member_list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: MemberListRequest,

@@ -84,7 +84,7 @@ pub(crate) async fn resign(
     Ok(ResignResponse { header: response.header })
 }
 
-pub async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse, Refusal> {
+pub(crate) async fn leader(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<LeaderResponse, Refusal> {
     let mut response = LocalClient { node, caller }.range(WaitQueue::of(&request.name).oldest()).await?;
     let kv = response.kvs.pop().ok_or(Refusal::Concurrency(ConcurrencyError::NoLeader))?;
     Ok(LeaderResponse { header: response.header, kv: Some(kv) })
@@ -101,7 +101,7 @@ pub struct ElectionObserver {
 }
 
 impl ElectionObserver {
-    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<ElectionObserver, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: LeaderRequest) -> Result<ElectionObserver, Refusal> {
         if request.name.len() > KEY_BYTES_MAX {
             // No candidate can have such a name, and it would stay in memory while the client waits.
             return Err(Refusal::KeyTooLarge);
@@ -110,7 +110,7 @@ impl ElectionObserver {
         Ok(ElectionObserver { client, queue, events: None, waiting: VecDeque::new() })
     }
 
-    pub async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<LeaderResponse, Refusal> {
         loop {
             if let Some(response) = self.waiting.pop_front() {
                 return Ok(response);

@@ -21,17 +21,17 @@ pub(crate) const PIECE_BYTES: usize = 64 << 10;
 /// An encoded message.
 pub struct EncodedResponse {
     /// The length of the whole message.
-    pub bytes: usize,
-    pub first: Bytes,
-    pub rest: Vec<Bytes>,
+    pub(crate) bytes: usize,
+    pub(crate) first: Bytes,
+    pub(crate) rest: Vec<Bytes>,
     /// Whether it counts against the budget.
     pub(crate) is_counted: bool,
     /// The remainder, which is read from the store on demand.
-    pub lazy_rest: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
+    pub(crate) lazy_rest: Option<BoxStream<'static, Result<Bytes, Refusal>>>,
 }
 
 impl EncodedResponse {
-    pub fn of(message: &impl Message, budget: &Budget) -> EncodedResponse {
+    pub(crate) fn of(message: &impl Message, budget: &Budget) -> EncodedResponse {
         let encoded = Bytes::from(message.encode_to_vec());
         let bytes = encoded.len();
         if bytes < COUNTED_BYTES_MIN {

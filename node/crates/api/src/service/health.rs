@@ -18,7 +18,7 @@ const SERVICE_UNKNOWN: i32 = 3;
 #[derive(Clone, PartialEq, Message)]
 pub struct HealthCheckRequest {
     #[prost(string, tag = "1")]
-    pub service: String,
+    pub(crate) service: String,
 }
 
 impl Name for HealthCheckRequest {
@@ -48,7 +48,7 @@ pub struct HealthListResponse {
 
 /// # Errors
 /// For any service name but the empty one.
-pub async fn check(
+pub(crate) async fn check(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     request: HealthCheckRequest,
@@ -56,7 +56,7 @@ pub async fn check(
     serving(&request).ok_or(Refusal::UnknownHealthService)
 }
 
-pub async fn list(
+pub(crate) async fn list(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: HealthListRequest,
@@ -67,7 +67,7 @@ pub async fn list(
 /// Streams a service's health. It never changes while the server runs, so the stream has one message.
 pub struct HealthWatch(Option<HealthCheckResponse>);
 
-pub async fn watch(
+pub(crate) async fn watch(
     _node: Arc<Node>,
     _caller: Arc<Caller>,
     request: HealthCheckRequest,
@@ -76,7 +76,7 @@ pub async fn watch(
 }
 
 impl HealthWatch {
-    pub async fn next(&mut self) -> HealthCheckResponse {
+    pub(crate) async fn next(&mut self) -> HealthCheckResponse {
         match self.0.take() {
             Some(status) => status,
             None => std::future::pending().await,

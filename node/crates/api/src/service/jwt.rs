@@ -86,7 +86,7 @@ impl Jwt {
     }
 
     /// Issues a token.
-    pub fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, AuthError> {
+    pub(crate) fn sign(&self, author: &Author, now_unix_s: u64) -> Result<String, AuthError> {
         let sign = self.keys.sign.as_ref().ok_or(AuthError::CannotSign)?;
         let exp = now_unix_s.saturating_add(self.ttl_seconds);
         let claims = IssuedClaims { exp, revision: author.revision, username: &author.user };

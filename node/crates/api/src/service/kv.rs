@@ -23,7 +23,7 @@ use super::range_encoding::{EncodedKvs, RangeEncoder};
 use super::reads::{self, StoreRead};
 use super::{Node, writes, large_range, unexpected, users};
 
-pub async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn range(node: Arc<Node>, caller: Arc<Caller>, request: RangeRequest) -> Result<EncodedResponse, Refusal> {
     let begun = Instant::now();
     let answer = serve_range(node, caller, request).await;
     metrics::get().latencies.requests.record("Range", answer.is_ok(), begun.elapsed());
@@ -90,12 +90,12 @@ impl StoreRead for RangeRead {
     }
 }
 
-pub async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn put(node: Arc<Node>, caller: Arc<Caller>, request: PutRequest) -> Result<EncodedResponse, Refusal> {
     let answer = writes::propose(&node, &caller, WriteRequest::Put(request)).await;
     write_response(node, &caller, answer).await
 }
 
-pub async fn delete_range(
+pub(crate) async fn delete_range(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: DeleteRangeRequest,
@@ -106,7 +106,7 @@ pub async fn delete_range(
     write_response(node, &caller, answer).await
 }
 
-pub async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn txn(node: Arc<Node>, caller: Arc<Caller>, request: TxnRequest) -> Result<EncodedResponse, Refusal> {
     if validation::is_read_only(&request) {
         node.admitter.read_only_txn(&request)?;
         if !validation::is_serializable(&request) {
@@ -200,7 +200,7 @@ fn encoded(node: &Node, reply: Reply) -> Result<EncodedResponse, Refusal> {
     }
 }
 
-pub async fn compact(
+pub(crate) async fn compact(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: CompactionRequest,

@@ -25,7 +25,7 @@ use super::peer_rpc::{self, PeerMethod};
 use super::reads::run_with_budget;
 use super::{Node, writes, unexpected, users};
 
-pub async fn grant(
+pub(crate) async fn grant(
     node: Arc<Node>,
     caller: Arc<Caller>,
     mut grant: LeaseGrantRequest,
@@ -44,7 +44,7 @@ pub async fn grant(
     }
 }
 
-pub async fn revoke(
+pub(crate) async fn revoke(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: LeaseRevokeRequest,
@@ -72,7 +72,7 @@ pub(crate) const TTL_EXPIRED: i64 = -1;
 ///
 /// # Errors
 /// Also when the caller may not renew the first.
-pub async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
+pub(crate) async fn keep_alive(node: &Node, caller: &Caller, mut ids: Vec<i64>) -> Result<Vec<i64>, Refusal> {
     let count = users::permit_renewals(node, caller, &ids).await?;
     ids.truncate(count);
     let response: RenewResponse = peer_rpc::call_leader(node, PeerMethod::Renew, &RenewRequest { ids }, keep_alive_on_leader).await?;
@@ -187,7 +187,7 @@ fn unknown(id: i64) -> LeaseTimeToLiveResponse {
 }
 
 /// The leases this member knows of; not linearizable, in etcd as here.
-pub async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<EncodedResponse, Refusal> {
+pub(crate) async fn leases(node: Arc<Node>, caller: Arc<Caller>, _request: LeaseLeasesRequest) -> Result<EncodedResponse, Refusal> {
     let may_see = |users: &AuthState, author: &Author| match users.rights(author) {
         _ if users.check_root(author).is_ok() => Ok(()),
         Err(refused) => Err(refused),

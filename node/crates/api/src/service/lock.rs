@@ -11,7 +11,7 @@ use super::wait_queue::{LocalClient, WaitQueue, created_at, decoded, found, get,
 use super::{Node, kv};
 
 /// Responds once the caller holds the lock.
-pub async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
+pub(crate) async fn lock(node: Arc<Node>, caller: Arc<Caller>, request: LockRequest) -> Result<LockResponse, Refusal> {
     let client = LocalClient { node, caller };
     let (queue, lease) = (WaitQueue::of(&request.name), request.lease);
     // The name keeps the buffer of the whole message alive, and the wait for the lock may be long.

@@ -22,7 +22,7 @@ use super::{Node, refusal_of, status, unexpected, users};
 pub(crate) use self::downgrade::downgrade;
 
 /// This member's status. Not linearizable, since it has to work without a quorum.
-pub async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {
+pub(crate) async fn status(node: Arc<Node>, _caller: Arc<Caller>, _request: StatusRequest) -> Result<StatusResponse, Refusal> {
     let raft = node.consensus.status();
     let sizes = node.sizes();
     let versions = node.members.versions();
@@ -64,7 +64,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     }
 }
 
-pub async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
+pub(crate) async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) -> Result<AlarmResponse, Refusal> {
     if request.action == i32::from(alarm_request::AlarmAction::Get) {
         // etcd sends even this through Raft, so `etcdctl endpoint health` fails without a quorum.
         node.consensus.read_index().await?;
@@ -82,7 +82,7 @@ pub async fn alarm(node: Arc<Node>, caller: Arc<Caller>, request: AlarmRequest) 
     }
 }
 
-pub async fn defragment(
+pub(crate) async fn defragment(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     _request: DefragmentRequest,
@@ -91,7 +91,7 @@ pub async fn defragment(
     Ok(DefragmentResponse::default())
 }
 
-pub async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -> Result<HashResponse, Refusal> {
+pub(crate) async fn hash(node: Arc<Node>, caller: Arc<Caller>, _request: HashRequest) -> Result<HashResponse, Refusal> {
     let store = node.store.get();
     let hash = move || -> Result<_, Refusal> {
         let started = tokio::time::Instant::now();

@@ -40,7 +40,7 @@ const LOAD_WAIT_MS_MAX: u64 = 600_000;
 /// Characters of the user name that are stored with a plugin change.
 const USER_CHARS_MAX: usize = 128;
 
-pub async fn list(
+pub(crate) async fn list(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: PluginListRequest,
@@ -54,7 +54,7 @@ pub async fn list(
     Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision })
 }
 
-pub async fn inspect(
+pub(crate) async fn inspect(
     node: Arc<Node>,
     _caller: Arc<Caller>,
     request: PluginInspectRequest,
@@ -78,7 +78,7 @@ pub async fn inspect(
     })
 }
 
-pub async fn set_mode(
+pub(crate) async fn set_mode(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginSetModeRequest,
@@ -89,7 +89,7 @@ pub async fn set_mode(
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
-pub async fn rollback(
+pub(crate) async fn rollback(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRollbackRequest,
@@ -100,7 +100,7 @@ pub async fn rollback(
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
 }
 
-pub async fn remove(
+pub(crate) async fn remove(
     node: Arc<Node>,
     caller: Arc<Caller>,
     request: PluginRemoveRequest,
@@ -111,7 +111,7 @@ pub async fn remove(
 }
 
 /// Records the inputs that admission plugins get on this member, or would get if they were loaded.
-pub async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
+pub(crate) async fn record(node: Arc<Node>, _caller: Arc<Caller>, request: PluginRecordRequest) -> Result<Recording, Refusal> {
     node.loaded_plugins.recorders().open(&request)
 }
 
@@ -246,7 +246,7 @@ pub struct ComponentUpload {
 }
 
 impl ComponentUpload {
-    pub async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<ComponentUpload, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, _caller: &Caller, request: PluginUploadRequest) -> Result<ComponentUpload, Refusal> {
         let Some(plugin_upload_request::Part::Begin(begin)) = request.part else {
             return Err(Refusal::Invalid("an upload must begin with the component's hash and size".to_owned()));
         };
@@ -300,12 +300,12 @@ impl ComponentUpload {
     }
 
     /// Resolves when the upload is evicted from its slot.
-    pub async fn evicted(&self) -> Refusal {
+    pub(crate) async fn evicted(&self) -> Refusal {
         self.slot.evicted().await
     }
 
     /// Accepts the next bytes.
-    pub async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
+    pub(crate) async fn take(&mut self, request: PluginUploadRequest) -> Result<(), Refusal> {
         let Some(plugin_upload_request::Part::Chunk(bytes)) = request.part else {
             return Err(Refusal::Invalid("after its first message, an upload must send only chunks".to_owned()));
         };
@@ -325,7 +325,7 @@ impl ComponentUpload {
     }
 
     /// Verifies length and hash, and proposes the last chunk.
-    pub async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
+    pub(crate) async fn end(mut self) -> Result<PluginUploadResponse, Refusal> {
         if self.was_there {
             return Ok(PluginUploadResponse { sha256: self.sha256, was_there: true });
         }
@@ -369,7 +369,7 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    pub async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<LoadProgress, Refusal> {
+    pub(crate) async fn begin(node: Arc<Node>, caller: Arc<Caller>, request: PluginLoadRequest) -> Result<LoadProgress, Refusal> {
         let PluginLoadRequest { name, sha256, config, kv_read, limits, signature, wait_ms, source, outside } = request;
         let config = if config.is_empty() { "{}".to_owned() } else { config };
         let load = PluginLoad { name: name.clone(), sha256, config, kv_read, limits, signature, source, outside };
@@ -389,7 +389,7 @@ impl LoadProgress {
     }
 
     /// Waits for new progress. `None` once all members have acknowledged, or at the deadline.
-    pub async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<PluginLoadProgress>, Refusal> {
         loop {
             if self.last_sent.as_ref().is_some_and(|sent| sent.complete) {
                 return Ok(None);
@@ -447,7 +447,7 @@ pub struct PluginTail {
 }
 
 impl PluginTail {
-    pub async fn begin(
+    pub(crate) async fn begin(
         node: Arc<Node>,
         _caller: Arc<Caller>,
         request: PluginTailRequest,
@@ -458,7 +458,7 @@ impl PluginTail {
     }
 
     /// The next line. `None` at the end.
-    pub async fn next(&mut self) -> Option<PluginTailLine> {
+    pub(crate) async fn next(&mut self) -> Option<PluginTailLine> {
         let mut line = self.listener.next().await?;
         if line.what() == PluginTailWhat::Log {
             // The plugin host, which wrote the line, does not know modes.

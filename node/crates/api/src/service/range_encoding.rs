@@ -63,7 +63,7 @@ impl RangeSink for EncodedKvs {
 
 impl EncodedKvs {
     /// Encodes KV pairs that were sorted or filtered first.
-    pub fn of(kvs: &[KeyValue]) -> EncodedKvs {
+    pub(crate) fn of(kvs: &[KeyValue]) -> EncodedKvs {
         let mut encoded = EncodedKvs::default();
         let all = kvs.iter().try_for_each(|kv| encoded.push(KeyValueRef::of(kv)));
         debug_assert!(all.is_continue(), "this sink never stops");

@@ -62,7 +62,7 @@ pub struct SnapshotStream {
 
 impl SnapshotStream {
     /// Waits for a slot and starts the thread.
-    pub async fn open(
+    pub(crate) async fn open(
         node: Arc<Node>,
         caller: Arc<Caller>,
         _request: SnapshotRequest,
@@ -84,7 +84,7 @@ impl SnapshotStream {
     }
 
     /// The next message, encoded; `None` after the last.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Refusal> {
         if let Some(message) = self.messages.recv().await {
             return Ok(Some(message));
         }

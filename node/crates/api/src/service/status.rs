@@ -12,11 +12,11 @@ use kuorum_state::refusal::{DenialCode, ConcurrencyError, Refusal, NoVerdict};
 use tonic::Code;
 
 /// The text alone, for HTTP endpoints and log lines.
-pub fn text(refusal: &Refusal) -> Cow<'static, str> {
+pub(crate) fn text(refusal: &Refusal) -> Cow<'static, str> {
     describe(refusal).1
 }
 
-pub fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
+pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
     if let Some((code, text)) = fixed(refusal) {
         return (code, Cow::Borrowed(text));
     }

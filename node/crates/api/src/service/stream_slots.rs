@@ -47,7 +47,7 @@ pub(crate) struct StreamSlot {
 }
 
 impl StreamSlots {
-    pub fn new(count: usize) -> StreamSlots {
+    pub(crate) fn new(count: usize) -> StreamSlots {
         StreamSlots(Arc::new(Inner { free: Arc::new(Semaphore::new(count)), taken: Mutex::default() }))
     }
 

@@ -25,7 +25,7 @@ pub struct ThreadPools {
     /// Tens of milliseconds: reads of up to some megabytes.
     pub(crate) medium: ThreadPool,
     /// Seconds: reads of any size.
-    pub long: ThreadPool,
+    pub(crate) long: ThreadPool,
     /// Scans of the whole store. One at a time, so that they do not flood the block cache.
     pub(super) hashes: ThreadPool,
     /// bcrypt, which takes tens of milliseconds of CPU per password.
@@ -99,7 +99,7 @@ impl ThreadPool {
     }
 
     /// The threads run for as long as the process does.
-    pub fn start(name: &str, threads: usize, niceness: i32) -> io::Result<ThreadPool> {
+    pub(crate) fn start(name: &str, threads: usize, niceness: i32) -> io::Result<ThreadPool> {
         let queue = Arc::new(PoolQueue::default());
         for _ in 0..threads {
             let queue = Arc::clone(&queue);
@@ -118,7 +118,7 @@ impl ThreadPool {
     ///
     /// # Errors
     /// `TooManyRequests` when the queue is full and this client has the most jobs in it.
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         client: SocketAddr,
         work: impl FnOnce() -> T + Send + 'static,

@@ -93,7 +93,7 @@ impl Authorization {
 }
 
 /// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.
-pub async fn authorize_method(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
+pub(crate) async fn authorize_method(node: &Node, caller: &Caller, method: Method) -> Result<(), Refusal> {
     let permit = match method.access() {
         MethodAccess::Anyone => return Ok(()),
         MethodAccess::Authenticated => permit(node, caller, AuthState::check_authenticated).await,
@@ -143,7 +143,7 @@ async fn checked(
 }
 
 /// The caller's user name, for the audit log. `None` for a JWT that is not verified yet.
-pub fn name_of(node: &Node, caller: &Caller) -> Option<String> {
+pub(crate) fn name_of(node: &Node, caller: &Caller) -> Option<String> {
     if let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.logins, &caller.token)
         && !jwt.is_cached(token)
     {
@@ -258,7 +258,7 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
 ///
 /// # Errors
 /// `Timeout` if the token may be newer than this member's state. Clients log in again after that, but never after `BadToken`.
-pub async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
+pub(crate) async fn authenticate_stream(node: &Node, caller: &Arc<Caller>) -> Result<Arc<Caller>, Refusal> {
     // The barrier brings in permissions that were granted through other members. Without a quorum, local state has to do.
     let is_current = !node.users.auth.is_enabled()
         || (node.consensus.status().leader.is_some() && node.consensus.read_barrier().await.is_ok());

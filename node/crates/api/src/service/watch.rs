@@ -10,7 +10,7 @@ use super::{Node, status, users};
 
 /// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller may not
 /// read the keys.
-pub fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
+pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => {
             // etcd checks the revision before the permission.

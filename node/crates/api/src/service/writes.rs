@@ -63,7 +63,7 @@ impl Drop for PoolGuard {
 
 impl AdmissionPool {
     /// `threads` is the number of concurrent checks. Plugins in shadow mode may use as many threads again.
-    pub fn start(threads: usize) -> std::io::Result<AdmissionPool> {
+    pub(crate) fn start(threads: usize) -> std::io::Result<AdmissionPool> {
         let pool = ThreadPool::start("admission", 2 * threads, 0)?.with_capacity(POOL_QUEUE_MAX);
         Ok(AdmissionPool { pool, threads, in_flight: Arc::default() })
     }

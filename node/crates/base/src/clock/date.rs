@@ -20,7 +20,7 @@ pub fn exact(unix_ms: u64) -> String {
 }
 
 /// Formats a time as `2026-12-19T18:20:00.123456Z`, the timestamp of log lines and the audit log.
-pub fn with_microseconds(since_epoch: Duration) -> String {
+pub(crate) fn with_microseconds(since_epoch: Duration) -> String {
     let at = utc(since_epoch);
     format!("{}.{:06}Z", whole_seconds(at), at.microsecond())
 }

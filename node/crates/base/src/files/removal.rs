@@ -78,7 +78,7 @@ pub fn wait_while_busy() {
 }
 
 /// Deletes a file and returns when its space is free. A reader can finish if [`named::open`](super::named::open) opened it.
-pub fn remove_file(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     // Unlink first: a file with another hard link must not be truncated.
     let file = File::options().write(true).open(path);
     fs::remove_file(path)?;

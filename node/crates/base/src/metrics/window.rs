@@ -35,7 +35,7 @@ impl LatencyWindow {
     }
 
     /// Begins a new slice in place of the oldest. One thread must call this every [`SLICE`].
-    pub fn advance(&self) {
+    pub(crate) fn advance(&self) {
         let next = (self.current.load(Ordering::Relaxed) + 1) % self.slices.len();
         for bucket in &self.slices[next] {
             bucket.store(0, Ordering::Relaxed);

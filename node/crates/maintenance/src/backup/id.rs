@@ -22,7 +22,7 @@ pub enum BackupKind {
 pub struct BackupId {
     /// The time at which the backup ends.
     pub taken_ms: u64,
-    pub revision: Revision,
+    pub(crate) revision: Revision,
     pub kind: BackupKind,
 }
 

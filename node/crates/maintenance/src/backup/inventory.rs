@@ -163,7 +163,7 @@ impl Inventory {
     ///
     /// # Errors
     /// A message that says why there is no such chain, and what can be restored.
-    pub fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
+    pub(crate) fn chain_to(&self, point: RestorePoint) -> Result<Vec<&ExistingBackup>, String> {
         let (position, wanted, route): (fn(&ExistingBackup) -> i64, i64, _) = match point {
             RestorePoint::Newest => {
                 self.check_no_overlap()?;

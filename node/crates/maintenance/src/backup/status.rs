@@ -36,7 +36,7 @@ pub struct BackupRequest {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TakenBackup {
     pub id: String,
-    pub kind: BackupKind,
+    pub(crate) kind: BackupKind,
     pub revision: i64,
     pub bytes: u64,
     /// A path or a URL, for people.
@@ -110,7 +110,7 @@ impl BackupHandle {
     }
 
     /// Why a due backup is missing.
-    pub fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         self.status.lock().problem(now_ms(self.started))
     }
 

@@ -47,33 +47,33 @@ pub trait Download {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObjectMeta {
     /// 1 to [`ID_BYTES_MAX`] letters, digits, `-`, `_` and `.`, and no `.` at the front.
-    pub id: String,
+    pub(crate) id: String,
     /// The backup that this one builds on. `None` for a full one.
-    pub base: Option<String>,
-    pub revision: i64,
+    pub(crate) base: Option<String>,
+    pub(crate) revision: i64,
     /// The last Raft index in the backup.
-    pub raft_index: u64,
-    pub cluster: u64,
+    pub(crate) raft_index: u64,
+    pub(crate) cluster: u64,
     /// The expected size. The true one may differ a little.
-    pub size_hint_bytes: u64,
-    pub format: String,
+    pub(crate) size_hint_bytes: u64,
+    pub(crate) format: String,
 }
 
 /// An entry in a target's listing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListedObject {
     /// Only the id is reliable for an unfinished backup.
-    pub meta: ObjectMeta,
-    pub bytes: u64,
+    pub(crate) meta: ObjectMeta,
+    pub(crate) bytes: u64,
     pub(crate) is_complete: bool,
 }
 
 /// A backup that was finished.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UploadReceipt {
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// A path or a URL, for people.
-    pub location: String,
+    pub(crate) location: String,
 }
 
 /// Finds a backup in a list that is sorted by id.

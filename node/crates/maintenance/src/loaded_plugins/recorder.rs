@@ -64,7 +64,7 @@ impl Recorders {
     }
 
     /// Records the input and the answer of a call to a plugin of any kind but admission.
-    pub fn record_call(
+    pub(crate) fn record_call(
         &self,
         kind: PolicyKind,
         plugin: &ActivePlugin,

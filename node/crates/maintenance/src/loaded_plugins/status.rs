@@ -15,7 +15,7 @@ impl LoadedPlugins {
     }
 
     /// The names of active plugins that this member does not call, because they failed too often.
-    pub fn quarantined(&self) -> Vec<String> {
+    pub(crate) fn quarantined(&self) -> Vec<String> {
         let table = self.table();
         let quarantined = table.all().filter(|plugin| plugin.is_quarantined());
         let mut names: Vec<String> = quarantined.map(|plugin| plugin.name.clone()).collect();

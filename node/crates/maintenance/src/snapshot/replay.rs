@@ -26,11 +26,11 @@ pub struct Replay {
     /// The applied index and term of the new store, in its own Raft log.
     applied: LastApplied,
     /// The newest revision at which the store's hash matched its source's. 0 for none.
-    pub verified_revision: Revision,
+    pub(crate) verified_revision: Revision,
     /// The Unix time of the state reached, if backups record it.
-    pub at_ms: Option<u64>,
+    pub(crate) at_ms: Option<u64>,
     /// True if the backups may lack some of what happened at the revision that was asked for.
-    pub is_partial: bool,
+    pub(crate) is_partial: bool,
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(super) last_non_kv_change: Option<Index>,
 }
@@ -61,11 +61,11 @@ impl Replay {
         })
     }
 
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         self.applier.revision()
     }
 
-    pub fn compacted(&self) -> Revision {
+    pub(crate) fn compacted(&self) -> Revision {
         self.applier.compacted()
     }
 
@@ -76,7 +76,7 @@ impl Replay {
     }
 
     /// Applies an entry. Returns false if it is refused.
-    pub fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
+    pub(crate) fn apply(&mut self, index: Index, data: Bytes) -> Result<bool, StorageError> {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
             // Snapshots leave out plugins, and the quota that is set or decided. The members of a new cluster do not follow
             // from those of the old one.
@@ -105,7 +105,7 @@ impl Replay {
     }
 
     /// HashKV as of the last entry.
-    pub fn hash(&mut self) -> Result<KvHash, ReadError> {
+    pub(crate) fn hash(&mut self) -> Result<KvHash, ReadError> {
         self.applier.commit(self.applied)?;
         self.store.hash(0)
     }

@@ -147,7 +147,7 @@ impl RestoreSource {
     }
 
     /// The last Raft index in the snapshot. 0 if it is not recorded.
-    pub fn index(&self) -> Result<Index, RestoreError> {
+    pub(crate) fn index(&self) -> Result<Index, RestoreError> {
         Ok(Index::new(self.number(etcd::CONSISTENT_INDEX)?.unwrap_or(0)))
     }
 

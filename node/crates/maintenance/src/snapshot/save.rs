@@ -34,7 +34,7 @@ pub struct PreparedSnapshot {
     /// The store's revision in this snapshot.
     pub revision: Revision,
     /// The last Raft entry in this snapshot.
-    pub applied: LastApplied,
+    pub(crate) applied: LastApplied,
     /// The records of the bucket `key`.
     history: SortedRecords,
     /// All other buckets.

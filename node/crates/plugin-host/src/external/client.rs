@@ -49,9 +49,9 @@ pub(super) struct HttpRoute<'a> {
 #[derive(Debug)]
 pub(crate) struct HttpFailure {
     /// The error kind, which is all that the plugin learns.
-    pub error: HttpError,
+    pub(crate) error: HttpError,
     /// A sentence for the operator.
-    pub text: String,
+    pub(crate) text: String,
     /// Whether the request was never sent, for lack of credentials. The plugin can't tell that from `error`.
     pub(crate) lacks_credentials: bool,
 }

@@ -15,14 +15,14 @@ const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 #[serde(deny_unknown_fields)]
 pub struct RequestedServer {
     /// The name that the plugin uses in its requests.
-    pub name: String,
-    pub methods: Vec<String>,
+    pub(crate) name: String,
+    pub(crate) methods: Vec<String>,
     #[serde(default)]
-    pub scheme: Option<String>,
+    pub(crate) scheme: Option<String>,
     #[serde(default)]
-    pub host: Option<String>,
+    pub(crate) host: Option<String>,
     #[serde(default)]
-    pub port: Option<u16>,
+    pub(crate) port: Option<u16>,
     /// The required prefix of all paths.
     #[serde(default)]
     pub(crate) path_prefix: Option<String>,

@@ -18,7 +18,7 @@ pub(crate) struct TestPlugin {
     /// Further items of the module.
     items: String,
     manifest: Vec<(&'static str, String)>,
-    pub limits: RequestedLimits,
+    pub(crate) limits: RequestedLimits,
     grants: Vec<&'static str>,
 }
 

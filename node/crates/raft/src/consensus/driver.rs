@@ -307,7 +307,7 @@ impl RaftDriver {
     }
 
     /// Advances time by one tick: elections, heartbeats and timeouts.
-    pub fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.now_ticks += 1;
         if !self.is_leader() && !self.can_campaign() {
             self.node.raft.election_elapsed = 0;
@@ -330,7 +330,7 @@ impl RaftDriver {
     }
 
     /// Handles one round of events. `applied` is the apply thread's applied index.
-    pub fn handle(&mut self, events: &mut Vec<RaftEvent>, applied: Index) {
+    pub(crate) fn handle(&mut self, events: &mut Vec<RaftEvent>, applied: Index) {
         let mut submissions = Vec::new();
         for event in events.drain(..) {
             match event {
@@ -376,7 +376,7 @@ impl RaftDriver {
     }
 
     /// Returns the pending effects. The caller repeats this until executing them no longer changes the driver.
-    pub fn effects(&mut self) -> Effects {
+    pub(crate) fn effects(&mut self) -> Effects {
         loop {
             while self.node.has_ready() {
                 let ready = self.node.ready();
@@ -394,7 +394,7 @@ impl RaftDriver {
     }
 
     /// The number of local proposals that are in the log and not committed yet.
-    pub fn pending(&self) -> u64 {
+    pub(crate) fn pending(&self) -> u64 {
         self.proposals.pending()
     }
 
@@ -417,7 +417,7 @@ impl RaftDriver {
     }
 
     /// Whether this member is the only voter.
-    pub fn is_sole_voter(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.node.store().conf_state().get_voters() == [self.options.member_id.0]
     }
 

@@ -15,9 +15,9 @@ use crate::consensus::proposals::{Declined, ProposalPayload, EntryPosition, Plac
 #[derive(Default)]
 pub struct Effects {
     /// Results that need no apply, mostly refusals.
-    pub answers: Vec<(Waiter, ProposalResult)>,
+    pub(crate) answers: Vec<(Waiter, ProposalResult)>,
     /// Messages to peers. Votes and append responses appear here only once the WAL is synced.
-    pub messages: Vec<Message>,
+    pub(crate) messages: Vec<Message>,
     /// Proposals to forward to the leader.
     pub(crate) forwards: Vec<ForwardedProposals>,
     /// Responses to forwarded proposals, each with its receiver.
@@ -25,21 +25,21 @@ pub struct Effects {
     /// WAL appends to persist, in this order. Each is reported back by its number.
     pub(crate) appends: Vec<WalAppend>,
     /// Entries to apply, in index order.
-    pub committed: Vec<CommittedEntry>,
+    pub(crate) committed: Vec<CommittedEntry>,
     /// A member needs compacted entries, so a Raft snapshot must be prepared.
     pub(crate) snapshot_wanted: bool,
     /// The prepared Raft snapshot must be sent.
-    pub snapshot: Option<SendSnapshot>,
+    pub(crate) snapshot: Option<SendSnapshot>,
     /// A member lacks entries that are no longer in memory, so they must be read from the WAL.
-    pub wal_read: Option<WalReadRequest>,
+    pub(crate) wal_read: Option<WalReadRequest>,
     /// The received Raft snapshot at this index must be installed, after the entries in `committed`.
-    pub install: Option<Index>,
+    pub(crate) install: Option<Index>,
     /// Reads to release, each once its read index is applied.
-    pub reads: Vec<(Index, Waiter)>,
+    pub(crate) reads: Vec<(Index, Waiter)>,
     /// A log compaction. The WAL writes the snapshot mark first, and may then drop entries up to its index.
-    pub compaction: Option<LogCompaction>,
+    pub(crate) compaction: Option<LogCompaction>,
     /// A fatal error. The text says why this member must stop, and what to do.
-    pub fatal: Option<String>,
+    pub(crate) fatal: Option<String>,
     /// Warnings to log about dropped peer messages.
     pub(crate) warnings: Vec<String>,
     /// This leader's disk has stalled, and it is transferring leadership.
@@ -73,8 +73,8 @@ impl Effects {
 /// Proposals that are forwarded to the leader.
 #[derive(Debug)]
 pub struct ForwardedProposals {
-    pub to: MemberId,
-    pub entries: Vec<ProposalPayload>,
+    pub(crate) to: MemberId,
+    pub(crate) entries: Vec<ProposalPayload>,
 }
 
 /// An order to send the Raft snapshot at `mark` to a member.
@@ -109,7 +109,7 @@ impl WalAppend {
     }
 
     /// Makes one write of this append and the one that follows it.
-    pub fn join(&mut self, later: WalAppend) {
+    pub(crate) fn join(&mut self, later: WalAppend) {
         assert!(later.number > self.number, "append {} is joined to append {}", later.number, self.number);
         self.number = later.number;
         self.entries.extend(later.entries);
@@ -122,15 +122,15 @@ impl WalAppend {
 #[derive(Debug)]
 pub struct CommittedEntry {
     pub entry: LogEntry,
-    pub waiter: Waiter,
+    pub(crate) waiter: Waiter,
 }
 
 /// A Raft log compaction, which truncates the head of the log.
 #[derive(Debug)]
 pub struct LogCompaction {
-    pub mark: SnapshotMark,
+    pub(crate) mark: SnapshotMark,
     /// Entries up to here are no longer needed, not even for a member that lags.
-    pub through: Index,
+    pub(crate) through: Index,
     /// Entries up to here have left memory. The WAL retains those after `through` for lagging members, unless it is too long.
     pub(crate) evicted: Index,
 }

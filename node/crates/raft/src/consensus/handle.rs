@@ -64,7 +64,7 @@ impl SharedStatus {
         self.is_only_member.store(false, Ordering::Release);
     }
 
-    pub fn leads_in(&self, term: Term) -> bool {
+    pub(crate) fn leads_in(&self, term: Term) -> bool {
         self.is_leader.load(Ordering::Acquire) && self.term.load(Ordering::Acquire) == term.get()
     }
 

@@ -114,7 +114,7 @@ impl ResultBatch {
         ResultBatch { mailboxes, by_worker }
     }
 
-    pub fn add(&mut self, waiter: Waiter, answer: ProposalResult) {
+    pub(crate) fn add(&mut self, waiter: Waiter, answer: ProposalResult) {
         match waiter {
             Waiter::Worker(ticket) => self.by_worker[usize::from(ticket.worker)].push((ticket, answer)),
             Waiter::Thread(sender) => {
@@ -126,7 +126,7 @@ impl ResultBatch {
     }
 
     /// Posts the batch. Each worker with results is woken once.
-    pub fn send(&mut self) {
+    pub(crate) fn send(&mut self) {
         for (mailbox, results) in self.mailboxes.0.iter().zip(&mut self.by_worker) {
             if results.is_empty() {
                 continue;
@@ -231,11 +231,11 @@ impl PendingResult {
     ///
     /// # Errors
     /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
-    pub fn open() -> Result<PendingResult, Refusal> {
+    pub(crate) fn open() -> Result<PendingResult, Refusal> {
         TABLE.with_borrow_mut(PendingTable::open).map(PendingResult).ok_or(Refusal::TooManyRequests)
     }
 
-    pub fn waiter(&self) -> Waiter {
+    pub(crate) fn waiter(&self) -> Waiter {
         Waiter::Worker(self.0)
     }
 }

@@ -82,8 +82,8 @@ struct HeldProposal {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
     /// The request ids, in the order in which they were forwarded.
-    pub request_ids: Vec<u64>,
-    pub outcome: Result<EntryPosition, Declined>,
+    pub(crate) request_ids: Vec<u64>,
+    pub(crate) outcome: Result<EntryPosition, Declined>,
 }
 
 impl Placement {
@@ -100,8 +100,8 @@ impl Placement {
 /// The log position of the first of some consecutive proposals.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntryPosition {
-    pub index: Index,
-    pub term: Term,
+    pub(crate) index: Index,
+    pub(crate) term: Term,
 }
 
 /// Why proposals were not appended.

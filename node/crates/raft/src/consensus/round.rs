@@ -79,7 +79,7 @@ pub trait RaftIo {
 #[derive(Clone, Copy, Debug)]
 pub struct FrameRoute {
     pub to: MemberId,
-    pub stream: PeerStream,
+    pub(crate) stream: PeerStream,
     pub kind: FrameKind,
     /// Whether the frame overtakes queued bulk frames.
     pub is_urgent: bool,
@@ -161,7 +161,7 @@ impl<O: RaftIo> RaftRound<O> {
     }
 
     /// Executes the driver's effects until it has none. An append written inline may commit more entries.
-    pub fn execute(&mut self) {
+    pub(crate) fn execute(&mut self) {
         loop {
             let effects = self.parts.driver.effects();
             if !self.parts.driver.status().is_only_member {

@@ -37,7 +37,7 @@ pub struct LogTail {
 
 impl LogTail {
     /// A tail that starts after the entry `before` (index, term).
-    pub fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> LogTail {
+    pub(crate) fn new(before: (Index, Term), hard_state: &wal::HardState, voters: &[u64], learners: &[u64]) -> LogTail {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let conf_state = convert::to_conf_state(&SnapshotMark { voters, learners, ..SnapshotMark::default() });
         LogTail {
@@ -67,21 +67,21 @@ impl LogTail {
     }
 
     /// Adds the entries recovered from the WAL.
-    pub fn extend(&mut self, entries: Vec<LogEntry>) {
+    pub(crate) fn extend(&mut self, entries: Vec<LogEntry>) {
         let entries: Vec<Entry> = entries.into_iter().map(convert::to_entry).collect();
         self.append(&entries);
     }
 
-    pub fn first(&self) -> Index {
+    pub(crate) fn first(&self) -> Index {
         self.before.0.next()
     }
 
-    pub fn last(&self) -> Index {
+    pub(crate) fn last(&self) -> Index {
         self.before.0 + self.entries.len() as u64
     }
 
     /// The commit index as last saved.
-    pub fn committed(&self) -> Index {
+    pub(crate) fn committed(&self) -> Index {
         Index::new(self.hard_state.commit)
     }
 
@@ -91,7 +91,7 @@ impl LogTail {
     }
 
     /// The memory of all entries here.
-    pub fn held_bytes(&self) -> u64 {
+    pub(crate) fn held_bytes(&self) -> u64 {
         self.held_bytes
     }
 
@@ -108,7 +108,7 @@ impl LogTail {
         }
     }
 
-    pub fn conf_state(&self) -> &ConfState {
+    pub(crate) fn conf_state(&self) -> &ConfState {
         &self.conf_state
     }
 
@@ -117,7 +117,7 @@ impl LogTail {
     }
 
     /// Restarts the log after a Raft snapshot.
-    pub fn restore(&mut self, mark: &SnapshotMark) {
+    pub(crate) fn restore(&mut self, mark: &SnapshotMark) {
         self.entries.clear();
         (self.held_bytes, self.unapplied_bytes) = (0, 0);
         (self.before, self.applied) = ((mark.index, mark.term), mark.index);
@@ -127,7 +127,7 @@ impl LogTail {
     }
 
     /// Offers Raft a prepared snapshot, for one use. `None` withdraws it.
-    pub fn prepare(&mut self, mark: Option<SnapshotMark>) {
+    pub(crate) fn prepare(&mut self, mark: Option<SnapshotMark>) {
         self.prepared.set(mark);
     }
 
@@ -141,7 +141,7 @@ impl LogTail {
     }
 
     /// Adds entries after dropping those at or past the first index given: a new leader's entries replace old ones.
-    pub fn append(&mut self, entries: &[Entry]) {
+    pub(crate) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         let first = Index::new(first.index);
         assert!(
@@ -162,7 +162,7 @@ impl LogTail {
     }
 
     /// Compacts the log up to `through`. An earlier index has no effect.
-    pub fn compact(&mut self, through: Index) {
+    pub(crate) fn compact(&mut self, through: Index) {
         self.evict(through);
         self.evicted.compact(through.min(self.before.0));
     }
@@ -186,7 +186,7 @@ impl LogTail {
     }
 
     /// The entries to read from the WAL for a lagging member.
-    pub fn next_read(&mut self) -> Option<WalReadRequest> {
+    pub(crate) fn next_read(&mut self) -> Option<WalReadRequest> {
         self.evicted.next_read(self.before.0)
     }
 

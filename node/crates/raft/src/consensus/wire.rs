@@ -46,12 +46,12 @@ const KINDS: [(MessageType, u8); 11] = [
 ];
 
 /// Whether the message overtakes long appends. Delaying it could cost an election or a read.
-pub fn is_urgent(kind: MessageType) -> bool {
+pub(crate) fn is_urgent(kind: MessageType) -> bool {
     !matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse | MessageType::MsgSnapshot)
 }
 
 /// Bytes that [`encode`] adds.
-pub fn encoded_len(message: &Message) -> usize {
+pub(crate) fn encoded_len(message: &Message) -> usize {
     let entries: usize = message.entries.iter().map(|entry| ENTRY_HEADER_BYTES + entry.data.len()).sum();
     HEADER_BYTES + 2 + message.context.len() + 4 + entries
 }
@@ -60,7 +60,7 @@ pub fn encoded_len(message: &Message) -> usize {
 ///
 /// # Panics
 /// When the message is of a local type.
-pub fn encode(message: &Message, out: &mut Vec<u8>) {
+pub(crate) fn encode(message: &Message, out: &mut Vec<u8>) {
     let kind = KINDS.iter().find(|(kind, _)| *kind == message.get_msg_type());
     let (_, code) = kind.expect("raft sends only kinds that belong on a wire");
     out.reserve(encoded_len(message));
@@ -100,7 +100,7 @@ pub fn encode(message: &Message, out: &mut Vec<u8>) {
 ///
 /// # Errors
 /// What is wrong with it, in a few words.
-pub fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
+pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
     let bytes = &mut bytes;
     if bytes.remaining() < HEADER_BYTES + 2 {
         return Err("cut short");

@@ -89,7 +89,7 @@ impl SnapshotReceiver {
     }
 
     /// Receives a snapshot, on the thread of its connection.
-    pub fn serve(&self, from: MemberId, mut connection: TransferConnection) {
+    pub(crate) fn serve(&self, from: MemberId, mut connection: TransferConnection) {
         {
             let mut state = self.0.state.lock();
             if state.receiving {

@@ -52,7 +52,7 @@ impl SnapshotSender {
     }
 
     /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer.
-    pub fn prepare(&self) {
+    pub(crate) fn prepare(&self) {
         let mut transfer = self.0.transfer.lock();
         if transfer.is_some() {
             return;
@@ -77,7 +77,7 @@ impl SnapshotSender {
     }
 
     /// Sends the prepared snapshot to a member.
-    pub fn send(&self, order: SendSnapshot) {
+    pub(crate) fn send(&self, order: SendSnapshot) {
         let to = Some(order.to);
         let transfer = self.0.transfer.lock();
         if transfer.as_ref().is_none_or(|transfer| transfer.try_send(order).is_err()) {

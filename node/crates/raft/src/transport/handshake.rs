@@ -32,20 +32,20 @@ pub enum PeerStream {
 }
 
 impl PeerStream {
-    pub const ALL: [PeerStream; 3] = [PeerStream::Messages, PeerStream::Requests, PeerStream::Snapshot];
+    pub(crate) const ALL: [PeerStream; 3] = [PeerStream::Messages, PeerStream::Requests, PeerStream::Snapshot];
 }
 
 /// The handshake request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Handshake {
-    pub stream: PeerStream,
-    pub cluster: ClusterId,
-    pub from: MemberId,
-    pub to: MemberId,
+    pub(crate) stream: PeerStream,
+    pub(crate) cluster: ClusterId,
+    pub(crate) from: MemberId,
+    pub(crate) to: MemberId,
     /// The id of the dialling member's data directory. 0 if it has none.
-    pub data_dir: u64,
+    pub(crate) data_dir: u64,
     /// The URLs at which a member that does not know the sender yet can dial it back.
-    pub peer_urls: Vec<String>,
+    pub(crate) peer_urls: Vec<String>,
 }
 
 /// Why a handshake is refused. The dialling member decides by it whether to retry.

@@ -24,7 +24,7 @@ impl TransferConnection {
 
     /// # Errors
     /// An I/O error. The connection is then unusable.
-    pub fn send(&mut self, kind: FrameKind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
+    pub(crate) fn send(&mut self, kind: FrameKind, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<()> {
         self.buffer.clear();
         frame::write(&mut self.buffer, kind, write);
         let socket = self.connection.source();
@@ -37,13 +37,13 @@ impl TransferConnection {
     ///
     /// # Errors
     /// A timeout, or an I/O error that makes the connection unusable.
-    pub fn receive(&mut self, timeout: Duration) -> io::Result<(FrameKind, &[u8])> {
+    pub(crate) fn receive(&mut self, timeout: Duration) -> io::Result<(FrameKind, &[u8])> {
         self.connection.source().set_read_timeout(timeout)?;
         self.connection.next()
     }
 
     /// Sends a refusal and closes the connection.
-    pub fn refuse(mut self, detail: &str) {
+    pub(crate) fn refuse(mut self, detail: &str) {
         // The peer may be gone, and then the refusal is not needed.
         self.send(FrameKind::Refused, |out| out.extend_from_slice(detail.as_bytes())).ok();
         self.connection.source().shutdown_write();

@@ -38,7 +38,7 @@ impl DiskUsage {
         self.0.disk_free_bytes.store(bytes, Ordering::Release);
     }
 
-    pub fn disk_free_bytes(&self) -> u64 {
+    pub(crate) fn disk_free_bytes(&self) -> u64 {
         self.0.disk_free_bytes.load(Ordering::Acquire)
     }
 
@@ -48,7 +48,7 @@ impl DiskUsage {
     }
 
     /// The size of the store, less the bytes that a running defragmentation frees.
-    pub fn allocated_bytes(&self) -> u64 {
+    pub(crate) fn allocated_bytes(&self) -> u64 {
         // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a bit more.
         let reclaimable_bytes = self.0.reclaimable_bytes.load(Ordering::Acquire);
         self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(reclaimable_bytes)
@@ -100,7 +100,7 @@ impl FreeSpace {
     }
 
     /// Returns true when a request of this cost still fits.
-    pub fn fits(&self, cost_bytes: u64) -> bool {
+    pub(crate) fn fits(&self, cost_bytes: u64) -> bool {
         if self.is_wal_blocked() {
             return false;
         }
@@ -121,7 +121,7 @@ impl FreeSpace {
     }
 
     /// Counts the cost of a request that is about to be proposed. It counts until the next measurement.
-    pub fn reserve(&self, cost_bytes: u64) {
+    pub(crate) fn reserve(&self, cost_bytes: u64) {
         self.0.admitted_bytes.fetch_add(cost_bytes, Ordering::AcqRel);
     }
 

@@ -47,8 +47,8 @@ pub enum InvalidatedTokens {
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AuthOutcome {
-    pub records: Vec<RecordChange>,
-    pub invalidated: InvalidatedTokens,
+    pub(crate) records: Vec<RecordChange>,
+    pub(crate) invalidated: InvalidatedTokens,
 }
 
 impl AuthOutcome {
@@ -78,7 +78,7 @@ impl AuthChange {
     }
 
     /// The label of the change in etcd's metrics.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             AuthChange::Enable => "AuthEnable",
             AuthChange::Disable => "AuthDisable",
@@ -117,7 +117,7 @@ impl AuthChange {
     }
 
     /// Bytes of the request in the entry.
-    pub fn encoded_len(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         use prost::Message as _;
         let mut request = InternalRaftRequest::default();
         self.clone().put_into(&mut request);

@@ -41,7 +41,7 @@ impl Permissions {
     }
 
     /// Whether `access` is permitted for every key in the range.
-    pub fn permits(&self, access: KeyAccess, key: &[u8], range_end: &[u8]) -> bool {
+    pub(crate) fn permits(&self, access: KeyAccess, key: &[u8], range_end: &[u8]) -> bool {
         self.keys(access).covers(range_of(key, range_end))
     }
 

@@ -74,7 +74,7 @@ impl SimpleTokens {
     // ---- applied commands
 
     /// Stores the token of a login, and returns the text for the client.
-    pub fn add(&self, index: Index, secret: String, user: &str) -> String {
+    pub(crate) fn add(&self, index: Index, secret: String, user: &str) -> String {
         let text = format!("{secret}.{index}");
         let mut table = self.0.write();
         if table.tokens.len() == TOKENS_MAX {

@@ -69,14 +69,14 @@ impl Auth {
     }
 
     /// Loads users and roles from a store's records. Returns false and changes nothing if one is corrupt.
-    pub fn recover(&self, records: Vec<(Bytes, Bytes)>) -> bool {
+    pub(crate) fn recover(&self, records: Vec<(Bytes, Bytes)>) -> bool {
         let Some(state) = AuthState::from_records(records) else { return false };
         self.publish(Arc::new(state));
         true
     }
 
     /// Makes apply's writer, starting from the published state.
-    pub fn writer(&self) -> AuthWriter {
+    pub(crate) fn writer(&self) -> AuthWriter {
         AuthWriter { published: self.clone(), state: self.view().state, is_changed: false }
     }
 
@@ -93,12 +93,12 @@ fn stamp_of(state: &AuthState) -> u64 {
 
 impl AuthWriter {
     /// Users and roles as of the last entry.
-    pub fn state(&self) -> &AuthState {
+    pub(crate) fn state(&self) -> &AuthState {
         &self.state
     }
 
     /// Authorizes a change and applies or refuses it, deterministically.
-    pub fn change(&mut self, change: &AuthChange, author: &Author) -> Result<AuthOutcome, AuthError> {
+    pub(crate) fn change(&mut self, change: &AuthChange, author: &Author) -> Result<AuthOutcome, AuthError> {
         self.state.check_change(change, author)?;
         let changed = Arc::make_mut(&mut self.state).change(change)?;
         self.is_changed |= !changed.records.is_empty();
@@ -121,7 +121,7 @@ impl AuthWriter {
     }
 
     /// Loads another store's records. `switch_readers` switches readers to that store. Returns false if a record is corrupt.
-    pub fn replace(&mut self, records: Vec<(Bytes, Bytes)>, switch_readers: impl FnOnce()) -> bool {
+    pub(crate) fn replace(&mut self, records: Vec<(Bytes, Bytes)>, switch_readers: impl FnOnce()) -> bool {
         let Some(state) = AuthState::from_records(records) else { return false };
         (self.state, self.is_changed) = (Arc::new(state), true);
         // No request may read the new store with permissions from the old one.

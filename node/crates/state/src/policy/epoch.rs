@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while the epoch is 0.
-pub const RECORD_KEY: &[u8] = b"policy-epoch";
+pub(crate) const RECORD_KEY: &[u8] = b"policy-epoch";
 
 /// The epoch as of the last applied entry. Cheap to clone. Only apply changes it.
 #[derive(Clone, Default)]
@@ -26,7 +26,7 @@ impl PolicyEpoch {
     }
 
     /// Loads the epoch from its record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, record: Option<&[u8]>) -> bool {
+    pub(crate) fn recover(&self, record: Option<&[u8]>) -> bool {
         let epoch = record.map_or(Some(0), |record| record.try_into().ok().map(u64::from_be_bytes));
         epoch.inspect(|epoch| self.0.store(*epoch, Ordering::Release)).is_some()
     }

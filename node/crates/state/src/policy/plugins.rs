@@ -56,7 +56,7 @@ pub(crate) const GRANT_BYTES_MAX: usize = 1_024;
 /// Bytes of the text that says why a member could not prepare a revision.
 pub const FAILURE_BYTES_MAX: usize = 1_024;
 /// Bytes of a plugin's name. A name is a lowercase letter, followed by lowercase letters, digits and hyphens.
-pub const NAME_BYTES_MAX: usize = 63;
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 
 /// Bytes of the reference that says where a component came from.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1_024;
@@ -106,7 +106,7 @@ pub struct RegistryState {
 
 impl RegistryState {
     /// Loads the state from its records. Returns `None` if one is corrupt.
-    pub fn from_records(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<RegistryState> {
+    pub(crate) fn from_records(components: Option<&[u8]>, plugins: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<RegistryState> {
         let components = PluginComponents::decode(components.unwrap_or_default()).ok()?.components;
         let plugin = |(_, record): (Bytes, Bytes)| {
             let plugin = Plugin::decode(record).ok()?;
@@ -154,7 +154,7 @@ fn is_complete(component: &PluginComponent) -> bool {
 }
 
 /// Whether this member has prepared the revision.
-pub fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
+pub(crate) fn is_ready(revision: &PluginRevision, member: MemberId) -> bool {
     revision.acks.iter().any(|ack| ack.member_id == member.0 && ack.failure.is_empty())
 }
 
@@ -212,7 +212,7 @@ impl PluginRegistry {
 
     /// Every active revision.
     #[cfg(test)]
-    pub fn active(&self) -> Vec<ActiveRevision> {
+    pub(crate) fn active(&self) -> Vec<ActiveRevision> {
         self.state.read().active_cloned()
     }
 
@@ -251,7 +251,7 @@ impl PluginRegistry {
     }
 
     /// Applies or refuses a change, deterministically. The caller writes the returned records.
-    pub fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
+    pub(crate) fn change(&self, command: &PluginCommand, members: &[Member]) -> Result<AppliedChange, PluginChangeError> {
         let mut state = self.state.write();
         let changed = state.change(command, self.epoch.get(), members)?;
         self.chunk_bytes.store(state.chunk_bytes(), Ordering::Relaxed);
@@ -262,7 +262,7 @@ impl PluginRegistry {
     }
 
     /// Replaces the whole state with one that was loaded from the store.
-    pub fn replace(&self, state: RegistryState) {
+    pub(crate) fn replace(&self, state: RegistryState) {
         let mut current = self.state.write();
         *current = state;
         self.chunk_bytes.store(current.chunk_bytes(), Ordering::Relaxed);

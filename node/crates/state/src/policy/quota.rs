@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 
 /// The key of the record in the store's `sys` keyspace. The record is missing until something is set or decided.
-pub const RECORD_KEY: &[u8] = b"quota";
+pub(crate) const RECORD_KEY: &[u8] = b"quota";
 /// The smallest quota that can be set. A smaller one is a typo, and would stop all writes.
 pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. The API reports it as a signed number.
@@ -50,24 +50,24 @@ impl Quota {
     }
 
     /// The prefix limits of the current decision, in the store's form.
-    pub fn limits(&self) -> PrefixLimits {
+    pub(crate) fn limits(&self) -> PrefixLimits {
         let state = self.0.state.read();
         let limits = state.decision.iter().flat_map(|decision| &decision.limits);
         PrefixLimits::new(limits.map(limit_of).collect())
     }
 
     /// Sets the size. Returns the new record.
-    pub fn resize(&self, size: QuotaSize) -> Vec<u8> {
+    pub(crate) fn resize(&self, size: QuotaSize) -> Vec<u8> {
         self.change(|state| state.size = Some(size).filter(|size| size.bytes.is_some()))
     }
 
     /// Replaces the decision. Returns the new record.
-    pub fn decide(&self, decision: Option<QuotaDecision>) -> Vec<u8> {
+    pub(crate) fn decide(&self, decision: Option<QuotaDecision>) -> Vec<u8> {
         self.change(|state| state.decision = decision)
     }
 
     /// Loads the state from its record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, record: &[u8]) -> bool {
+    pub(crate) fn recover(&self, record: &[u8]) -> bool {
         let Ok(read) = QuotaState::decode(record) else { return false };
         self.change(|state| *state = read);
         true
@@ -90,7 +90,7 @@ fn limit_of(limit: &PrefixLimit) -> mvcc::PrefixLimit {
 }
 
 /// Whether a decision says that the store is full.
-pub fn is_full(decision: Option<&QuotaDecision>) -> bool {
+pub(crate) fn is_full(decision: Option<&QuotaDecision>) -> bool {
     decision.is_some_and(|decision| decision.alarm() == QuotaAlarm::Nospace)
 }
 

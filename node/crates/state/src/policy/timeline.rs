@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 
 /// The key of the record in the store's `sys` keyspace. The record is missing while there is no mark.
-pub const RECORD_KEY: &[u8] = b"timeline";
+pub(crate) const RECORD_KEY: &[u8] = b"timeline";
 /// The number of marks that are kept, as the plugin interface promises. The record then has 16 KiB.
 const MARKS_MAX: usize = 1_024;
 /// The shortest time between two marks. Plugins are promised one a minute. Finer marks serve policies that keep only a
@@ -36,13 +36,13 @@ pub struct Timeline(Arc<RwLock<Marks>>);
 
 impl Timeline {
     /// Adds a mark. Returns the new record if anything changed.
-    pub fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
+    pub(crate) fn add(&self, mark: TimelineMark, current: Revision, compacted: Revision) -> Option<Vec<u8>> {
         let mut marks = self.0.write();
         marks.add(mark, current, compacted).then(|| Row { marks: marks.0.clone() }.encode_to_vec())
     }
 
     /// Loads the marks from their record. Returns false and changes nothing if the record is corrupt.
-    pub fn recover(&self, record: &[u8]) -> bool {
+    pub(crate) fn recover(&self, record: &[u8]) -> bool {
         match Row::decode(record) {
             Ok(record) => {
                 *self.0.write() = Marks(record.marks);

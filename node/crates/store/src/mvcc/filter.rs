@@ -20,7 +20,7 @@ impl CompactionFloor {
         CompactionFloor(Arc::new(AtomicI64::new(0)))
     }
 
-    pub fn raise(&self, to: i64) {
+    pub(crate) fn raise(&self, to: i64) {
         self.0.fetch_max(to, Ordering::AcqRel);
     }
 

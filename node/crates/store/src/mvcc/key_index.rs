@@ -48,7 +48,7 @@ pub struct KeyIndex {
 
 impl KeyIndex {
     #[cfg(test)]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         KeyIndex { root: InnerNode::empty(), len: 0 }
     }
 
@@ -105,7 +105,7 @@ impl KeyIndex {
     }
 
     /// The number of keys.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
@@ -119,7 +119,7 @@ impl KeyIndex {
     }
 
     /// The space that the keys in `range` take. Takes time logarithmic in the number of all keys.
-    pub fn usage(&self, range: KeyRange<'_>) -> Usage {
+    pub(crate) fn usage(&self, range: KeyRange<'_>) -> Usage {
         let bytes = match range {
             KeyRange::One(key) => self.get(key).map_or(0, |state| state.pair_bytes(record::escapes(key))),
             KeyRange::Span(start, end) => self.root.bytes_before(end).saturating_sub(self.root.bytes_before(start)),
@@ -130,7 +130,7 @@ impl KeyIndex {
 
     /// The minimum and maximum of each field over the keys in `range`. `None` when there are no keys. A repeated call takes
     /// time logarithmic in the number of keys, plus a scan of the leaves that have changed.
-    pub fn field_bounds(&self, range: KeyRange<'_>) -> Option<FieldBounds> {
+    pub(crate) fn field_bounds(&self, range: KeyRange<'_>) -> Option<FieldBounds> {
         match range {
             KeyRange::One(key) => self.get(key).map(FieldBounds::from),
             KeyRange::Span(start, end) if end <= start => None,
@@ -140,7 +140,7 @@ impl KeyIndex {
     }
 
     /// Calls `f` with each key in `range`, in ascending order, until `f` breaks.
-    pub fn visit(&self, range: KeyRange<'_>, f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
+    pub(crate) fn visit(&self, range: KeyRange<'_>, f: impl FnMut(&[u8], &KeyState) -> ControlFlow<()>) {
         // A break only ends the scan, so the result has no meaning here.
         let (ControlFlow::Continue(()) | ControlFlow::Break(())) = self.scan(range, f);
     }

@@ -17,7 +17,7 @@ pub enum KeyRange<'a> {
 
 impl<'a> KeyRange<'a> {
     /// Every key.
-    pub const ALL: KeyRange<'static> = KeyRange::From(&[]);
+    pub(crate) const ALL: KeyRange<'static> = KeyRange::From(&[]);
 
     /// Reads the pair of `key` and `range_end` from the wire.
     ///
@@ -41,7 +41,7 @@ impl<'a> KeyRange<'a> {
         }
     }
 
-    pub fn end(&self) -> Bound<&'a [u8]> {
+    pub(crate) fn end(&self) -> Bound<&'a [u8]> {
         match *self {
             KeyRange::One(key) => Bound::Included(key),
             KeyRange::Span(_, end) => Bound::Excluded(end),
@@ -53,7 +53,7 @@ impl<'a> KeyRange<'a> {
         matches!(self, KeyRange::Span(start, end) if end <= start)
     }
 
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.start() <= key && self.ends_at_or_after(key)
     }
 

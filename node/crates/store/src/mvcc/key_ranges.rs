@@ -46,7 +46,7 @@ pub trait KeySet {
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -81,7 +81,7 @@ impl KeyRanges {
         other.iter().for_each(|range| self.insert(range));
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = KeyRange<'_>> {
         self.0.iter().map(|(start, end)| end.as_ref().map_or(KeyRange::From(start), |end| KeyRange::Span(start, end)))
     }
 

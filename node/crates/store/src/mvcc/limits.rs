@@ -142,7 +142,7 @@ impl PrefixLimits {
         PrefixLimits(nodes)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 

@@ -36,7 +36,7 @@ impl RangeQuery {
 }
 
 /// Turns the fetched key-values into the result.
-pub fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeResult {
+pub(crate) fn finish(query: &RangeQuery, mut kvs: Vec<KeyValue>, count: usize, revision: Revision) -> RangeResult {
     if query.has_bounds() {
         kvs.retain(|kv| within_bounds(query, KeyValueRef::of(kv)));
     }

@@ -49,9 +49,9 @@ pub struct ChangeRecord {
 /// The state of a key after a put, without the value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PutMetadata {
-    pub created: Revision,
-    pub version: i64,
-    pub lease: i64,
+    pub(crate) created: Revision,
+    pub(crate) version: i64,
+    pub(crate) lease: i64,
 }
 
 fn push_escaped(out: &mut Vec<u8>, key: &[u8]) {
@@ -163,7 +163,7 @@ impl VersionRecord {
     }
 
     /// Decodes a record. The user value is a slice of it.
-    pub fn decode(record: &Bytes) -> Option<VersionRecord> {
+    pub(crate) fn decode(record: &Bytes) -> Option<VersionRecord> {
         if is_tombstone(record) {
             return Some(VersionRecord::Tombstone);
         }
@@ -223,7 +223,7 @@ impl ChangeRecord {
         out
     }
 
-    pub fn decode(record: &Bytes) -> Option<ChangeRecord> {
+    pub(crate) fn decode(record: &Bytes) -> Option<ChangeRecord> {
         let mut rest = record.clone();
         if !rest.has_remaining() {
             return None;

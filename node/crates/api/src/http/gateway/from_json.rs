@@ -43,7 +43,7 @@ fn from_base64(encoded: &str) -> Option<Vec<u8>> {
 ///
 /// # Errors
 /// The error text for the client, when the body is not JSON or does not fit the message.
-pub fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn encode(message: &MessageDescriptor, body: &[u8]) -> Result<Vec<u8>, String> {
     let first = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>().next();
     let text = match first {
         None => return Ok(Vec::new()),

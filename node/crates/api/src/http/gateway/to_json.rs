@@ -51,13 +51,13 @@ struct NextField {
 
 impl JsonWriter {
     /// `bytes`: the length of the message.
-    pub fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> JsonWriter {
+    pub(crate) fn new(message: MessageDescriptor, bytes: usize, out: &mut Vec<u8>) -> JsonWriter {
         out.push(b'{');
         JsonWriter { levels: vec![OpenMessage::new(message, bytes)], at: 0, left: Vec::new() }
     }
 
     /// How many bytes of the message are still to come.
-    pub fn missing_bytes(&self) -> usize {
+    pub(crate) fn missing_bytes(&self) -> usize {
         self.levels.first().map_or(0, |outermost| outermost.end - self.at - self.left.len())
     }
 
@@ -67,7 +67,7 @@ impl JsonWriter {
     }
 
     /// Accepts more of the message, and writes the values that are complete.
-    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
+    pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), MalformedMessage> {
         let mut left = std::mem::take(&mut self.left);
         left.extend_from_slice(bytes);
         let mut rest = &left[..];

@@ -15,8 +15,8 @@ const CHILDREN_MIN: usize = 3;
 /// The bytes reserved for a record. The real key and value may be shorter, never longer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RecordSize {
-    pub key: usize,
-    pub value: usize,
+    pub(crate) key: usize,
+    pub(crate) value: usize,
 }
 
 impl RecordSize {

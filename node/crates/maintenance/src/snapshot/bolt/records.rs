@@ -10,8 +10,8 @@ use super::reader::{BoltBucket, LEVELS_MAX, BoltReader, too_deep};
 /// A key and its value in a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BoltRecord {
-    pub key: Bytes,
-    pub value: Bytes,
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
 }
 
 /// The entries of a bucket, each with whether it is a bucket itself. The walk ends at the first error and reads no

@@ -23,11 +23,11 @@ type RecordWrite = (Vec<u8>, Option<Vec<u8>>);
 /// The result of a change.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AppliedChange {
-    pub outcome: ChangeOutcome,
+    pub(crate) outcome: ChangeOutcome,
     /// The policy epoch from now on.
-    pub epoch: u64,
+    pub(crate) epoch: u64,
     /// The records to write, in order.
-    pub records: Vec<RecordWrite>,
+    pub(crate) records: Vec<RecordWrite>,
     /// Whether a plugin changed. False if only chunks of a component did.
     pub(crate) concerns_revisions: bool,
     /// The change history entry, which the next `put` adds to the plugin.

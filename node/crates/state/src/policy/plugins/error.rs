@@ -16,9 +16,9 @@ const FAILURE_SHOWN_CHARS_MAX: usize = 200;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnreadyVoter {
     /// The member's name, or its id while it has no name.
-    pub member: String,
+    pub(crate) member: String,
     /// Why the member could not prepare the revision. Empty if it has not answered.
-    pub failure: String,
+    pub(crate) failure: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -41,7 +41,7 @@ impl KeyIndexBuilder {
     }
 
     /// Adds a key. It must be above all keys so far.
-    pub fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), UnsortedKey> {
+    pub(crate) fn push(&mut self, key: &[u8], state: KeyState) -> Result<(), UnsortedKey> {
         if self.len > 0 && key <= self.last_key.as_slice() {
             return Err(UnsortedKey { key_number: self.len });
         }

@@ -40,14 +40,14 @@ const BLOCK_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CheckpointHeader {
     /// The store's revision. The index holds every change up to it.
-    pub revision: Revision,
+    pub(crate) revision: Revision,
     /// The store's compact revision at that time.
-    pub compacted: Revision,
+    pub(crate) compacted: Revision,
 }
 
 impl KeyIndex {
     #[cfg(test)]
-    pub fn write_checkpoint(&self, w: &mut (impl Write + Seek), header: &CheckpointHeader) -> io::Result<()> {
+    pub(crate) fn write_checkpoint(&self, w: &mut (impl Write + Seek), header: &CheckpointHeader) -> io::Result<()> {
         let mut dump = CheckpointWriter::new(w)?;
         while dump.fill_block(self) {
             dump.write_block()?;
@@ -56,7 +56,7 @@ impl KeyIndex {
     }
 
     /// Reads a checkpoint. It must end where `r` ends.
-    pub fn load(r: &mut impl Read) -> Result<(CheckpointHeader, KeyIndex), CheckpointError> {
+    pub(crate) fn load(r: &mut impl Read) -> Result<(CheckpointHeader, KeyIndex), CheckpointError> {
         let mut bytes = [0; HEADER_BYTES];
         read_whole(r, &mut bytes, 0)?;
         let (header, keys) = decode_header(&bytes)?;
@@ -132,7 +132,7 @@ pub struct CheckpointWriter<W> {
 }
 
 impl<W: Write + Seek> CheckpointWriter<W> {
-    pub fn new(mut out: W) -> io::Result<Self> {
+    pub(crate) fn new(mut out: W) -> io::Result<Self> {
         // A placeholder for the header. An unfinished file so has no magic number.
         out.write_all(&[0; HEADER_BYTES])?;
         Ok(CheckpointWriter { out, keys: 0, number: 0, leaves: Vec::new(), next_key: Vec::new() })
@@ -171,7 +171,7 @@ impl<W: Write + Seek> CheckpointWriter<W> {
     }
 
     /// Finishes the checkpoint. The caller syncs.
-    pub fn finish(mut self, header: &CheckpointHeader) -> io::Result<()> {
+    pub(crate) fn finish(mut self, header: &CheckpointHeader) -> io::Result<()> {
         if !self.leaves.is_empty() {
             self.write_block()?;
         }

@@ -15,7 +15,7 @@ pub struct FieldBounds {
 
 impl FieldBounds {
     /// Merges two sets of bounds.
-    pub fn merge(self, others: FieldBounds) -> FieldBounds {
+    pub(crate) fn merge(self, others: FieldBounds) -> FieldBounds {
         FieldBounds {
             min: combine_fields(&self.min, &others.min, i64::min, u32::min),
             max: combine_fields(&self.max, &others.max, i64::max, u32::max),
